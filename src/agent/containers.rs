@@ -18,15 +18,16 @@ const MAX_PULL_ERROR_CHARS: usize = 400;
 /// Returns the service for a Quadlet text, or `None` if the text is an ordinary unit file.
 pub(super) async fn convert(unit: &UnitName, text: &str) -> Result<Option<ContainerService>, GeneratorError> {
     let Ok(Some(files)) = QuadletFiles::parse(text) else { return Ok(None) };
-    // The names of companion files become paths, and a client other than `muster` may have stored the text.
+    // Validate again: a client other than `muster` may have stored the text, and its file names become local paths.
     quadlet::check(unit, text).map_err(GeneratorError::Rejected)?;
     let generator = facts::quadlet_generator().ok_or(GeneratorError::NotInstalled)?;
     let generated = quadlet_generator::generate(&generator, &files.generator_input(unit)).await?;
     files.assemble_service(unit, &generated).map(Some).map_err(GeneratorError::Rejected)
 }
 
-/// Pulls the images of `service`. The pull is a service too, because the agent's sandbox cannot run podman, and only
-/// systemd can provide the container's credentials. If `cancel` fires, stops the pull and returns `Ok`.
+/// Pulls the container images of `service`. The pull runs as a separate systemd service, because the agent's sandbox
+/// cannot run podman, and only systemd can provide the container's credentials. If `cancel` fires, stops the pull and
+/// returns `Ok`.
 ///
 /// # Errors
 /// Returns the message for the unit's state.
@@ -42,7 +43,7 @@ pub(super) async fn pull_images(
     }
     let images = service.images.join(", ");
     tracing::info!(%unit, %images, "pulling images before the running version stops");
-    // A restarted agent arrives at the same name, and so waits for the pull that is already running.
+    // The service name is deterministic, so a restarted agent finds a pull that is still running and waits for it.
     let id: String = unitfile::hash(&service.pull_service(unit, "")).chars().take(16).collect();
     let instance = unit.instance().map(|instance| format!("@{instance}")).unwrap_or_default();
     let pull = async {
@@ -73,7 +74,8 @@ pub(super) async fn pull_images(
     result.map_err(|cause| format!("cannot pull {images}: {cause}"))
 }
 
-/// Removes the files of a pull and lets systemd unload its service. A failed one would leave the machine `degraded`.
+/// Removes the service that pulled an image, and its files. Also resets the service's failed state, because a failed
+/// unit makes systemd report the machine as `degraded`.
 async fn remove_pull_service(
     systemd: &Systemd,
     files: &AgentFiles,
@@ -82,7 +84,7 @@ async fn remove_pull_service(
 ) -> Result<(), String> {
     files.remove_pull_service(name, id).map_err(|error| format_error_chain(&error))?;
     systemd.reset_failed(name).await.map_err(|error| format_error_chain(&error))?;
-    // Releases the reference that the start took.
+    // Release the agent's reference to the service, so that systemd can unload it.
     systemd.unlink(std::slice::from_ref(name)).await.map_err(|error| format_error_chain(&error))
 }
 

@@ -151,13 +151,13 @@ impl RunExecution {
         // machine.
         let Some(RunProgress { run, .. }) = self.read_progress().await.filter(|it| it.has_work_for(&self.me))
         else {
-            // The task is spawned again while the assignment exists.
+            // Delay the return, because a new task is spawned at once while the assignment exists.
             sleep(RETRY_DELAY).await;
             return;
         };
         let (execution, index, is_new_claim) = match self.claim_execution().await {
             ExecutionClaim::Finished => {
-                // The engine deletes the assignment once it sees the outcome.
+                // Give the scheduler time to see the outcome and delete the assignment.
                 sleep(RETRY_DELAY).await;
                 return;
             }
@@ -165,8 +165,8 @@ impl RunExecution {
             ExecutionClaim::Resume(execution, index) => (execution, index, false),
         };
         // Read the run again, because it may have been stopped or may have failed before the claim was written. The
-        // store cannot make that write conditional on other keys. A later stop or failure already sees this machine as
-        // running.
+        // store cannot make that write conditional on other keys. If the run is stopped after this read, the claim is
+        // already visible, so the stop includes this machine.
         if is_new_claim && !self.read_progress().await.is_some_and(|progress| progress.may_start(&self.me)) {
             return self.withdraw_claim(index).await;
         }

@@ -124,7 +124,7 @@ pub fn quadlet_generator() -> Option<PathBuf> {
     find_quadlet_generator(&GENERATOR_DIRECTORIES).map(|generator| generator.path)
 }
 
-/// Identifies one version of the generator's file.
+/// Identifies one version of the Quadlet generator's executable, so that an upgrade of podman can be detected.
 #[derive(Debug, PartialEq, Eq)]
 struct GeneratorFile {
     path: PathBuf,
@@ -148,7 +148,8 @@ pub struct PodmanProbe {
 }
 
 impl PodmanProbe {
-    /// Returns `None` if there is no generator, and `unknown` if the generator does not print a version in time.
+    /// Returns podman's version. Returns `None` if the Quadlet generator is not installed, and `unknown` if it does not
+    /// print a version in time.
     pub async fn version(&mut self) -> Option<String> {
         self.version_in(&GENERATOR_DIRECTORIES).await
     }
@@ -191,8 +192,8 @@ pub fn routable_addresses() -> Vec<String> {
     addresses_of_interfaces(|_| true)
 }
 
-/// Returns the addresses for the machine info, which service discovery gives to clients. Omits podman's bridges: they
-/// have the same address on every machine, so a client would reach its own machine or none.
+/// Returns the IP addresses that this machine publishes for service discovery. Omits podman's bridges, because they
+/// have the same address on every machine and so cannot be reached from another machine.
 pub fn announced_addresses() -> Vec<String> {
     addresses_of_interfaces(|name| !is_podman_bridge(name))
 }

@@ -83,7 +83,7 @@ pub struct AgentFiles {
     units_dir: PathBuf,
     completed_requests_dir: PathBuf,
     run_history_dir: PathBuf,
-    /// Holds each container's [`QuadletOrigin`] and the output of pulls. It is created when first needed.
+    /// Directory for each container's [`QuadletOrigin`] and the output of image pulls. It is created when first needed.
     quadlets_dir: PathBuf,
     systemd_dir: PathBuf,
     /// `Environment=` line that is added to each drop-in.
@@ -181,7 +181,7 @@ impl AgentFiles {
         std::fs::read_to_string(self.unit_path(unit)).is_ok_and(|text| unitfile::hash(&text) != hash)
     }
 
-    /// Returns the text from which the unit was installed: its Quadlet, or else its unit file.
+    /// Returns the text from which the unit was installed: the Quadlet for a container, and otherwise the unit file.
     pub fn read_source(&self, unit: &UnitName) -> std::io::Result<String> {
         match self.read_quadlet_origin(unit) {
             Some(origin) => Ok(origin.source),
@@ -270,8 +270,8 @@ impl AgentFiles {
             text.push_str(&trigger::initial_timer_directives(&source()?));
         }
         if stop_within.is_some() {
-            // The store must confirm every start, even one by a timer or an operator. If the unit file cannot be parsed,
-            // the check is still added and runs inside the unit's sandbox.
+            // Add the check that asks the store before every start, even a start by a timer or an operator. If the unit
+            // file cannot be parsed, the check is still added and runs inside the unit's sandbox.
             text.push_str(&start_check::drop_in_directives(&unitfile::parse(&source()?).unwrap_or_default()));
             text.push_str(&format!("[Unit]\nBindsTo={0}\nAfter={0}\n", partition::LEASE_GUARD_SERVICE));
         }

@@ -131,7 +131,7 @@ pub async fn run(
             return;
         }
         report_registered();
-        // These futures are large, and an unoptimized build copies nested futures on the stack.
+        // Box these large futures, because an unoptimized build copies nested futures on the stack.
         let scheduling = OptionFuture::from(engine.map(|engine| Box::pin(engine.run(shutdown.clone()))));
         let units = Box::pin(driver.run(shutdown.clone()));
         tokio::join!(units, Box::pin(executor.run(shutdown.clone())), scheduling);

@@ -160,7 +160,7 @@ pub fn plan_steps(
                     && running
                     && (is_fetched || !request.launched)
                 {
-                    // Stop the unit before replacing its file, but not before its successor is ready to start.
+                    // Stop the unit before replacing its file. If it is to run again, first wait for the new file.
                     jobs.push(UnitStep::Stop { unit, request: None });
                 } else if is_fetched {
                     let (hash, generation, stop_within) = (hash.clone(), request.generation, *stop_within);

@@ -44,7 +44,7 @@ impl InvocationToStop {
 pub async fn run(files: &AgentFiles) -> Result<(), AgentFileError> {
     let mut orphans: BTreeMap<UnitName, InvocationToStop> = BTreeMap::new();
     loop {
-        // A slow systemd must not delay a kill.
+        // End the systemctl query at the next kill deadline, so that a slow systemd cannot delay a kill.
         let timeout = orphans
             .values()
             .map(InvocationToStop::time_left)

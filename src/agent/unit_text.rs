@@ -34,7 +34,7 @@ async fn read_unit_record(client: &Client, unit: &UnitName) -> Result<UnitRecord
     };
     let has_replica = |record: &UnitRecord| {
         let count = replicas::count(&template, record).unwrap_or_default();
-        // An update may run as many extra replicas again.
+        // During an update, up to twice the configured number of replicas may run.
         let count = if record.update.is_some() { count.saturating_mul(2) } else { count };
         replicas::instance_names(&template, count).any(|name| name == *unit)
     };

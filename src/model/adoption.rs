@@ -1,7 +1,7 @@
 //! Adopted units: units of the host that the cluster observes but never installs, starts, stops or moves.
 //!
-//! Their keys are apart from those of cluster units. The scheduler therefore never assigns or revokes them, and agents
-//! of earlier releases do not see them.
+//! Adopted units have store keys separate from those of cluster units. The scheduler therefore never assigns or revokes
+//! them, and agents of earlier releases do not see them.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,8 @@ use super::unit::UnitState;
 use super::{MACHINES_DIR, RecordTime, machine_info_key};
 use crate::ids::{MachineId, UnitName};
 
-/// Directory with one subdirectory of adoption records per machine. It is below the machine settings, so that the roles
-/// of existing clusters cover it.
+/// Store directory with one subdirectory of adoption records per machine. It is below `/muster/settings`, so that
+/// clusters created by older releases need no new role permissions for it.
 pub const ADOPTIONS_DIR: &str = "/muster/settings/adopted";
 
 pub const MAX_ADOPTED_UNITS_PER_MACHINE: usize = 256;
@@ -29,7 +29,7 @@ pub struct AdoptionRecord {
     pub port: Option<u16>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
-    /// Checks in the syntax of `HealthCheck=`, except commands.
+    /// Health checks in the syntax of `HealthCheck=`. Checks that run a command are not allowed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub health_checks: Vec<String>,
     /// Budgets that count the unit, in addition to those whose patterns match its name.
@@ -61,12 +61,13 @@ impl AdoptionRecord {
 /// `/muster/machines/ID/adopted/UNIT`: an adopted unit's state as reported by its machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdoptionReport {
-    /// systemd's state. `unit_generation` is the store index of the adoption record that the agent has read.
+    /// The unit's state in systemd. Its `unit_generation` field holds the store index of the adoption record that the
+    /// agent has read.
     pub state: UnitState,
     /// The unit is active and passes its health checks.
     pub healthy: bool,
-    /// `since` of the machine info of the reporting agent. A report can outlive its agent, because an agent that starts
-    /// soon after takes over the machine's directory. Readers ignore such a report.
+    /// The `since` timestamp in the machine info of the agent that wrote this report. Readers ignore the report if the
+    /// current agent has a different timestamp. That happens if a restarted agent takes over the machine's directory.
     pub agent_since: String,
 }
 
@@ -75,9 +76,10 @@ pub struct AdoptionReport {
 pub struct AdoptedUnit {
     pub unit: UnitName,
     pub machine: MachineId,
-    /// `None` if the record cannot be parsed.
+    /// The adoption record, or `None` if it cannot be parsed.
     pub record: Option<AdoptionRecord>,
-    /// `None` if the machine is absent, or its current agent has not reported on this version of the record.
+    /// The machine's report on this unit. It is `None` if the machine is absent, or if its current agent has not
+    /// reported on this version of the adoption record.
     pub report: Option<AdoptionReport>,
 }
 

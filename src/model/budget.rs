@@ -88,8 +88,8 @@ pub struct BudgetMembers {
     /// The budget's units that are not running and its machines that are offline. Both planned and unplanned outages are
     /// included.
     pub down: BTreeSet<String>,
-    /// Members that are adopted units, by the id of their machine. They cannot move, so a slot for the machine covers
-    /// them.
+    /// The budget's adopted units, by machine id. Adopted units cannot move, so reserving a slot for a machine also
+    /// counts its adopted units as unavailable.
     pub adopted: BTreeMap<String, Vec<String>>,
 }
 

@@ -42,6 +42,8 @@ impl JobOptions {
         !self.schedule.is_empty()
     }
 
+    /// Parses the job options from the entries of a unit file.
+    ///
     /// # Errors
     /// A calendar expression is invalid, or the unit cannot be run on a schedule.
     pub fn parse(unit: &UnitName, entries: &[UnitFileEntry]) -> Result<Self, UnitFileError> {
@@ -76,7 +78,8 @@ pub fn schedule_entries(entries: &[UnitFileEntry]) -> Vec<&UnitFileEntry> {
     effective
 }
 
-/// Rejects options with which a run would not end, or would start without the scheduler.
+/// Rejects unit options that cannot be combined with `Schedule=`, such as `RemainAfterExit=yes` (a run would never end)
+/// or `Restart=` (a run would start without the scheduler).
 fn check_can_be_scheduled(
     unit: &UnitName,
     schedule: &UnitFileEntry,
@@ -121,10 +124,11 @@ fn parse_calendar(text: &str) -> Result<CalendarSpec, ParseCalendarError> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobState {
-    /// `None` while the job is stopped.
+    /// The job's schedule and next due time; `None` while the job is stopped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schedule: Option<ArmedSchedule>,
-    /// The latest `run_now` value of the unit record for which a run has started.
+    /// Identifies the last manual run request for which a run has started. It is a copy of `run_now` in the unit
+    /// record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub run_now: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -147,8 +151,8 @@ impl JobState {
 pub struct ArmedSchedule {
     /// The `Schedule=` values from which `next` was computed.
     pub calendars: Vec<String>,
-    /// Time at which the next run is due; `None` if no calendar matches again. It stays in the past until that run
-    /// starts, which is how a missed run is made up.
+    /// Time at which the next run is due; `None` if no calendar expression matches again. The value advances only when
+    /// that run starts, so a missed run is started late and not skipped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<RecordTime>,
     /// Why the scheduler cannot compute `next`, for example because its machine lacks the time zone.
@@ -168,23 +172,23 @@ impl ArmedSchedule {
     }
 }
 
-/// Why a run was started. One run can serve both a due time and a request.
+/// Why a job's run was started: its schedule, a user's request, or both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RunCause {
     /// The scheduled time that the run is for; the earliest one if several were missed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<RecordTime>,
-    /// The `run_now` value of the unit record that the run is for.
+    /// Identifies the user request that started this run, if any. It is a copy of `run_now` in the unit record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub run_now: Option<u64>,
-    /// Number of failed runs with this cause before this one.
+    /// Number of earlier attempts at this run that failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry: Option<u32>,
 }
 
-/// A run in progress. It keeps the values of the unit record from its start, so that a later request, such as a new unit
-/// file, neither stops nor repeats it.
+/// A scheduled job's run that is in progress. It holds a copy of the unit record's values from when the run started. A
+/// later change of the record, such as a new unit file, therefore does not stop or repeat the run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CurrentRun {
     #[serde(flatten)]
@@ -203,7 +207,7 @@ pub struct CurrentRun {
 /// When, where and why a run started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunStart {
-    /// Counts the job's runs from 1.
+    /// Sequence number of this run of the job, starting at 1.
     pub number: u64,
     pub machine: MachineId,
     pub hostname: String,
@@ -251,7 +255,7 @@ pub enum RunOutcome {
     Failed,
     /// A user stopped the job during the run.
     Stopped,
-    /// The run lost its machine or its unit file, so its result is unknown.
+    /// The run has no result, for example because its machine was lost.
     Interrupted,
 }
 

@@ -16,7 +16,7 @@ pub const MAX_PAGE_ENTRIES: usize = 2000;
 /// Maximum of [`JournalQuery::wait_seconds`].
 pub const MAX_WAIT_SECONDS: u64 = 60;
 
-/// Topic of every entry that has a topic.
+/// Journal topic for the whole cluster. An entry that has any other topic also has this one.
 pub const CLUSTER_TOPIC: &str = "cluster";
 
 /// Place of an entry in the journal, written `INDEX` or `INDEX.TERM`.
@@ -24,7 +24,8 @@ pub const CLUSTER_TOPIC: &str = "cluster";
 #[serde(into = "String", try_from = "String")]
 pub struct JournalPosition {
     pub index: u64,
-    /// The Raft term of an election, which takes no store index and follows the change at `index`; otherwise 0.
+    /// Raft term if the entry records a leader election, otherwise 0. An election has no store index of its own, so it
+    /// is ordered after the change at `index`.
     pub term: u64,
 }
 
@@ -69,23 +70,23 @@ impl TryFrom<String> for JournalPosition {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JournalSelector {
-    /// Changes of one key, including its removal with a directory.
+    /// Changes of one key, including its removal as part of a deleted directory.
     Key { key: String, recursive: bool },
     /// Entries with any of these topics; see [`topics_of_key`].
     Topics(Vec<String>),
 }
 
-/// Selects entries. Gaps within the range are always selected.
+/// Selects journal entries. The result always includes the entries that mark gaps in the requested range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JournalQuery {
     pub selector: JournalSelector,
-    /// Exclusive bound.
+    /// Selects only entries after this position (exclusive).
     pub after: Option<JournalPosition>,
-    /// Exclusive bound.
+    /// Selects only entries before this position (exclusive).
     pub before: Option<JournalPosition>,
-    /// Inclusive bound.
+    /// Selects only entries at or after this time.
     pub since: Option<Timestamp>,
-    /// Inclusive bound.
+    /// Selects only entries at or before this time.
     pub until: Option<Timestamp>,
     pub newest_first: bool,
     pub limit: usize,
@@ -120,12 +121,13 @@ impl JournalQuery {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalPage {
     pub entries: Vec<JournalEntry>,
-    /// Present if a limit ended the page; see [`JournalQuery::continue_from`].
+    /// Position to pass to [`JournalQuery::continue_from`] for the next page. It is set only if a limit cut this page
+    /// short.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<JournalPosition>,
     /// Position up to which the journal was written.
     pub head: JournalPosition,
-    /// The journal holds no changes up to this store index.
+    /// Store index after which the journal begins. Changes at or before this index are not in the journal.
     pub begins_after: u64,
     /// Time of the oldest entry.
     #[serde(default, with = "rfc3339::optional", skip_serializing_if = "Option::is_none")]
@@ -167,7 +169,7 @@ pub enum JournalChange {
     Access {
         text: String,
     },
-    /// Changes after `after_index`, up to the entry's own index, are missing.
+    /// Marks a gap in the journal: the changes after store index `after_index`, up to this entry's index, are missing.
     Gap {
         after_index: u64,
         reason: String,
@@ -209,8 +211,8 @@ impl JournalKeyChange {
     }
 }
 
-/// Returns the topics that hold the events of a unit: its own and its template's, or for a template those of all
-/// instances.
+/// Returns the journal topics for a unit's events. For an instance, these include its template's topic. For a template,
+/// the topic covers all its instances.
 pub fn unit_topics(unit: &str) -> Vec<String> {
     match split_instance(unit) {
         Some((prefix, "", suffix)) => vec![format!("unit:{prefix}@*.{suffix}")],
@@ -236,7 +238,7 @@ pub fn split_instance(unit: &str) -> Option<(&str, &str, &str)> {
     Some((prefix, instance, suffix))
 }
 
-/// A key that the timeline interprets.
+/// A parsed store key whose changes appear as events in the cluster's timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterKey<'a> {
     Unit(&'a str),
@@ -261,7 +263,7 @@ pub enum ClusterKey<'a> {
     },
     RebootLock,
     SchedulerLease,
-    /// Another record that users write, with a noun for it and its name.
+    /// Any other record that users write, as `(kind of record, name)`.
     Record(&'static str, &'a str),
 }
 
@@ -299,7 +301,7 @@ impl<'a> ClusterKey<'a> {
     }
 }
 
-/// Returns the topics under which the journal indexes a change of `key` between `values`, the old and the new one.
+/// Returns the topics under which the journal indexes a change of `key`. `values` holds the old and the new value.
 pub fn topics_of_key(key: &str, values: [&[u8]; 2]) -> Vec<String> {
     #[derive(Deserialize)]
     struct MachineReferences {

@@ -51,7 +51,7 @@ fn suggest_section_name(entry: &UnitFileEntry) -> Option<&'static str> {
     if entry.key.eq_ignore_ascii_case("OnPartition") {
         return Some(MUSTER_SECTION);
     }
-    // A section name can be a megabyte long.
+    // Skip long names, which are slow to compare: a section name can be a megabyte long.
     if entry.section.len() > 4 * MUSTER_SECTION.len() {
         return None;
     }

@@ -65,7 +65,8 @@ pub struct UnitOptions {
     /// How replicas get a new unit file; `None` restarts them all at once, without any check.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update: Option<Box<UpdatePolicy>>,
-    /// Whether a copy needs a heartbeat to count as healthy in an update or after a move. Set only together with `Replicas=`.
+    /// Whether a replica must send heartbeats to count as healthy during an update or after a move. It is set only for
+    /// templates with `Replicas=`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "heartbeat")]
     pub has_heartbeat: bool,

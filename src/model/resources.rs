@@ -122,8 +122,8 @@ pub struct ResourceOptions {
     /// `CPU=` and `Memory=`, or their defaults from systemd's settings in the unit file.
     #[serde(skip_serializing_if = "ResourceAmounts::is_zero")]
     pub claim: ResourceAmounts,
-    /// Whether the unit file has one of [`Self::OPTIONS`]. Only then can the unit be refused for lack of room, or be
-    /// preempted. A file that merely has `MemoryMax=` or `CPUWeight=` always starts.
+    /// Whether the unit file sets one of [`Self::OPTIONS`]. Only such a unit can be preempted, or left pending because
+    /// no machine has enough free CPU or memory. `MemoryMax=` or `CPUWeight=` alone never prevents a start.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub enforced: bool,
     /// `Priority=`: units with a higher value are placed first.
@@ -164,12 +164,13 @@ impl ResourceOptions {
         *self == Self::default()
     }
 
-    /// Returns whether the unit may go only to machines that have room for its claim.
+    /// Returns whether the unit may be placed only on machines with enough free CPU and memory for its claim.
     pub fn requires_room(&self) -> bool {
         self.enforced && !self.claim.is_zero()
     }
 
-    /// Formats the options as unit file lines. Omits a claim that is not enforced, because those lines would enforce it.
+    /// Formats the options as unit file lines. Omits `CPU=` and `Memory=` if the claim is not enforced, because setting
+    /// either option turns enforcement on.
     pub fn to_unit_file_lines(&self) -> Vec<String> {
         let claimed = Resource::ALL.into_iter().filter(|it| self.enforced && self.claim.get(*it) > 0);
         let mut lines: Vec<String> =

@@ -53,7 +53,7 @@ pub fn install_section_units(
     }
     let resolve = |word: &str| -> Result<UnitName, String> {
         let mut name = expand(&word.replace(['"', '\''], ""), unit, host)?;
-        // An alias that is a template gets the unit's instance.
+        // If an alias is a template name, add the unit's instance name to it.
         if let ("Alias", Some(instance)) = (key, unit.instance())
             && let Some(template) = name.parse::<UnitName>().ok().filter(UnitName::is_template)
         {

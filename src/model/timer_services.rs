@@ -22,12 +22,13 @@ pub fn timer_of<'a>(units: &'a BTreeMap<UnitName, UnitRecord>, service: &UnitNam
     timers_with_services(units).find(|(_, started)| *started == service).map(|(timer, _)| timer)
 }
 
-/// Makes the service of each timer at least `loaded`, and ties the two to one machine.
+/// Raises the desired state of each timer's service to at least `loaded`, and adds a `MachineOf=` that places the timer
+/// and the service on the same machine.
 ///
-/// The timer follows the service, because the service is the one that needs a particular machine. If the timer has
-/// placement options, the service follows it instead. The service of a global timer becomes global.
+/// Normally the timer is placed on the service's machine. If the timer has placement options, the service is placed on
+/// the timer's machine instead. The service of a global timer becomes global.
 ///
-/// Returns the stored records of the timers and their services. Only those may be written back.
+/// Returns the unmodified records of the timers and their services. The modified records must not be stored.
 pub fn link_to_timers(units: &mut BTreeMap<UnitName, UnitRecord>) -> BTreeMap<UnitName, UnitRecord> {
     let pairs: Vec<_> =
         timers_with_services(units).map(|(timer, service)| (timer.clone(), service.clone())).collect();
@@ -60,8 +61,8 @@ pub fn link_to_timers(units: &mut BTreeMap<UnitName, UnitRecord>) -> BTreeMap<Un
     stored
 }
 
-/// Returns whether a chain of `MachineOf=` leads from `unit` to `target`. A link in the other direction would then form a
-/// cycle, in which no unit can be placed first.
+/// Returns whether a chain of `MachineOf=` leads from `unit` to `target`. If so, `target` must not get a `MachineOf=`
+/// on `unit`, because units in a cycle can never be placed.
 fn follows(units: &BTreeMap<UnitName, UnitRecord>, unit: &UnitName, target: &UnitName) -> bool {
     let (mut pending, mut seen) = (vec![unit], BTreeSet::new());
     while let Some(unit) = pending.pop() {

@@ -35,8 +35,8 @@ pub fn triggered_unit(unit: &UnitName, text: &str, host: &specifiers::HostSpecif
     }
 }
 
-/// Returns the service that the timer `unit` starts. Returns `None` for other unit types, and if the name is a template
-/// or depends on the machine.
+/// Returns the service that the timer `unit` starts. Returns `None` if `unit` is not a timer, if either unit is a
+/// template, or if the service's name has a machine-specific `%` specifier.
 pub fn timer_service(unit: &UnitName, entries: &[UnitFileEntry]) -> Option<UnitName> {
     if unit.suffix() != "timer" || unit.is_template() {
         return None;

@@ -113,8 +113,8 @@ pub struct UnitRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "scale")]
     pub replicas_override: Option<u32>,
-    /// The latest update of a template's replicas. In the derived record of a replica, it only names the replica's
-    /// version.
+    /// The latest update of this template's replicas. In the record derived for a replica, only `id` is set, and it
+    /// identifies the version that the replica runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub update: Option<Box<UpdateRequest>>,
     /// The latest revisions of the unit file, oldest first, ending with the current one. Empty until the file is first
@@ -167,7 +167,7 @@ impl UpdateRequest {
     }
 }
 
-/// The fields of a [`UnitRecord`] that follow from an earlier unit file.
+/// An earlier version of a unit: the [`UnitRecord`] fields that were derived from that version's unit file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitVersion {
     pub id: u64,
@@ -188,16 +188,17 @@ pub struct UnitRevision {
     /// Time at which this revision replaced the previous one; `None` for the first revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<RecordTime>,
-    /// `user@host`, as stated by the client.
+    /// Author of the revision as `user@host`. The client supplies this value.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub by: String,
 }
 
-/// The version of its template that a replica runs.
+/// The template version that a replica runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacedVersion {
     pub id: u64,
-    /// Hash of the unit file whose running copy must stay out of service discovery, because it is about to stop.
+    /// Hash of a unit file that an update is about to replace. The replica stays out of service discovery while it runs
+    /// with that file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn: Option<String>,
 }
@@ -225,14 +226,15 @@ pub struct PlacementRecord {
     pub finished_generation: Option<u64>,
     #[serde(default, skip_serializing_if = "FailureHistory::is_none")]
     pub failures: FailureHistory,
-    /// The claim that the scheduler last admitted. A larger claim in the unit record must fit on the machine first.
+    /// CPU and memory that the scheduler has reserved for the unit. If the unit record claims more, the scheduler first
+    /// checks that the larger amount fits on the machine.
     #[serde(default, skip_serializing_if = "ResourceAmounts::is_zero")]
     pub claim: ResourceAmounts,
-    /// Set if the unit had to give up a machine for a unit of higher priority. It must stop there even if it has no
-    /// other machine.
+    /// Set if the unit was evicted for a unit of higher priority. The unit must stop on its old machine even if no
+    /// other machine can run it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preempted: Option<Preemption>,
-    /// Set for the replicas of a template that has been updated in steps.
+    /// The template version that this replica runs. It is set only if the template has been updated in steps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<PlacedVersion>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -243,7 +245,7 @@ pub struct PlacementRecord {
 pub struct Preemption {
     /// The machine that the unit had to leave.
     pub machine: MachineId,
-    /// The unit that needed the room.
+    /// The higher-priority unit that caused the preemption.
     pub by: UnitName,
 }
 
@@ -288,7 +290,8 @@ pub struct AssignmentRecord {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "triggered")]
     pub may_be_triggered: bool,
-    /// Hash of the unit file whose running copy must send no heartbeats, because an update is about to stop it.
+    /// Hash of a unit file that an update is about to replace. The agent sends no heartbeats for the unit while it runs
+    /// with that file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn: Option<String>,
 }

@@ -14,7 +14,8 @@ use super::tree::VersionedValue;
 use super::unit::{PlacementRecord, UnitRecord, UpdateRequest};
 use crate::ids::UnitName;
 
-/// Directory of the [`UpdateProgress`] records. It is below the placements, so that one watch delivers both in order.
+/// Store directory of the [`UpdateProgress`] records. It is inside the directory of the placements, so that one watch
+/// delivers changes of both kinds of record in order.
 pub const UPDATES_DIR: &str = "/muster/schedule/updates";
 
 pub fn progress_key(template: &UnitName) -> String {
@@ -85,8 +86,8 @@ pub fn surge_count(request: &UpdateRequest, progress: Option<&UpdateProgress>) -
     progress.filter(|progress| request.has_version(progress.stable)).map_or(0, |progress| progress.surge)
 }
 
-/// Gives each replica in `units` the record of the version that it should run, and adds the extra replicas of
-/// `MaxSurge=`. Call it after [`replicas::expand_templates`], and again after a placement has changed.
+/// Sets the record of each replica in `units` to the version that the replica should run, and adds the extra replicas
+/// of `MaxSurge=`. Call this after [`replicas::expand_templates`], and again after a placement has changed.
 pub fn select_replica_versions(
     units: &mut BTreeMap<UnitName, UnitRecord>,
     placements: &BTreeMap<UnitName, PlacementRecord>,
@@ -101,7 +102,7 @@ pub fn select_replica_versions(
         let progress = updates.get(&template);
         let names = replicas::instance_names(&template, count.saturating_add(surge_count(request, progress)));
         for (name, number) in names.zip(1..) {
-            // An instance that was started by name keeps its own record.
+            // An instance with a stored record of its own is not a replica, so leave it unchanged.
             if units.get(&name).is_some_and(|instance| instance.update.is_none()) {
                 continue;
             }
@@ -143,7 +144,7 @@ fn replica_record(template: &UnitRecord, request: &UpdateRequest, id: u64) -> Un
     record
 }
 
-/// Returns the hash of the unit file whose running copy must stay out of service discovery, if any.
+/// If an update has taken the replica out of service discovery, returns the hash of the unit file being replaced.
 pub fn withdrawn_hash<'a>(replica: &UnitRecord, placement: &'a PlacementRecord) -> Option<&'a String> {
     let version = placement.version.as_ref()?;
     version.withdrawn.as_ref().filter(|_| replica.version_id() == Some(version.id))

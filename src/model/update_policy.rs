@@ -11,7 +11,7 @@ const DEFAULT_HEALTHY_TIME: Duration = Duration::from_secs(30);
 const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(5);
 /// Default time that a replica gets to pull its image, start and become healthy.
 const DEFAULT_START_TIME: Duration = Duration::from_secs(600);
-/// Least time that a running replica gets to pass its health check.
+/// Minimum time for which a running replica may fail its health check before the update fails.
 const MIN_UNHEALTHY_TIME: Duration = Duration::from_secs(8);
 const MAX_TIME_SPAN: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -36,7 +36,8 @@ pub enum ReplicaShare {
 }
 
 impl ReplicaShare {
-    /// Percentages are rounded down, but to no less than one replica.
+    /// Converts this share to a count, given the total number of `replicas`. A percentage is rounded down, but gives at
+    /// least one.
     fn of(self, replicas: u32) -> u32 {
         match self {
             Self::Count(count) => count.min(replicas),
@@ -162,23 +163,25 @@ impl UpdatePolicy {
         self.max_surge.map_or(0, |share| share.of(replicas))
     }
 
-    /// Returns how long a new copy must be healthy without interruption.
+    /// Returns how long an updated replica must stay healthy before it counts as successfully updated.
     pub fn min_healthy_time(&self) -> Duration {
         self.healthy_ms.map_or(DEFAULT_HEALTHY_TIME, Duration::from_millis)
     }
 
-    /// Returns the time from updating a replica until it must have been healthy for [`Self::min_healthy_time`].
+    /// Returns the timeout for updating one replica. Within this time, the replica must start and then stay healthy for
+    /// [`Self::min_healthy_time`].
     pub fn deadline(&self) -> Duration {
         self.deadline_ms
             .map_or(DEFAULT_START_TIME.saturating_add(self.min_healthy_time()), Duration::from_millis)
     }
 
-    /// Returns how long a new copy may fail its health check, or its machine may report an error.
+    /// Returns how long an updated replica may be unhealthy before the update fails. An error that its machine reports
+    /// also counts as unhealthy.
     pub fn unhealthy_timeout(&self) -> Duration {
         self.deadline_ms.map_or(self.min_healthy_time().max(MIN_UNHEALTHY_TIME), Duration::from_millis)
     }
 
-    /// Returns how long an old copy keeps running after it has left service discovery.
+    /// Returns how long a replica keeps running its old version after an update has taken it out of service discovery.
     pub fn drain_time(&self) -> Duration {
         self.drain_ms.map_or(DEFAULT_DRAIN_TIME, Duration::from_millis)
     }

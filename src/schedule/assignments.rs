@@ -84,13 +84,13 @@ pub fn plan_assignments_for_units<'a>(
             cluster.assignments.iter().filter(|(_, units)| units.contains_key(unit)).map(|(id, _)| id);
         pairs
             .extend(assigned.chain(cluster.reported_by.get(unit).into_iter().flatten()).map(|id| (id, unit)));
-        // These cases affect other units: a socket brings its service template along, and a timer, path or socket can
-        // change its target's `triggered` flag.
+        // These cases affect other units. A socket needs its service template on the same machine, and a timer, path or
+        // socket can change its target's `triggered` flag.
         if is_trigger(unit) || unit.is_template() || cluster.unreadable_units.contains(unit) {
             return None;
         }
         let Some(record) = record else { continue };
-        // Only a full round plans the runs of jobs.
+        // Scheduled jobs are planned only when all units are planned.
         let was_job = cluster.placements.get(unit).is_some_and(|placement| placement.job.is_some());
         if record.options.global || record.options.job.is_scheduled() || was_job {
             return None;
@@ -208,7 +208,7 @@ fn stop_status(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> StopS
             StopStatus::StoppedIf(StopEvidence::NoLeaseGuard(id.clone()))
         }
         (Some(limit), Some(since)) => StopStatus::MayRunFor(Some(limit.saturating_sub(*since))),
-        // The machine has a lease guard, or the unit is not bound to one.
+        // The machine still holds its lease, or the unit keeps running without a lease.
         _ => StopStatus::MayRunFor(None),
     }
 }
@@ -384,7 +384,7 @@ fn stale_assignment_action(
     let leaving = match record {
         // A global unit depends on the machine's metadata, which is unknown while the machine is absent.
         Some(record) if record.options.global && machine.is_none() => return StaleAssignmentAction::Keep,
-        // A job has no old copy to keep running: its run ends with its placement.
+        // A scheduled job never keeps running during a move, because moving it ends the current run.
         Some(record) if record.options.job.is_scheduled() => revoked(),
         Some(_) if claims::is_preempted_on(cluster, unit, id) => revoked(),
         Some(record) if !record.options.global => {
@@ -401,7 +401,7 @@ fn stale_assignment_action(
                     ..revoked()
                 },
                 Some(_) => revoked(),
-                // The unit has no new machine yet, but it does not need to run.
+                // The unit has no new machine yet. It is only loaded, so removing it causes no downtime.
                 None if record.desired == DesiredUnitState::Loaded
                     && !is_needed_by_trigger(cluster, id, unit, assigned) =>
                 {

@@ -101,7 +101,7 @@ impl<'a> Balancer<'a> {
         let reason = format!("rebalanced: {} had {load} units, {} had {target_load}", name(from), name(to));
         let id = planner.machines.ids[to];
         planner.remove_unit(unit);
-        // The scheduler waits for each move to complete before it plans the next.
+        // Treat the unit as stopped on its old machine, because the next move is made only after this one completes.
         planner.remove_copies(unit);
         planner.place_on_machine(unit, id);
         self.movable_units[from].retain(|other| *other != unit);

@@ -52,7 +52,7 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
         if !patterns.matches(unit) && !record.options.budgets.iter().any(|known| known == name) {
             continue;
         }
-        // Extra replicas come and go with an update. Counting them would block their removal, or a revert.
+        // Skip the temporary replicas of `MaxSurge=`, or the budget could block their removal or a revert.
         if is_extra_replica(&cluster.units, unit) {
             continue;
         }
@@ -195,7 +195,7 @@ pub async fn check_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), Bu
     Ok(())
 }
 
-/// Returns whether `budget` has changed.
+/// Reserves `slots` in the in-memory `budget`. Returns whether the budget has changed.
 fn reserve_in_budget(
     cluster: &ClusterState,
     name: &str,

@@ -158,7 +158,7 @@ fn required_budget_slot(
     let is_running = cluster.machines.contains_key(from) && is_unit_running(cluster, unit);
     is_running.then(|| BudgetSlot {
         unit_or_machine: unit.to_string(),
-        // A preempted unit may never run again, so its slot must expire. It counts as down once its placement is written.
+        // Use an expiring `Stop` slot for a preempted unit, because the unit may never run again.
         cause: if action.is_preemption() { DisruptionCause::Stop } else { DisruptionCause::Move },
         machine: Some(from.clone()),
         since: now,

@@ -1,4 +1,4 @@
-//! Accounting of claims: which unit takes how much room on which machine.
+//! Tracks how much CPU and memory (*room*) each unit claims on each machine.
 //!
 //! A unit claims room on the machine where it is placed, and on each other machine that still reports a copy of it. A
 //! preempted copy claims nothing, so that the preempting unit can be placed at once. [`StartGate`] then delays that
@@ -37,7 +37,8 @@ impl FreeAmounts {
     }
 }
 
-/// Returns the machines that report a copy of the unit which has not been preempted. Each copy claims `placement.claim`.
+/// Returns the machines that report a state for the unit, except the machine on which it was preempted. On each of
+/// them, the unit uses the CPU and memory in `placement.claim`.
 pub(super) fn machines_with_copy<'a>(
     cluster: &'a ClusterState,
     unit: &UnitName,
@@ -115,7 +116,7 @@ pub(super) fn machines_with_preempted_copy(cluster: &ClusterState) -> BTreeSet<&
     machines.collect()
 }
 
-/// Delays assignments that would start a unit before its room is free.
+/// Delays assignments that would start a unit before the CPU and memory that it claims are free.
 pub(super) struct StartGate<'a> {
     cluster: &'a ClusterState,
     machines_with_preempted_copy: OnceCell<BTreeSet<&'a MachineId>>,
@@ -126,14 +127,15 @@ impl<'a> StartGate<'a> {
         Self { cluster, machines_with_preempted_copy: OnceCell::new() }
     }
 
-    /// Returns whether the assignment `wanted` must wait. It waits if it starts a unit file that is new on the machine,
-    /// and either its claim has not been admitted or a preempted unit is still stopping there.
+    /// Returns whether the assignment `wanted` must be delayed. Only the start of a unit file that is new on the
+    /// machine is delayed: until the scheduler has reserved the unit's full claim, and until preempted units there have
+    /// stopped.
     pub fn must_wait(&self, id: &MachineId, unit: &UnitName, wanted: &AssignmentRecord) -> bool {
         let cluster = self.cluster;
         let record = cluster.units.get(unit).filter(|record| record.options.resources.requires_room());
         let Some(record) = record.filter(|record| !record.options.global) else { return false };
         let Some(placement) = cluster.placements.get(unit) else { return false };
-        // A job waits before it is loaded, because a loaded job may start a run at any time.
+        // For a scheduled job, delay even the loading, because a loaded job may start a run at any time.
         (wanted.desired == DesiredUnitState::Launched || record.options.job.is_scheduled())
             && !is_assigned(cluster, id, unit, &wanted.hash)
             && (record.options.resources.claim.exceeds(&placement.claim)

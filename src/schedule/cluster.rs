@@ -23,7 +23,7 @@ pub struct ClusterState {
     pub machines: BTreeMap<MachineId, MachineState>,
     /// Unit records, including those derived for replicas.
     pub units: BTreeMap<UnitName, UnitRecord>,
-    /// Units of the hosts that the cluster only observes. They matter for budgets, not for placement.
+    /// Adopted units, which the cluster only observes. They count in disruption budgets, but do not affect placement.
     pub adopted: Vec<AdoptedUnit>,
     /// The current placements.
     pub placements: BTreeMap<UnitName, PlacementRecord>,
@@ -131,7 +131,7 @@ impl ClusterState {
         self.withdrawn_hash(unit).is_some_and(|hash| self.units.get(unit).is_some_and(|it| it.hash == *hash))
     }
 
-    /// Returns the hash of the unit file whose copy an update has told to leave service discovery.
+    /// If an update has taken `unit` out of service discovery, returns the hash of the unit file being replaced.
     pub fn withdrawn_hash(&self, unit: &UnitName) -> Option<&String> {
         update::withdrawn_hash(self.units.get(unit)?, self.placements.get(unit)?)
     }
@@ -221,7 +221,7 @@ impl ClusterState {
         for (unit, placement) in &self.placements {
             let Some(id) = &placement.machine else { continue };
             let is_unreported = self.reported_by.get(unit).is_none_or(|machines| !machines.contains(id));
-            // A job's run counts from the scheduler's decision until its result is recorded.
+            // A job counts as running from when the scheduler starts a run until the run's result is recorded.
             let is_mid_run = placement.job.as_ref().is_some_and(|job| job.current.is_some());
             if is_mid_run
                 || is_unreported && self.machines.get(id).is_some_and(|machine| !machine.agent_stopped)
@@ -354,7 +354,7 @@ impl MachineState {
     pub(super) fn read(entries: &ClusterEntries<'_>, id: &MachineId) -> Option<Self> {
         let info = serde_json::from_str(&entries.machines.get(&model::machine_info_key(id))?.value).ok()?;
         let settings = entries.settings.get(&model::machine_settings_key(id));
-        // Invalid settings may have been meant as a cordon or a drain.
+        // Treat invalid settings as a cordon, because the user may have intended a cordon or a drain.
         let cordoned = |_| MachineSettings { cordon: true, ..MachineSettings::default() };
         let settings = settings.map(|file| serde_json::from_str(&file.value).unwrap_or_else(cordoned));
         Some(Self::new(&info, &settings.unwrap_or_default()))

@@ -9,8 +9,8 @@ use super::plan::{PlacementAction, plan};
 /// Maximum number of scheduling rounds that a forecast simulates.
 const MAX_ROUNDS: usize = 64;
 
-/// Returns the actions of [`plan`]. A plan that preempts units does not yet place the units that need the room, so the
-/// result also has the actions of the following rounds.
+/// Predicts the scheduler's actions by running [`plan`]. If the plan preempts units, also simulates the following
+/// rounds, because the preempting units are placed only then.
 pub fn forecast(cluster: &ClusterState) -> Vec<PlacementAction> {
     let (mut cluster, mut all) = (Cow::Borrowed(cluster), Vec::new());
     for _ in 0..MAX_ROUNDS {

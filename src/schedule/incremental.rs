@@ -25,11 +25,12 @@ pub struct IncrementalPlanner {
     /// Number of units on each machine.
     loads: BTreeMap<MachineId, usize>,
     machines_by_load: BTreeSet<(usize, MachineId)>,
-    /// Free amounts of the machines that announce their capacity.
+    /// Unclaimed CPU and memory of each machine that publishes its capacity.
     free: BTreeMap<MachineId, FreeAmounts>,
     /// The claims of non-global units that `free` includes.
     claims: BTreeMap<UnitName, Vec<(MachineId, ResourceAmounts)>>,
-    /// Whether a unit that requires room is pending. Any change of `free` may then place it or change its reason.
+    /// Whether a pending unit has an enforced CPU or memory claim. If so, any change of `free` may allow that unit to
+    /// be placed, or change the reason why it is pending.
     has_pending_claim: bool,
     /// Units that have placement constraints or preferences. A change to such a unit may affect other units.
     constrained_units: BTreeSet<UnitName>,
@@ -105,8 +106,8 @@ impl IncrementalPlanner {
         planner.with_claims(cluster)
     }
 
-    /// Adds the claims of all units. Returns `None` while a preemption is incomplete or a pending unit may preempt,
-    /// because the state of any other unit can then matter.
+    /// Adds the CPU and memory claims of all units to the planner. Returns `None` if a preemption is in progress or a
+    /// pending unit has `Preempt=yes`, because only the full planner handles preemption.
     fn with_claims(mut self, cluster: &ClusterState) -> Option<Self> {
         for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| !record.options.global) {
             let resources = &record.options.resources;
@@ -229,7 +230,7 @@ impl IncrementalPlanner {
         let is_resized = placement
             .zip(cluster.units.get(unit))
             .is_some_and(|(placement, record)| placement.claim != record.options.resources.claim);
-        // A copy left over from an earlier placement starts to claim room as soon as the unit is placed again.
+        // If a machine still reports this unplaced unit, placing the unit again also uses resources on that machine.
         let has_leftover_copy = placement.is_none()
             && cluster.reported_by.contains_key(unit)
             && cluster.units.get(unit).is_some_and(|record| {

@@ -90,7 +90,7 @@ pub(super) fn apply_step(previous: &PlacementRecord, step: JobStep, generation: 
         JobStep::Start(mut job) => {
             let generation = generation.max(previous.generation.saturating_add(1));
             job.current.iter_mut().for_each(|run| run.generation = generation);
-            // A reboot does not wait for a finished unit, and the unit may have finished before it got a schedule.
+            // Clear any old `finished_generation`, or a reboot would treat the job as finished and not wait.
             PlacementRecord { job: Some(*job), generation, finished_generation: None, ..previous.clone() }
         }
     }
@@ -127,8 +127,8 @@ pub(super) fn log_job_change(unit: &UnitName, before: &PlacementRecord, after: &
     }
 }
 
-/// Returns the time until the job may need a step without any change in the store. A run that is already due waits for
-/// such a change.
+/// Returns the time until the job must be checked again even if nothing changes in the store. An overdue run needs no
+/// timer, because only a change in the store can unblock it.
 fn time_to_next_check(job: &JobState, now: Timestamp) -> Option<Duration> {
     let times = job.next_due().into_iter().chain(job.repeat.as_ref().map(|repeat| repeat.not_before));
     let waits = times.filter_map(|time| Duration::try_from(now.duration_until(time.into())).ok());
@@ -198,8 +198,8 @@ impl Job<'_> {
         let Some((machine, hostname)) = self.ready_machine() else { return };
         let now = RecordTime::new(self.now);
         let due = job.next_due().filter(|due| *due <= now);
-        // Any later request for the unit withdraws `run-now`. An old request thus cannot revive after an unload, which
-        // deletes the job's state.
+        // Honor `run-now` only while it is the unit's latest request. Otherwise an old request would run again after an
+        // unload, which deletes the job's state.
         let run_now =
             self.record.run_now.filter(|at| *at == self.record.generation && job.run_now != Some(*at));
         let cause = match &job.repeat {
@@ -257,19 +257,19 @@ impl Job<'_> {
             let problem = if is_absent { "its machine was lost" } else { &self.placement.reason };
             return Some(ended(RunOutcome::Interrupted, problem));
         }
-        // The machine has not started the run. It can no longer fetch a unit file that has been replaced.
+        // If the machine has not started the run yet, it cannot do so once the unit file has been replaced.
         let state = idle?;
         if run.hash != self.record.hash {
             return Some(ended(RunOutcome::Interrupted, "its unit file was replaced before it started"));
         }
-        // Generation 0 means that the machine starts the run again after a reboot or an outage, at any time after
-        // `started`.
+        // Apply no start timeout at generation 0. The machine is then restarting the run after a reboot or an outage,
+        // so `elapsed` does not measure this attempt.
         let is_stuck = !state.error.is_empty() && state.generation != 0 && elapsed >= START_TIMEOUT.as_secs();
         is_stuck.then(|| ended(RunOutcome::Failed, &state.error))
     }
 
-    /// Returns the repeat that `run` needs: at once after an interruption, and with backoff after a failure if
-    /// `OnFailure=restart` allows another retry.
+    /// Returns when and why `run` must be repeated, or `None` if it must not. An interrupted run is repeated at once. A
+    /// failed run is repeated with backoff, if `OnFailure=restart` allows another retry.
     fn repeat_after(&self, run: &FinishedRun) -> Option<PendingRepeat> {
         let (options, cause) = (&self.record.options, run.start.cause);
         let retries = cause.retry.unwrap_or_default();
@@ -296,9 +296,10 @@ fn is_idle(state: &UnitState) -> bool {
     matches!(state.active.as_str(), "inactive" | "failed")
 }
 
-/// Completes the failed run `run` with the final state that its machine has reported, which may turn it into a success.
+/// Fills in the outcome, duration and output of `run` from the final `state` that its machine has reported. The caller
+/// passes `run` with the outcome `Failed` as the default.
 fn with_reported_result(mut run: FinishedRun, state: &UnitState) -> FinishedRun {
-    // The report is late if the agent or the scheduler was away. The machine's own time is then more accurate.
+    // Prefer the end time that the machine reports, because an agent or scheduler outage may have delayed the report.
     let reported_end = state.since.parse::<Timestamp>().ok().filter(|end| *end >= run.start.started.into());
     run.seconds =
         reported_end.map_or(run.seconds, |end| run.start.started.seconds_until(end).min(run.seconds));

@@ -163,7 +163,7 @@ impl LeaseClient {
     /// Renews the lease until it is lost.
     async fn renew(&mut self, lease_sender: &watch::Sender<Option<HeldLease>>, acquired: HeldLease) {
         let mut until = acquired.expires_at;
-        // Counted from when the last renewal was sent, so that latency is not added to the interval.
+        // Count the interval from when the last renewal was sent, so that latency is not added to it.
         let lead_time = self.ttl - self.ttl / 3;
         let mut next = until - lead_time;
         loop {

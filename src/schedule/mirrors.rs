@@ -225,7 +225,7 @@ impl StoreMirrors {
         };
         let is_state = |key: &String| matches!(model::parse_machine_key(key), Some((_, MachineKey::Unit(_))));
         let has_units = || {
-            // The directory also holds run assignments.
+            // Ignore the assignments of `muster run` commands, which are in the same directory.
             let is_unit_assignment = |key: &String| model::parse_assignment_key(key).is_some();
             let written = !placements.files.is_empty() || assignments.files.keys().any(is_unit_assignment);
             written || machines.files.keys().any(is_state)

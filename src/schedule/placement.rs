@@ -13,8 +13,8 @@ use crate::model::resources::ResourceAmounts;
 use crate::model::unit::{PlacedVersion, PlacementRecord, Preemption};
 use crate::model::update::withdrawn_hash;
 
-/// Adds the steps of scheduled jobs to `actions`, which must not be written yet. Returns the time after which the jobs
-/// must be planned again.
+/// Appends the next steps of scheduled jobs to `actions`. Call this before `actions` is written to the store. Returns
+/// the time after which the jobs must be planned again.
 pub(super) fn add_job_steps(
     cluster: &ClusterState,
     actions: &mut Vec<PlacementAction>,
@@ -95,7 +95,7 @@ pub(super) fn placement_record(
     (unit, Some(record))
 }
 
-/// Returns the version that a replica keeps when it is placed.
+/// Returns the template version to record in a replica's new placement. Placing a replica does not change its version.
 fn placed_version(cluster: &ClusterState, unit: &UnitName) -> Option<PlacedVersion> {
     let record = cluster.units.get(unit)?;
     let withdrawn = cluster.placements.get(unit).and_then(|placement| withdrawn_hash(record, placement));
@@ -115,8 +115,8 @@ fn admitted_claim(
     }
 }
 
-/// Returns the stored preemption if it still matters once the unit is placed on `machine`: the unit remains pending, or
-/// it has yet to stop on the machine that it had to leave.
+/// Returns the preemption to carry over into the unit's new placement on `machine`. The stored preemption is kept while
+/// the unit remains pending, or may still be running on the machine from which it was evicted.
 fn ongoing_preemption(
     cluster: &ClusterState,
     unit: &UnitName,

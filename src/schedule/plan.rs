@@ -91,7 +91,7 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
     let mut preemptor = Preemptor::default();
     actions.extend(planner.place_units(&mut unplaced, &mut preemptor));
     if actions.iter().any(PlacementAction::is_preemption) {
-        // The next plan hands out the freed room. Until then, no unit may be reported as fitting nowhere.
+        // The next plan places units in the freed room, so do not record pending reasons yet.
         return actions;
     }
     // A finished unit that fits nowhere else keeps its placement.

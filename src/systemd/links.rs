@@ -43,7 +43,7 @@ pub(super) fn fix_enabled_link(
         // `Also=` enabled another unit.
         return remove_link(link);
     }
-    // systemd 252 points an alias outside its search path, and then loads it as a second, independent unit.
+    // Repoint the alias. systemd 252 links it to a file outside the search path, and then loads it as a second unit.
     let primary = directory.join(name.unwrap_or_default());
     if link.parent() == Some(directory) && link != primary && target != primary {
         remove_link(link)?;

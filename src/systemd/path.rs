@@ -1,5 +1,5 @@
-//! Object paths of units: `/org/freedesktop/systemd1/unit/` and the name, every byte that is neither a letter nor a
-//! digit written as `_` and two hex digits (sd_bus_path_encode(3)).
+//! Decodes the D-Bus object paths of units. A path is `/org/freedesktop/systemd1/unit/` followed by the unit name. Each
+//! byte that is not a letter or digit is written as `_` and two hex digits (sd_bus_path_encode(3)).
 
 use crate::ids::UnitName;
 

@@ -126,7 +126,7 @@ pub fn cgroup_processes(cgroup: &str) -> Vec<Pid> {
 }
 
 fn collect_pids(directory: &Path, into: &mut Vec<Pid>) {
-    // An unreadable control group has been removed.
+    // Treat a read error as an empty control group, because it means that the group was removed.
     let members = std::fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default();
     into.extend(
         members.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 0).map(Pid::from_raw),

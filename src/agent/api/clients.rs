@@ -122,7 +122,7 @@ impl StoreClients {
                 return Err(AgentApiError::new(StatusCode::FORBIDDEN, reason));
             }
         };
-        // Machines may read all unit records. Deny them the logs, which only a compromised machine would want.
+        // Deny the logs to machine users, although they may read all unit records. No daemon needs the logs.
         let is_machine =
             [MACHINE_USER_PREFIX, STORE_USER_PREFIX].iter().any(|prefix| name.starts_with(prefix));
         for unit in units {
@@ -182,7 +182,7 @@ pub(super) fn client_certificate(request: &Request<Bytes>) -> Option<&Arc<Certif
 async fn require_cluster_unit(client: &Client, unit: &UnitName) -> Result<(), AgentApiError> {
     let is_known = match registry::read_raw_record(client, unit).await? {
         Some(_) => true,
-        // A replica has no record apart from its template's.
+        // A replica has no record of its own, so read its template's record.
         None => match unit.template() {
             Some(template) => registry::read_raw_record(client, &template).await?.is_some(),
             None => false,

@@ -81,13 +81,14 @@ impl AgentApi {
         match never.await {}
     }
 
-    /// Returns an error response if the caller's certificate is known to be invalid. An unreachable store is no error.
+    /// Returns an error response if the caller's certificate is known to be invalid. Returns `None` if the certificate
+    /// cannot be checked, for example because the store is unreachable.
     async fn reject_invalid_certificate(&self, request: &Request<Bytes>) -> Option<Response<String>> {
         let outcome = self.clients.certificate_checker.verify(clients::client_certificate(request)?).await;
         outcome.err().filter(|api_error| api_error.status == StatusCode::FORBIDDEN).map(|it| it.response())
     }
 
-    /// Serves the CPU and memory that this machine uses now, to the same callers as `/metrics`.
+    /// Responds with this machine's current CPU and memory use. The access check is the same as for `/metrics`.
     async fn usage_response(&self, request: &Request<Bytes>) -> Response<String> {
         if let Some(rejection) = self.reject_invalid_certificate(request).await {
             return rejection;

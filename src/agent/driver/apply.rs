@@ -32,7 +32,7 @@ impl UnitDriver {
         let observed = known.map(|unit| (unit.clone(), self.observe_unit(unit)));
         let texts = self.fetched_unit_files.keys().cloned().collect();
         let steps = plan_steps(desired, &observed.collect(), &texts);
-        // Batch the writes, since many files cost systemd no more than one.
+        // Install all unit files in one batch, because systemd takes as long for many files as for one.
         let writes = steps.iter().filter_map(|step| match step {
             UnitStep::Write { unit, hash, generation, stop_within } => {
                 Some((unit, hash, *generation, *stop_within))
@@ -110,7 +110,7 @@ impl UnitDriver {
         else {
             return;
         };
-        // A timestamp of 0 also counts, because systemd forgets the stop time when it unloads a unit.
+        // Include units with a stop time of 0, because systemd forgets the stop time when it unloads a unit.
         let stopped_with_guard = |unit: &UnitName| {
             let status = self.statuses.get(unit).filter(|status| !status.is_running());
             status.is_some_and(|status| {

@@ -18,11 +18,11 @@ use super::UnitDriver;
 use super::jobs::{DriverTaskResult, FetchOutcome, RunningJob, TASK_PANIC_MESSAGE};
 use super::problems::ProblemKind;
 
-/// Delay before a rejected Quadlet or a failed pull is tried again. Registries limit the rate of requests. A new request
-/// for the unit ends the delay.
+/// Delay before a rejected Quadlet or a failed image pull is retried. The delay is long because image registries limit
+/// the request rate. A new user request for the unit skips the delay.
 const CONTAINER_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// A Quadlet that is ready to be installed. Unlike an ordinary text, it is valid for one unit only.
+/// A Quadlet that has been converted to a service for one specific unit, and is ready to be installed.
 pub(super) struct ConvertedQuadlet {
     /// Hash of `source`.
     pub hash: String,
@@ -30,8 +30,8 @@ pub(super) struct ConvertedQuadlet {
     pub service: String,
 }
 
-/// The fetch of a new version while the old one runs. It may include a pull, which can take minutes. The driver keeps
-/// it after a failure, until the next attempt.
+/// A fetch of a unit's new version while the old version runs. It may include an image pull, which can take minutes.
+/// After a failure, the driver keeps this value until the next attempt.
 pub(super) struct UpdateFetch {
     hash: String,
     cancel: CancellationToken,
@@ -41,7 +41,7 @@ impl UnitDriver {
     pub(super) fn spawn_fetch(&mut self, unit: UnitName, hash: String) {
         let (client, name) = (self.context.client.clone(), unit.clone());
         let (systemd, files) = (self.context.systemd.clone(), self.context.files.clone());
-        // Without a running version, the service pulls its own images. That saves a podman command at each failover.
+        // Pull images in advance only for an update. Otherwise the service pulls them, which saves a podman command.
         let is_update = self.managed.get(&unit).is_some_and(|installed| installed.hash != hash)
             && self.statuses.get(&unit).is_some_and(UnitStatus::is_running);
         let cancel = CancellationToken::new();
@@ -71,8 +71,8 @@ impl UnitDriver {
         self.track_job(name, RunningJob { number, is_start: false, missing_target: None, task });
     }
 
-    /// Cancels the pulls of versions that are no longer to be started, and forgets their errors, so that a rollback or a
-    /// stop does not wait for them.
+    /// Cancels the image pulls for unit versions that are no longer wanted, and clears their errors. A rollback or a
+    /// stop then does not wait for those pulls.
     pub(super) fn cancel_obsolete_fetches(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
         self.update_fetches.retain(|unit, fetch| {
             let is_wanted = matches!(
@@ -93,7 +93,7 @@ impl UnitDriver {
             && self.update_fetches.remove(&unit).is_some()
             && self.problems.error_message(&unit).is_some_and(|it| it.ends_with(OLD_VERSION_KEPT_SUFFIX))
         {
-            // Otherwise the error of an earlier attempt would be published until the new version has started.
+            // Clear the earlier attempt's error, which would otherwise be published until the new version has started.
             self.problems.forget(&unit);
         }
         let (kind, problem) = match outcome {

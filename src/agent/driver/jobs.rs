@@ -36,7 +36,7 @@ pub(super) enum DriverTaskResult {
         start: bool,
         ended: JobReport,
     },
-    /// The last journal lines of a unit that has failed or ended, and their [`UnitDriver::output_id`].
+    /// The last journal lines of a unit that has failed or exited, and the [`UnitDriver::output_id`] of that exit.
     FailureOutput {
         unit: UnitName,
         output_id: u64,

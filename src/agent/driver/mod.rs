@@ -107,8 +107,8 @@ pub struct UnitDriver {
     retry_times: BTreeMap<UnitName, Instant>,
     problems: UnitProblems,
     pending_moves: PendingMoves,
-    /// Last journal lines of each unit that has failed or ended, with their [`Self::output_id`]. The lines are `None`
-    /// while they are being read.
+    /// For each unit that has failed or exited: the [`Self::output_id`] of that exit, and the last journal lines. The
+    /// lines are `None` while they are being read.
     failure_output: BTreeMap<UnitName, (u64, Option<Vec<String>>)>,
     journal_permits: Arc<Semaphore>,
     jobs: JoinSet<DriverTaskResult>,
@@ -231,8 +231,8 @@ impl UnitDriver {
         if !holds_id {
             retry_at = retry_at.or(Some(now + RETRY_DELAY));
         }
-        // Do this without a registration too. Otherwise the first state published after an outage would report an
-        // interrupted run as complete, and the scheduler would not repeat it.
+        // Call this even while the machine is unregistered. Otherwise the first state published after an outage would
+        // report an interrupted run as complete, and the scheduler would not repeat the run.
         self.restart_after_guard_failure();
         if let Some(desired) = desired.filter(|_| holds_id) {
             // Stop retrying units that are neither assigned nor installed here.

@@ -9,8 +9,9 @@ use crate::model::{job, unitfile};
 use crate::systemd::journal::process_output_since;
 
 impl UnitDriver {
-    /// Returns a number that identifies how `unit` last ended, if its state may need output lines. This is the time of a
-    /// failure, or the placement generation of a started service that has exited.
+    /// Returns an id for the latest exit of `unit`, used to read the output of each exit only once. For a failed unit,
+    /// the id is the time of the failure. For a unit that was started and is now inactive, it is the placement
+    /// generation. Returns `None` in all other states.
     pub(super) fn output_id(&self, unit: &UnitName) -> Option<u64> {
         let (status, installed) = (self.statuses.get(unit)?, self.managed.get(unit)?);
         let started =
@@ -31,9 +32,9 @@ impl UnitDriver {
         let path = self.context.files.unit_path(unit);
         let entries = unitfile::parse(&std::fs::read_to_string(&path).ok()?).ok()?;
         let file = std::fs::metadata(&path).ok().filter(|_| !job::schedule_entries(&entries).is_empty())?;
-        // Each run has a new placement generation, so the agent writes the file just before the run.
+        // The agent rewrites the unit file just before each run, so the file's mtime marks the start of the run.
         let since_us = file.mtime() * 1_000_000 + file.mtime_nsec() / 1000;
-        // podman logs its own events, and each line of the container a second time.
+        // A container's journal needs filtering, because podman adds its own events and duplicates each output line.
         let is_container = entries.iter().any(|entry| &*entry.section == "X-Container");
         let unit = unit.clone();
         Some(async move { process_output_since(&unit, since_us, is_container).await })

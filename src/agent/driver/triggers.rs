@@ -105,7 +105,7 @@ impl UnitDriver {
             let UnitAssignment::Assigned { hash, request, .. } = assignment else { return None };
             let installed = self.managed.get(socket)?;
             let completed = installed.completed.as_ref();
-            // An old version of the socket runs until the new one is fetched, and then has to start again.
+            // A running socket still has a start pending if its installed file is outdated.
             let keeps_running =
                 installed.hash == *hash && self.statuses.get(socket).is_some_and(UnitStatus::is_running);
             let is_pending = request.launched

@@ -28,7 +28,7 @@ pub(in crate::agent) struct AdoptionObserver {
     client: Client,
     systemd: Systemd,
     me: MachineId,
-    /// `since` of this agent's machine info.
+    /// The `since` timestamp in this agent's machine info. It identifies the agent process that wrote a report.
     agent_since: String,
     presence_ttl: Duration,
     id_claim: MachineIdClaim,
@@ -98,7 +98,8 @@ impl AdoptionObserver {
     }
 
     /// Reads the state of the adopted units and adds their heartbeats to `wanted`. Returns false until the adoption
-    /// records have loaded. The caller must not write heartbeats then, or an agent restart would delete these.
+    /// records have loaded. Until then the caller must not write heartbeats, because it would delete the existing
+    /// heartbeat keys of the adopted units.
     pub(super) async fn observe(
         &mut self,
         wanted: &mut BTreeMap<String, DesiredHeartbeat>,
@@ -173,7 +174,8 @@ impl AdoptionObserver {
         self.stored_reports.is_some()
     }
 
-    /// Returns false, without writing, if this machine's registration may have expired.
+    /// Updates this machine's reports in the store from `stored` to `wanted`. Returns false, without writing, if this
+    /// machine's registration may have expired.
     async fn write_reports(
         &self,
         stored: Option<BTreeMap<String, String>>,

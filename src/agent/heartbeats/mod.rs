@@ -287,7 +287,7 @@ impl UnitHeartbeatSender {
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot read the state of local units; their heartbeats may expire");
-                // An unknown state lets the heartbeat expire instead of deleting it.
+                // With an unknown active state, a heartbeat key is left to expire and is not deleted at once.
                 let unknown = |(unit, state)| (unit, UnitState { active: String::new(), ..state });
                 let all = self.host_units.iter().map(|unit| (unit.clone(), report::unknown_state("")));
                 all.chain(before.into_iter().map(unknown)).collect()
@@ -393,7 +393,7 @@ impl UnitHeartbeatSender {
         keys: &mut HeartbeatKeys,
         wanted: &BTreeMap<String, DesiredHeartbeat>,
     ) -> bool {
-        // Taken before the writes, so that their latency is not added to the refresh interval.
+        // Read the clock before the writes, so that their latency is not added to the refresh interval.
         let now = self.epoch.elapsed();
         let writes = keys.plan_writes(wanted, now);
         if writes.is_empty() {

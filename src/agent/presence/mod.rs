@@ -111,7 +111,7 @@ impl MachinePresence {
                 registration.states,
                 registration.info_index,
             );
-            // A separate task, so that publishing cannot delay a refresh.
+            // Refresh in a separate task, so that publishing unit states cannot delay a refresh.
             let mut refresh_task = AbortOnDropHandle::new(tokio::spawn(refresher.run()));
             let cause = tokio::select! {
                 () = stop.cancelled() => {
@@ -190,7 +190,7 @@ impl MachinePresence {
     /// Registers this machine by creating its directory in the store. If the directory already exists and no other
     /// machine owns it, reuses the directory.
     async fn register(&mut self) -> Result<MachineRegistration, DuplicateMachineId> {
-        // The first record must have the version, or the scheduler would move this machine's containers away.
+        // Include podman's version from the start, or the scheduler would move this machine's containers away.
         self.info.podman = self.podman.version().await;
         let mut backoff = Backoff::for_ttl_refresh(self.ttl);
         let outage_log = LogThrottle::log_once_until_reset();

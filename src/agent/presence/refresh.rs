@@ -38,7 +38,7 @@ impl PresenceRefresher {
     /// description of the cause.
     pub async fn run(self) -> &'static str {
         let refresh = refresh_options(self.ttl);
-        // Counted from when the last refresh was sent, so that latency is not added to the interval.
+        // Count the interval from when the last refresh was sent, so that latency is not added to it.
         let mut refresh_at = *self.valid_until.borrow() - (self.ttl - self.ttl / 3);
         let mut backoff = Backoff::for_ttl_refresh(self.ttl);
         let outage_log = LogThrottle::log_once_until_reset();

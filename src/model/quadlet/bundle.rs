@@ -1,7 +1,7 @@
 //! Stores a `.container` file and its companion files as one text, so that one hash identifies a version of them all.
 //!
-//! The text is the `.container` file, followed by the sections of each companion file. Their names begin with the
-//! file's name: `[Volume]` of `data.volume` becomes `[data.volume/Volume]`.
+//! The text is the `.container` file, followed by the sections of each companion file. Each of those section names
+//! is prefixed with its file name: `[Volume]` of `data.volume` becomes `[data.volume/Volume]`.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,7 @@ impl QuadletFiles {
         Ok(Some(files))
     }
 
-    /// Returns the entries of all files, each with the name of its companion file, if it is in one.
+    /// Returns the entries of all files, each with its companion file's name, or `None` for the `.container` file.
     pub(super) fn entries(&self) -> impl Iterator<Item = (Option<&str>, &UnitFileEntry)> {
         let companions = self
             .companions
@@ -55,7 +55,7 @@ impl QuadletFiles {
         self.container.iter().map(|entry| (None, entry)).chain(companions)
     }
 
-    /// Returns the names of the companion files that any of the files refers to.
+    /// Returns the `.volume`, `.network` and `.image` file names that the entries refer to.
     pub(super) fn references(&self) -> impl Iterator<Item = &str> {
         self.entries()
             .filter_map(|(_, entry)| referenced_source(entry))
@@ -68,7 +68,7 @@ pub fn is_companion_file(name: &str) -> bool {
     main_section(name).is_some()
 }
 
-/// Returns the section that describes the object of a companion file, such as `Volume` for `data.volume`.
+/// Returns the main section name for a Quadlet file, such as `Volume` for `data.volume`.
 pub(super) fn main_section(file: &str) -> Option<&'static str> {
     COMPANION_KINDS.iter().find(|(suffix, _)| file.ends_with(suffix)).map(|(_, section)| *section)
 }
@@ -95,8 +95,8 @@ pub(super) fn referenced_source(entry: &UnitFileEntry) -> Option<&str> {
     (!source.starts_with(['/', '%'])).then_some(source)
 }
 
-/// Appends the companion files that a Quadlet text names and does not yet contain. `read` returns the text of a file,
-/// or `None` if there is no such file. Any other text is returned unchanged.
+/// Appends to a Quadlet text the `.volume`, `.network` and `.image` files that it refers to and does not yet contain.
+/// `read` returns the text of such a file, or `None` if it is missing. An ordinary unit file is returned unchanged.
 ///
 /// # Errors
 /// A companion file cannot be read or parsed. A missing file is reported later, by [`super::check`].
@@ -120,8 +120,8 @@ pub fn bundle(
     Ok(text)
 }
 
-/// Returns a service file with the same lines as the Quadlet text, so that systemd-analyze(1) can check the sections
-/// that belong to systemd.
+/// Converts a Quadlet text to a service file that systemd-analyze(1) can check. Podman's sections are renamed so that
+/// systemd ignores them, and the line numbers stay the same.
 pub fn text_for_analysis(text: &str) -> String {
     let is_podmans =
         |section: &str| matches!(section, "Container" | "Quadlet") || split_section_name(section).is_some();

@@ -36,7 +36,7 @@ pub fn check(unit: &UnitName, text: &str) -> Result<(), String> {
     for (file, entry) in files.entries() {
         let place = file.map_or_else(|| format!("line {}", entry.line), Into::into);
         if has_registry_password(entry) {
-            // Do not quote the value.
+            // Leave the value out of the message, because it contains a password.
             return Err(format!(
                 "{place}: {}= would put a registry password into the store; name an auth file on the machines \
                  instead (see `muster help containers`)",
@@ -133,7 +133,8 @@ fn key_problem(unit: &UnitName, entry: &UnitFileEntry, stops_on_partition: bool)
     }
 }
 
-/// Rejects a setting that needs the companion file to be a service of its own.
+/// Returns an error message if a `.volume`, `.network` or `.image` file has an unsupported setting. These files run as
+/// part of the container's service, so most of their `[Unit]` and `[Service]` settings cannot apply.
 fn companion_problem(file: &str, entry: &UnitFileEntry) -> Option<String> {
     let key = entry.key.as_str();
     let is_supported = match &*entry.section {

@@ -15,17 +15,17 @@ use crate::model::unitfile::{self, UnitFileEntry};
 /// Number of stop commands that the generator adds to a container's service: `ExecStop=` and `ExecStopPost=`.
 pub const GENERATED_STOP_COMMANDS: usize = 2;
 
-/// Time after which a pull that precedes an update is given up.
+/// Timeout of the image pull that runs before a container is updated.
 pub const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// End of the error in the state of a running container whose new version cannot be converted or pulled.
+/// Suffix of the error message that is reported if a running container's new version cannot be converted or pulled.
 pub const OLD_VERSION_KEPT_SUFFIX: &str = "; the previous version keeps running";
 
 /// `[Unit]` keys that are copied from a container's `.volume`, `.network` and `.image` files to its service.
 pub(super) const DEPENDENCY_KEYS: [&str; 4] = ["After", "Requires", "RequiresMountsFor", "Wants"];
 
-/// Keys of `[Service]` that give podman its environment and credentials. The container's service takes them over from
-/// its companion files, and the pull service from the container's service.
+/// `[Service]` keys that give podman its environment and credentials. They are copied from the `.volume`, `.network`
+/// and `.image` files to the container's service, and from there to the service that pulls the images.
 pub(super) const ENVIRONMENT_KEYS: [&str; 6] = [
     "Environment",
     "EnvironmentFile",
@@ -39,12 +39,12 @@ pub(super) const ENVIRONMENT_KEYS: [&str; 6] = [
 const PULL_FLAGS: [&str; 7] =
     ["--arch", "--authfile", "--cert-dir", "--decryption-key", "--os", "--platform", "--variant"];
 
-/// Lines that pass the variables of the agent's drop-in on to the container.
+/// Quadlet lines that forward the environment variables set by the agent into the container.
 const FORWARDED_VARIABLES: &str =
     "[Container]\nPodmanArgs=--env MUSTER_GENERATION --env MUSTER_MACHINE --env MUSTER_ENDPOINTS\n";
 
-/// Lines that make SIGTERM a clean end, as it is for other services that are not oneshots. Podman reports the signal as
-/// exit status 143.
+/// Unit file lines that make systemd treat a container's exit on SIGTERM as a success, as it does for ordinary
+/// services. Podman reports that signal as exit status 143.
 const CLEAN_SIGTERM: &str = "[Service]\nSuccessExitStatus=143\n";
 
 /// The result of converting a Quadlet for one unit.
@@ -84,7 +84,7 @@ impl QuadletFiles {
         self.companions.iter().map(companion).chain([(super::file_name(unit), container)]).collect()
     }
 
-    /// Combines the services that the generator wrote, given by name, into the service of `unit`.
+    /// Merges the services that podman's generator wrote into one service for `unit`.
     ///
     /// # Errors
     /// A service is missing or does not have the expected form.
@@ -101,7 +101,7 @@ impl QuadletFiles {
         let policy = unquoted_value(&self.container, "Container", "Pull").unwrap_or("missing");
         let (mut entries, mut pulls) = (Vec::new(), Vec::new());
         let mut companions: Vec<_> = self.companions.iter().collect();
-        // A volume may be made from an image.
+        // Process `.image` files first, because a volume may be created from an image.
         companions.sort_by_key(|(name, _)| !name.ends_with(".image"));
         for (name, source) in companions {
             let service = read(&companion_service_name(name))?;
@@ -109,7 +109,7 @@ impl QuadletFiles {
             let image = last_value(source, "Image", "ImageTag").or(last_value(source, "Image", "Image"));
             if let Some(image) = image {
                 let podman = podman_prefix(&command, " image pull ")?;
-                // `Pull=never` restricts only `podman run`. With `Policy=`, podman decides whether to pull.
+                // With `Policy=`, always run the pull and let podman decide. `Pull=never` affects only `podman run`.
                 let policy = match last_value(source, "Image", "Policy") {
                     Some(_) => "always",
                     None if policy == "never" => "missing",
@@ -143,8 +143,8 @@ impl QuadletFiles {
         })
     }
 
-    /// Removes references to the generator's input and to the companions' services from an entry, because neither is
-    /// installed. Returns false if nothing remains of the entry.
+    /// Removes from `entry` all references to the Quadlet source files and to the generated volume, network and image
+    /// services, because none of them is installed. Returns false if the entry is then empty.
     fn detach_from_generator(&self, entry: &mut UnitFileEntry) -> bool {
         let is_companion =
             |word: &str| self.companions.keys().any(|name| companion_service_name(name) == word);
@@ -195,8 +195,8 @@ fn podman_prefix<'a>(command: &'a str, subcommand: &str) -> Result<&'a str, Stri
     prefix.ok_or_else(|| format!("podman's generator wrote a command without \"{}\"", subcommand.trim()))
 }
 
-/// Returns a command line that runs `pull` as the value of `Pull=` demands. `podman pull` of podman 5.4 has no flag for
-/// that.
+/// Wraps the command line `pull` in a shell script that implements the `Pull=` value `policy`. The wrapper is needed
+/// because `podman pull` has no policy flag in podman 5.4.
 fn apply_pull_policy(policy: &str, podman: &str, image: &str, pull: &str) -> String {
     let exists = format!("{podman} image exists \"$$0\"");
     let script = match policy {

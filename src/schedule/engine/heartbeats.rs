@@ -37,13 +37,14 @@ impl ActiveScheduler<'_> {
             return None;
         }
         cluster.starting.extend(waiting);
-        // `cluster` becomes the cached state, and these marks must not outlast this round.
+        // Invalidate the cache, so that the entries just added to `cluster.starting` do not survive this round.
         self.cache.invalidate();
         Some(Instant::now() + SLOT_POLL_INTERVAL)
     }
 }
 
-/// `heartbeats` holds the heartbeats that are not stored below their machines.
+/// Looks up the state and heartbeat of `unit` on machine `id`. The heartbeat may be in either `machines`
+/// (`/muster/machines`) or `heartbeats` (`/muster/heartbeats`).
 pub(super) fn read_report(
     machines: &DirectoryTree,
     heartbeats: &DirectoryTree,

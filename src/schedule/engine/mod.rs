@@ -286,7 +286,7 @@ impl<'a> ActiveScheduler<'a> {
         let wait =
             retry::failed_unit_retries(cluster).map(|retry| retry.backoff.max(MIN_SCHEDULING_DELAY)).min();
         let next = next.into_iter().chain(wait.map(|wait| Instant::now() + wait)).min();
-        // The member list cannot be watched.
+        // Poll the store's member list, because it cannot be watched.
         let members = snapshot.runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
         let next = [recheck_at, retry, next, rebalance_at, updates_at, healthy_at, slots, members]
             .into_iter()
@@ -294,7 +294,7 @@ impl<'a> ActiveScheduler<'a> {
             .min();
         self.incremental_planner =
             if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
-        // A job that waits for its time does not disable the incremental planner.
+        // Add `jobs_at` only now, so that a job's future due time does not disable the incremental planner.
         next.into_iter().chain(jobs_at).min()
     }
 

@@ -17,15 +17,15 @@ use crate::schedule::updates::{self, ReplicaReport, ReplicaTimers, UpdatePlan};
 
 /// Time between two checks of an update's heartbeats and timers.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Replaces [`POLL_INTERVAL`] while all updates wait for a user.
+/// Time between two checks of updates while all of them wait for a user. It is used instead of [`POLL_INTERVAL`].
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// State that the scheduler keeps only while an update is unfinished.
 #[derive(Default)]
 pub(super) struct RunningUpdates {
-    /// Timers by template and the generation of its record.
+    /// Replica timers for each update, keyed by the template's name and the generation of its record.
     timers: BTreeMap<(UnitName, u64), ReplicaTimers>,
-    /// The heartbeats that are not stored below their machines.
+    /// Local copy of `/muster/heartbeats`, which holds the heartbeats that have their own TTL.
     heartbeats: Option<Mirror>,
 }
 
@@ -38,7 +38,7 @@ impl ActiveScheduler<'_> {
     ) -> Option<Instant> {
         let is_unfinished = !updates::unfinished_updates(cluster).is_empty();
         let retry_at = Some(Instant::now() + POLL_INTERVAL);
-        // After a store outage, missing states and heartbeats say nothing about a version.
+        // Pause updates after a store outage, because healthy replicas may then lack states and heartbeats.
         if !is_unfinished || !cluster.may_declare_dead {
             self.updates = RunningUpdates::default();
             if is_unfinished {
@@ -63,7 +63,7 @@ impl ActiveScheduler<'_> {
         is_unfinished.then(|| Instant::now() + IDLE_POLL_INTERVAL)
     }
 
-    /// Returns `None` until the heartbeats have loaded.
+    /// Plans the next steps of all updates. Returns `None` if the heartbeats are needed but have not loaded yet.
     fn plan_updates(&mut self, cluster: &ClusterState, needs_heartbeats: bool) -> Option<UpdatePlan> {
         let RunningUpdates { timers, heartbeats } = &mut self.updates;
         let now = self.scheduler.epoch.elapsed();

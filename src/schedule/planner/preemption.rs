@@ -18,7 +18,8 @@ use crate::schedule::budget::budget_members;
 use crate::schedule::cluster::ClusterState;
 use crate::schedule::finished;
 
-/// Maximum number of units for which one plan frees room. Each search visits the units of all full machines.
+/// Maximum number of units that may preempt others in one plan. The limit bounds the planning time, because each search
+/// for victims examines the units on all full machines.
 const MAX_PREEMPTIONS_PER_PLAN: usize = 16;
 
 /// The state of all preemption searches in one plan.
@@ -29,13 +30,14 @@ pub struct Preemptor<'a> {
     victims: Vec<usize>,
     budgets: OnceCell<Vec<BudgetAllowance<'a>>>,
     colocated: OnceCell<BTreeSet<&'a UnitName>>,
-    /// Searches without a result, so that replicas do not repeat them. Each value explains the failure.
+    /// Cache of the searches that found no victims, each with the reason. Replicas with the same inputs reuse the
+    /// result.
     failed_searches: BTreeMap<SearchKey, String>,
     /// For each unit that has found no victims, the reason.
     pub obstacles: BTreeMap<usize, String>,
 }
 
-/// The inputs on which the failure of a search depends.
+/// Cache key for a failed search for preemption victims. It holds all inputs that affect the result.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct SearchKey {
     claim: ResourceAmounts,
@@ -48,15 +50,15 @@ struct SearchKey {
 
 struct BudgetAllowance<'a> {
     name: &'a str,
-    /// Members whose loss counts against `remaining`.
+    /// The budget's members that are currently available. Preempting one of them counts against `remaining`.
     available: BTreeSet<String>,
     /// Number of further members that may become unavailable.
     remaining: usize,
 }
 
 impl<'a> Preemptor<'a> {
-    /// Chooses a machine for an unplaced unit that fits nowhere, and returns it with the units that must leave it. The
-    /// machine takes no other unit in this plan.
+    /// Chooses units to preempt so that the unplaced `unit` fits on a machine. Returns that machine and the victims. No
+    /// other unit is placed on the machine in this plan.
     pub fn free_room_for(&mut self, planner: &mut Planner<'a>, unit: usize) -> Option<(usize, Vec<usize>)> {
         let planned = &planner.units[unit];
         let options = &planned.record.options.resources;
@@ -67,7 +69,7 @@ impl<'a> Preemptor<'a> {
         if !may_preempt {
             return None;
         }
-        // Room is the last rule, so these machines meet all other rules.
+        // The CPU and memory rule is checked last, so the machines that it excludes meet all other rules.
         let mut full = MachineSet::default();
         for (rule, machines) in
             planner.apply_rules(unit, &planner.machines.schedulable, PlacementKind::New).excluded
@@ -104,7 +106,8 @@ impl<'a> Preemptor<'a> {
         }
     }
 
-    /// Prefers the machine whose most important victim has the lowest priority, and then the one with the fewest victims.
+    /// Chooses one of the `full` machines and the units to preempt on it. Prefers the machine whose highest victim
+    /// priority is lowest, and then the machine with the fewest victims.
     fn search(
         &self,
         planner: &Planner<'a>,
@@ -138,7 +141,7 @@ impl<'a> Preemptor<'a> {
         })
     }
 
-    /// Returns units on `machine` that together free enough room, and of which none is superfluous.
+    /// Returns a minimal set of units to preempt on `machine` so that `unit` fits there.
     ///
     /// # Errors
     /// There are no such units. The value names a budget if the search would have succeeded without budgets.
@@ -174,7 +177,7 @@ impl<'a> Preemptor<'a> {
         if !is_enough(&victims) {
             return Err(blocking_budget);
         }
-        // A large victim can make earlier ones unnecessary. Spare the most important ones first.
+        // Drop victims that later, larger ones have made unnecessary, starting with the highest priority.
         for position in (0..victims.len()).rev() {
             let spared = victims.remove(position);
             if !is_enough(&victims) {
@@ -184,11 +187,12 @@ impl<'a> Preemptor<'a> {
         Ok(victims)
     }
 
-    /// Returns the units on `machine` that `unit` may preempt: by ascending priority, then stopped ones, then the most
-    /// recently placed. Units that `MachineOf=` links are exempt, because their partners would have to stop too.
+    /// Returns the units on `machine` that `unit` may preempt, lowest priority first. Within a priority, stopped units
+    /// come first, then the most recently placed. Omits units linked by `MachineOf=`, because the linked units would
+    /// have to stop too.
     fn candidates_on(&self, planner: &Planner<'a>, unit: usize, machine: usize) -> Vec<usize> {
         let colocated = self.colocated.get_or_init(|| finished::colocated_units(planner.cluster));
-        // An update that raises `Priority=` must not stop the old replicas beyond `MaxUnavailable=`.
+        // Replicas of one template never preempt each other, or an update could exceed `MaxUnavailable=`.
         let template = updated_template(&planner.units[unit]);
         let may_give_way = |other: &usize| {
             let other = &planner.units[*other];

@@ -7,8 +7,8 @@ use crate::schedule::claims;
 use crate::schedule::constraints::UnmetConstraint;
 
 impl Planner<'_> {
-    /// Returns how much of a resource `machine` lacks for an unplaced unit. The unit may reuse the room of its old copy,
-    /// and lacks nothing if it claims no more than that copy.
+    /// Returns how much more of `resource` would have to be free on `machine` for the unplaced `unit` to fit. If the
+    /// unit is still on that machine from an earlier placement, only the increase of its claim must fit.
     pub(super) fn shortfall(&self, unit: usize, machine: usize, resource: Resource) -> i128 {
         let planned = &self.units[unit];
         let growth =
@@ -33,7 +33,8 @@ impl Planner<'_> {
         lacking.iter().fold(self.room.known.clone(), |machines, lacking| machines.difference(lacking))
     }
 
-    /// Describes the lack of room on `machines` with the numbers of the machine that has the most.
+    /// Builds the error for `machines` that all have too little of `resource`. The error quotes the amounts of the
+    /// machine with the most free.
     pub(super) fn lack_of_room(
         &self,
         resource: Resource,
@@ -72,7 +73,7 @@ impl Planner<'_> {
         let machine = planned.machines.first()?;
         let (free, admitted) = (self.room.free[machine]?, planned.stored?.claim);
         let is_outgrown = |it: Resource| planned.claim().get(it) > admitted.get(it) && free.get(it) < 0;
-        // A scheduler of an older release assigns units without recording their claims. Those units stay too.
+        // Keep a unit whose file is already assigned: older schedulers assigned units without recording claims.
         let must_leave = Resource::ALL.into_iter().any(is_outgrown)
             && !claims::is_assigned(cluster, id, planned.name, &planned.record.hash)
             && !cluster.is_finished(planned.name)

@@ -12,13 +12,13 @@ pub(super) struct RoomIndex {
     pub known: MachineSet,
     /// Free amounts by machine index; `None` for a machine that is not in `known`.
     pub free: Vec<Option<FreeAmounts>>,
-    /// For each resource, the amounts that units claim in ascending order, each with the machines that have at least
-    /// that much free. A lookup therefore never visits the machines.
+    /// For each resource, the claimed amounts in ascending order, each with the set of machines that have at least that
+    /// much free. This lets a lookup avoid iterating over the machines.
     thresholds: [Vec<(u64, MachineSet)>; 2],
 }
 
 impl RoomIndex {
-    /// Creates the index for empty machines. It can answer only for the amounts in `claims`.
+    /// Creates the index with all machines empty. Later lookups must use only amounts that appear in `claims`.
     pub fn new(machines: &[&MachineState], claims: impl Iterator<Item = ResourceAmounts> + Clone) -> Self {
         let free: Vec<_> =
             machines.iter().map(|machine| machine.allocatable.as_ref().map(FreeAmounts::new)).collect();

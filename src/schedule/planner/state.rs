@@ -42,7 +42,8 @@ pub struct PlannedUnit<'a> {
     pub machines: MachineSet,
     /// Index of the unit's template in `Planner::templates`, or `None` if the unit is not an instance of a template.
     template_index: Option<usize>,
-    /// Machines that report a copy of the unit. Such a copy takes `copy_claim` until the unit is placed on that machine.
+    /// Machines that report a state for the unit. On each of them, the unit uses the CPU and memory in `copy_claim`,
+    /// unless the plan places it there.
     pub(super) copies: MachineSet,
     pub(super) copy_claim: ResourceAmounts,
 }
@@ -192,7 +193,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Frees the room of an unplaced unit's copies, as if they had stopped.
+    /// Frees the CPU and memory that an unplaced unit still uses on its previous machines, as if it had stopped there.
     pub fn remove_copies(&mut self, unit: usize) {
         let planned = &mut self.units[unit];
         for machine in std::mem::take(&mut planned.copies).iter() {

@@ -103,7 +103,7 @@ pub(in crate::schedule) fn plan_updates(
         plan.is_advancing |= next.phase != UpdatePhase::Canary
             && !request.paused
             && record.desired == DesiredUnitState::Launched;
-        // A new phase is stored before any step follows from it.
+        // Take no steps in a round that changes the phase: the new phase must be stored first.
         if (next.phase, next.surge) == (progress.phase, progress.surge) {
             plan.steps.extend(steps);
         }
@@ -114,7 +114,7 @@ pub(in crate::schedule) fn plan_updates(
     plan
 }
 
-/// Returns the progress of an update that has just been requested. `before` is that of the previous update.
+/// Returns the initial progress record of a newly requested update. `before` is the previous update's record.
 fn first_progress(
     record: &UnitRecord,
     request: &UpdateRequest,
@@ -142,7 +142,7 @@ struct Update<'a> {
     request: &'a UpdateRequest,
     progress: &'a UpdateProgress,
     regular: Vec<Replica>,
-    /// The replicas of `MaxSurge=`.
+    /// The temporary replicas that `MaxSurge=` adds.
     extra: Vec<Replica>,
 }
 
@@ -232,7 +232,7 @@ impl Update<'_> {
         steps
     }
 
-    /// Returns why the update cannot proceed if it depends on extra replicas that cannot exist.
+    /// Returns an error message if the update needs the extra replicas of `MaxSurge=`, but they cannot be created.
     fn surge_obstacle(&self) -> Option<String> {
         let needs_surge = self.policy().max_unavailable(self.count()) == 0 && self.progress.surge > 0;
         (needs_surge && self.extra.is_empty()).then(|| {
@@ -250,7 +250,7 @@ impl Update<'_> {
         let is_settled = |it: &Replica| it.version == stable && !it.is_withdrawn;
         if !self.regular.iter().all(is_settled) {
             let max_unavailable = self.policy().max_unavailable(count).max(1) as usize;
-            // Waiting for replicas that do not run even with the stable version would never end.
+            // Do not wait for replicas that fail even with the stable version, because they may never recover.
             let broken =
                 self.regular.iter().filter(|it| it.version == stable && it.failure().is_some()).count();
             let is_paused = self.request.paused && next.phase == UpdatePhase::Done;
@@ -280,7 +280,8 @@ impl Update<'_> {
         Steps::new()
     }
 
-    /// Returns whether a replica serves requests. A copy of the new version counts only once it is verified.
+    /// Returns whether a replica counts as available. A replica with the new version counts only after it has been
+    /// healthy for `UpdateHealthy=`.
     fn is_available(&self, replica: &Replica) -> bool {
         let needs_verification = replica.version == self.request.id
             && matches!(self.progress.phase, UpdatePhase::Running | UpdatePhase::Canary);
@@ -305,7 +306,7 @@ impl Update<'_> {
             if replica.version == version {
                 return replica.is_withdrawn.then_some(UpdateStep::Restore);
             }
-            // A withdrawn copy may still run while its machine pulls the image of a version that is now replaced.
+            // The replica may still run an older, withdrawn file while its machine pulls the next image.
             let keeps_withdrawn =
                 replica.runs_withdrawn_copy && replica.withdrawn_hash.as_ref() != Some(hash);
             let restart = UpdateStep::Switch { version, restarts: true, keeps_withdrawn };
@@ -316,7 +317,7 @@ impl Update<'_> {
                 return replica.is_drained.then_some(restart);
             }
             let is_available = self.is_available(replica);
-            // Until its machine has handled the latest request, budgets count the replica as down and would not protect it.
+            // Wait for the machine to handle the latest request. Until then, budgets see the replica as down.
             let is_unprotected = is_available && !replica.has_latest_request;
             if limits.max_new_steps == 0
                 || is_unprotected

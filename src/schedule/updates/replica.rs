@@ -9,7 +9,8 @@ use crate::model::update_policy::UpdatePolicy;
 use crate::schedule::cluster::ClusterState;
 use crate::schedule::first_seen::FirstSeenTracker;
 
-/// Time that an agent gets to delete a withdrawn copy's heartbeat. Agents of version 0.1 never do.
+/// Maximum time to wait for an agent to delete the heartbeat of a replica that is leaving service discovery. The limit
+/// is needed because agents of version 0.1 never delete it.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The stored state and heartbeat of a replica on the machine where it is placed.
@@ -25,13 +26,13 @@ pub(super) enum ReplicaHealth {
     Healthy,
     /// The replica is not placed or has not finished starting.
     Pending(String),
-    /// The replica has a problem that may pass.
+    /// The replica has a problem that may be temporary.
     Unhealthy(String),
     Failed(String),
 }
 
 impl ReplicaHealth {
-    /// Returns a phrase that continues the replica's name, such as "is starting".
+    /// Returns the text that follows the replica's name in a message, such as "is starting".
     pub fn cause(&self) -> &str {
         match self {
             Self::Healthy => "is healthy",
@@ -48,15 +49,15 @@ pub(super) struct Replica {
     pub is_placed: bool,
     pub health: ReplicaHealth,
     pub has_heartbeat: bool,
-    /// The copy of the replica's current version has been told to leave service discovery.
+    /// Whether the update has taken the replica's current version out of service discovery.
     pub is_withdrawn: bool,
-    /// Hash of the unit file whose copy has been told to leave service discovery.
+    /// Hash of the unit file with which the replica must stay out of service discovery, if any.
     pub withdrawn_hash: Option<String>,
     /// The machine still reports the unit file `withdrawn_hash`.
     pub runs_withdrawn_copy: bool,
     /// The machine has handled the latest generation of the template's record.
     pub has_latest_request: bool,
-    /// The withdrawn copy has been out of service discovery for `UpdateDrain=`.
+    /// Whether the replica has been out of service discovery for `UpdateDrain=`, so that it may be stopped.
     pub is_drained: bool,
     /// The replica has been healthy for `UpdateHealthy=`.
     pub is_verified: bool,
@@ -64,7 +65,7 @@ pub(super) struct Replica {
     pub exceeded_limit: Option<Duration>,
 }
 
-/// A condition of a replica whose duration matters.
+/// A replica condition whose duration the scheduler measures during an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum TimedCondition {
     Healthy { main_pid: Option<u32> },
@@ -142,7 +143,8 @@ impl ReplicaTimers {
 }
 
 impl Replica {
-    /// Returns `None` for an instance that has a record of its own, or one that cannot be read.
+    /// Determines a replica's state. Returns `None` if `unit` is not a replica because it has its own stored record, or
+    /// if its record is invalid.
     fn new(cluster: &ClusterState, unit: &UnitName, report: &ReplicaReport) -> Option<Self> {
         let record = cluster.units.get(unit).filter(|_| !cluster.unreadable_units.contains(unit))?;
         let placement = cluster.placements.get(unit);
@@ -170,7 +172,8 @@ impl Replica {
         })
     }
 
-    /// Returns why the replica makes an update to its version fail, if it does.
+    /// Returns an error message if the replica has failed or has not become healthy in time. Such a replica makes the
+    /// update fail.
     pub fn failure(&self) -> Option<String> {
         let name = &self.name;
         let limit = self.exceeded_limit.map(humantime::format_duration);

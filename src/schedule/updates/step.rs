@@ -15,9 +15,10 @@ pub enum UpdateStep {
     /// Run another version.
     Switch {
         version: u64,
-        /// False if both versions have the same unit file.
+        /// Whether the replica must restart. This is false if both versions have the same unit file.
         restarts: bool,
-        /// The copy that was withdrawn earlier still runs, and must stay out of service discovery.
+        /// Whether the replica still runs a version that an earlier step took out of service discovery. If so, it must
+        /// stay out.
         keeps_withdrawn: bool,
     },
 }
@@ -39,7 +40,8 @@ impl fmt::Display for UpdateStep {
     }
 }
 
-/// Returns the placement after `step`. A restart counts as a new placement, with `generation` and `since`.
+/// Returns the replica's placement record after `step`. If the step restarts the replica, the record gets the new
+/// `generation` and the timestamp `since`.
 pub(in crate::schedule) fn apply_step(
     cluster: &ClusterState,
     unit: &UnitName,
@@ -60,7 +62,7 @@ pub(in crate::schedule) fn apply_step(
         UpdateStep::Switch { version: id, restarts: false, keeps_withdrawn } => {
             PlacementRecord { version: version(id, withdrawn.filter(|_| keeps_withdrawn)), ..placement }
         }
-        // The old copy stays withdrawn, because it runs until its machine is ready to start the new one.
+        // Keep the old version out of service discovery, because it runs until the new one is ready to start.
         UpdateStep::Switch { version: id, restarts: true, keeps_withdrawn } => PlacementRecord {
             version: version(id, withdrawn.filter(|_| keeps_withdrawn).or(Some(hash))),
             generation: generation.max(placement.generation + 1),

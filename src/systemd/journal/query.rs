@@ -92,7 +92,7 @@ impl JournalQuery {
         };
         command.arg(format!("--output={output_mode}"));
         if output_mode == "json" {
-            // Without `--all`, JSON omits long messages. In other formats it would pass terminal control sequences.
+            // Only JSON needs `--all`, to keep long messages. In text it would let control sequences through.
             command.args(["--all".to_string(), format!("--output-fields={OUTPUT_FIELDS}")]);
         }
         // Use `--cursor` and skip that entry here. Before systemd 254, `--after-cursor` drops the first matching entry

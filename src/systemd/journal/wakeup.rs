@@ -59,7 +59,7 @@ pub(super) fn prepare_follow_directory(machine_id: &str) -> io::Result<(&'static
 /// Creates symlinks to the journal directories that currently exist. The persistent journal may appear later.
 fn link_journals(directory: &Path, machine_id: &str) -> io::Result<()> {
     fs::create_dir_all(directory)?;
-    // journalctl only reads subdirectories named like a machine id.
+    // journalctl reads only subdirectories named like a machine id, so name the second link with the reversed id.
     let reversed_id: String = machine_id.chars().rev().collect();
     let mut found = false;
     for (journals, name) in JOURNAL_DIRS.iter().zip([machine_id, &reversed_id]) {

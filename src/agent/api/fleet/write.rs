@@ -127,7 +127,7 @@ async fn update_unit(
 ) -> Result<StatusCode, AgentApiError> {
     let text = match text {
         Some(text) if text.record.hash != stored.record.hash => {
-            // Files with different hashes may differ only in comments.
+            // A new file that differs from the stored one only in comments does not count as a change.
             let before = registry::read_stored_unit_file(client, unit, &stored.record.hash).await?;
             Some(text).filter(|text| entity::parse_options(&before) != entity::parse_options(&text.text))
         }
