@@ -32,7 +32,7 @@ const STREAMED_DIRS: [&str; 10] = [
 /// Time that `muster ui` waits for the store to report a permission.
 const PERMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The way to the store.
+/// How the dashboard reaches the store.
 pub enum Backend {
     /// The dashboard runs in a store node.
     Node(DashboardCaller),
@@ -65,7 +65,7 @@ pub enum StoreConnection {
     Remote(Client),
 }
 
-/// Decides which controls the page offers. The store checks each request itself.
+/// A user's rights, used only to choose which controls the page shows. The store still checks each request.
 #[derive(Default, Serialize)]
 pub struct Rights {
     read: bool,
@@ -105,7 +105,7 @@ impl Backend {
         }
     }
 
-    /// Connects for the data that all pages share.
+    /// Opens the connection that reads the cluster state shared by all open pages. A store node uses its own identity.
     pub async fn connect_for_all_pages(&self) -> Result<StoreConnection, ApiError> {
         match self {
             Self::Node(caller) => open_private(caller, &caller.node_identity()).await,
@@ -136,8 +136,8 @@ impl Account {
         }
     }
 
-    /// Returns the permissions on `key`. `muster ui` assumes all if the store cannot tell: it reads and writes with the
-    /// user's own credentials, so it can never exceed them.
+    /// Returns the user's permissions on `key`. If the store does not report them, `muster ui` assumes full access.
+    /// That is safe, because its requests carry the user's own credentials.
     pub async fn permissions(&self, key: &str) -> UnitPermissions {
         match self {
             Self::Delegated(user, _) => {

@@ -61,7 +61,7 @@ impl ApiError {
 impl From<ClientError> for ApiError {
     fn from(error: ClientError) -> Self {
         match &error {
-            // The client's advice after the first clause is about passwords and the command line.
+            // Keep only the first clause: the rest is advice for command-line users.
             ClientError::AccessDenied { text, .. } => {
                 Self::forbidden(text.split(", or the password").next().unwrap_or_default())
             }

@@ -62,15 +62,15 @@ pub async fn why(call: &ApiCall, client: &Client) -> ApiResult {
     json_response(Explanation { lines, times })
 }
 
-/// Keeps the events that every user of the event stream may see. The others are about users, roles and records such as
-/// tokens; the timeline shows them according to each user's rights.
+/// Returns rows for the events that every viewer of the shared event stream may see. Omits changes to users, roles and
+/// records such as tokens, which only the timeline shows, subject to each user's rights.
 fn shared_rows(events: Vec<TimelineEvent>) -> Vec<EventRow> {
     let is_shared =
         |event: &TimelineEvent| !matches!(event.kind, EventKind::AccessChanged | EventKind::RecordChanged);
     events.into_iter().filter(is_shared).map(EventRow::from).collect()
 }
 
-/// Publishes the latest events and then each new one, or the reason why there are none.
+/// Publishes the latest timeline events and then each new one. Publishes an error message if reading fails.
 pub async fn follow(client: Client, publish: impl Fn(Result<Vec<EventRow>, String>)) {
     let query = TimelineQuery { limit: Some(MAX_RECENT_EVENTS), ..TimelineQuery::default() };
     let mut feed = loop {
@@ -85,7 +85,7 @@ pub async fn follow(client: Client, publish: impl Fn(Result<Vec<EventRow>, Strin
     };
     loop {
         let mut next = Box::pin(feed.next());
-        // A request that is still waiting has been accepted, so an earlier error is over.
+        // If the long poll is still pending after the delay, the store works again: clear the earlier error.
         let result = tokio::time::timeout(RETRY_DELAY, &mut next).await;
         let result = match result {
             Ok(result) => result,

@@ -11,7 +11,7 @@ use crate::model::reboot::RebootGroup;
 
 const MAX_CHILDREN: usize = 1000;
 const MAX_PREVIEW_CHARS: usize = 200;
-/// Time after which the probing read counts as failed.
+/// Timeout of the linearizable read that tests whether the store has a quorum.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the value of a metric without labels in Prometheus's text format.
@@ -22,7 +22,7 @@ fn metric(text: &str, name: &str) -> Option<u64> {
 
 pub async fn store_status(client: &Client) -> ApiResult {
     let (key, options) = (RebootGroup::default().semaphore_key(), GetOptions::linearizable());
-    // The first request also opens the connection, which must not count as latency.
+    // Fetch the metrics first, so that connecting does not count toward the latency measured below.
     let mut metrics = String::new();
     for endpoint in client.endpoints() {
         if let Ok((200, text)) = client.get_raw(&endpoint, "/metrics").await {

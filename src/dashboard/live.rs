@@ -36,14 +36,14 @@ const NOTE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a linearizable read counts as failed. It is longer than an election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval at which the reboot locks are read even without a change. Only root may watch them.
+/// Interval at which the reboot locks are polled. Polling is needed because only root may watch them.
 const REBOOT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Limit on the reboot groups that are shown. Each costs a few reads per refresh.
 const MAX_REBOOT_GROUPS: usize = 64;
 /// Time that a page waits for a complete first snapshot.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Dropping it stops all watches and tasks.
+/// The mirrored cluster state that all open pages share. Dropping it stops all watches and tasks.
 pub struct LiveCluster {
     publisher: Arc<Publisher>,
     _tasks: JoinSet<()>,
@@ -134,8 +134,8 @@ impl ClusterMirrors {
         self.units.all().into_iter().chain(others).cloned().collect()
     }
 
-    /// Returns `None` until the directories have loaded. As in `muster status`, certificate records that the user may
-    /// not read only hide the offline machines.
+    /// Returns the cluster view, or `None` until the directories have loaded. If the user may not read the certificate
+    /// records, the view omits offline machines, as `muster status` does.
     fn view(&self) -> Option<ClusterView> {
         let copy = |mirror: &Mirror| mirror.read(DirectoryTree::clone);
         let (settings, refused) = (copy(&self.settings)?, copy(&self.refused)?);
@@ -182,7 +182,7 @@ async fn follow_cluster(mirrors: ClusterMirrors, publisher: Arc<Publisher>) {
                 tracing::error!(%error, "cannot compute the dashboard's tables; open pages show old data")
             }
         }
-        // A cluster that changes all the time costs at most two thirds of one low-priority thread.
+        // Sleeping for half the computation time limits this loop to two thirds of one thread.
         sleep((computed_at.elapsed() / 2).max(MIN_COMPUTE_INTERVAL)).await;
     }
 }
@@ -255,7 +255,8 @@ async fn poll_members(client: Client, publisher: Arc<Publisher>) {
     }
 }
 
-/// Mirrors keep their contents during an outage, so only a linearizable read shows that they are current.
+/// Periodically checks for a quorum with a linearizable read. The mirrors cannot show an outage, because they keep
+/// their contents.
 async fn poll_quorum(client: Client, publisher: Arc<Publisher>) {
     let (key, options) = (RebootGroup::default().semaphore_key(), GetOptions::linearizable());
     loop {

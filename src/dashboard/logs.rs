@@ -24,14 +24,14 @@ use crate::model::unit_record_key;
 use crate::overview::log_entry::{JournalEntry, JournalItem, parse_line};
 use crate::registry;
 
-/// Units whose logs stand for a machine.
+/// Units whose logs are shown as the log of a machine.
 const MUSTER_SERVICES: [&str; 3] = ["muster-agent.service", "muster-rebootd.service", "muster-store.service"];
 const DEFAULT_LINES: u32 = 200;
 const MAX_LINES: u32 = 10_000;
 const MAX_LINE_BYTES: usize = 16 << 10;
-/// Size from which collected lines are sent without waiting for more.
+/// Batch size at which log lines are sent without waiting for more.
 const MAX_BATCH_BYTES: usize = 64 << 10;
-/// Time for which a line waits for others to share its event.
+/// Time to wait for further log lines before a batch is sent.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
 /// syslog's priority `info`, for entries without one.
 const DEFAULT_PRIORITY: u8 = 6;
@@ -62,7 +62,8 @@ impl From<JournalEntry> for LogLine {
     }
 }
 
-/// Permission to change a unit allows reading its log. For a cluster unit, a user's permission to read it is enough.
+/// Fails unless the user may read the logs of `units`. Write permission on a unit always suffices. Read permission
+/// suffices only for a cluster unit, and not for a machine's or store node's identity.
 async fn require_access(
     session: &Session,
     units: &[UnitName],

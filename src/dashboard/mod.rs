@@ -3,8 +3,8 @@
 //! A store node and `muster ui` both serve it. It is a client of the store and acts with the signed-in user's rights.
 //!
 //! - `request_check` refuses cross-site requests; `sign_in` and `sessions` find the user's `account`.
-//! - `live` mirrors the cluster once for all open pages. It turns it into `rows`, and `tables` computes the deltas that
-//!   `stream` sends. It runs only while a page is open.
+//! - `live` mirrors the cluster once for all open pages. `rows` turns that state into rows, and `tables` computes the
+//!   deltas that `stream` sends. The mirror runs only while a page is open.
 //! - `details`, `keys`, `history`, `logs` and `actions` answer single requests.
 
 mod account;
@@ -68,9 +68,9 @@ pub struct DashboardOptions {
 pub struct Dashboard {
     options: DashboardOptions,
     sessions: Mutex<Sessions<Account>>,
-    /// Held during a password check, so that parallel guesses cannot exceed the limit.
+    /// Failed sign-ins by address. Locked during a password check, so that parallel guesses cannot exceed the limit.
     failed_sign_ins: tokio::sync::Mutex<FailedSignIns>,
-    /// Owned by the open event streams.
+    /// The shared cluster mirror. The open event streams own it, so it stops when the last one closes.
     live: tokio::sync::Mutex<Weak<LiveCluster>>,
     request_permits: Semaphore,
     compute_permit: Arc<Semaphore>,
@@ -102,7 +102,7 @@ impl Dashboard {
         })
     }
 
-    /// Returns a token that signs in once within [`LINK_LIFETIME`] as the user of `client`, who is called `user`.
+    /// Returns a one-time sign-in token, valid for [`LINK_LIFETIME`]. Its session uses `client` and is named `user`.
     pub fn create_link_token(&self, client: Client, user: Option<String>) -> std::io::Result<String> {
         let token = sign_in::random_token()?;
         self.sessions().add_link(&token, Account::Configured { client, user }, Instant::now());
@@ -138,7 +138,8 @@ impl Dashboard {
         self.sessions.lock().expect("sessions lock poisoned")
     }
 
-    /// Runs a dry run or a forecast on a blocking thread. Only one runs at a time, also if its request is cancelled.
+    /// Runs a dry run or a forecast on a blocking thread, one at a time. Work whose request was cancelled still blocks
+    /// the next until it ends.
     async fn compute<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

@@ -1,4 +1,4 @@
-//! Refuses requests that another site makes a browser send.
+//! Rejects cross-site requests (CSRF and DNS rebinding).
 
 use hyper::{Method, Request};
 use url::{Host, Url};
@@ -12,7 +12,8 @@ fn header<'a, B>(request: &'a Request<B>, name: &str) -> Option<&'a str> {
     request.headers().get(name).map(|value| value.to_str().unwrap_or("invalid"))
 }
 
-/// `is_plain_loopback`: the request came over loopback without TLS, so nothing has verified the name in its URL.
+/// Rejects a cross-site request. `is_plain_loopback` means that the request came over loopback without TLS, so no
+/// certificate has verified its host name.
 pub fn check<B>(request: &Request<B>, is_plain_loopback: bool) -> Result<(), ApiError> {
     let host =
         header(request, "host").or(request.uri().authority().map(|it| it.as_str())).unwrap_or_default();

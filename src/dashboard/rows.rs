@@ -113,7 +113,7 @@ pub struct EventRow {
 impl From<TimelineEvent> for EventRow {
     fn from(event: TimelineEvent) -> Self {
         let TimelineEvent { index, time, kind, severity, text, unit, machine, user, state, .. } = event;
-        // Bars use the same words as the rows of units and machines.
+        // The timeline's state bars use the same state names as the unit and machine tables.
         let state = state.map(|state| match state {
             State::Pending => "pending",
             State::Starting => "activating",

@@ -10,14 +10,14 @@ pub const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// Time within which a one-time link must be opened.
 pub const LINK_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_SESSIONS: usize = 4096;
-/// A further sign-in ends the user's oldest session.
+/// Limit on one user's sessions. A sign-in beyond it ends that user's oldest session.
 const MAX_SESSIONS_PER_USER: usize = 256;
-/// Number of failed sign-ins from one address within [`FAILURE_WINDOW`] after which it must wait.
+/// Number of failed sign-ins within [`FAILURE_WINDOW`] after which an address is temporarily blocked.
 const MAX_FAILURES: u32 = 10;
 const FAILURE_WINDOW: Duration = Duration::from_secs(60);
 const MAX_FAILING_ADDRESSES: usize = 4096;
 
-/// Tokens are kept and compared as hashes, so that the time of a lookup reveals nothing about them.
+/// Hash of a token. Only hashes are stored and compared, so that lookup timing reveals nothing about the tokens.
 pub type TokenHash = [u8; 32];
 
 pub fn hash_token(token: &str) -> TokenHash {
@@ -80,7 +80,7 @@ impl<A> Sessions<A> {
     }
 }
 
-/// Counts failures by address and not by user, so that a stranger cannot lock a user out.
+/// Failed sign-ins, counted by address and not by user, so that an attacker cannot lock a user out.
 #[derive(Default)]
 pub struct FailedSignIns(BTreeMap<IpAddr, (u32, Instant)>);
 

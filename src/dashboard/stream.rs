@@ -1,4 +1,4 @@
-//! `/ui/api/stream`, and what it shares with the stream of logs.
+//! The event stream `/ui/api/stream`, and the server-sent event helpers that the log stream uses too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +16,15 @@ use super::sign_in::Session;
 use super::{ApiCall, ApiResult};
 use crate::serve::HttpBody;
 
-/// Interval of the events that show the page that the stream is alive. Writing them also detects a closed page.
+/// Interval between ping events. They tell the page that the stream is alive, and a failed write reveals a closed page.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which an idle stream checks its session and rights.
 pub const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a page has to read the event that ends its stream.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Responds with server-sent events. `produce` sends them until it returns the reason for the end, or the page closes.
+/// Responds with the server-sent events that `produce` sends. The stream ends when the page closes, or when `produce`
+/// returns its reason for stopping.
 pub fn event_stream<F>(
     permit: OwnedSemaphorePermit,
     produce: impl FnOnce(mpsc::Sender<Bytes>) -> F,

@@ -29,7 +29,7 @@ pub enum TableUpdate {
     Events(Result<Vec<EventRow>, String>),
 }
 
-/// Serializes as a snapshot.
+/// The current data of the event stream. Its serialized form is the snapshot that a new page receives.
 #[derive(Default, Serialize)]
 pub struct Tables {
     summary: Summary,
@@ -42,10 +42,11 @@ pub struct Tables {
     sources: SourceStates,
 }
 
-/// Inputs of the summary and the machines' states. `None`: the source has not reported yet.
+/// Latest data from each source, from which the summary and the machine rows are computed. A list of problems is `None`
+/// until its source has reported.
 #[derive(Default)]
 struct SourceStates {
-    /// Machine rows that do not show reboots yet.
+    /// Machine rows before the reboot state is merged in.
     machines: Table<MachineRow>,
     cluster_problems: Option<Vec<Problem>>,
     member_problems: Option<Vec<Problem>>,
@@ -117,7 +118,7 @@ impl Tables {
         (delta != Delta::default()).then_some(delta)
     }
 
-    /// Returns whether the first snapshot is worth sending: it is complete, or says why it cannot be.
+    /// Returns whether the first snapshot can be sent: all sources have reported, or an error explains what is missing.
     pub fn is_ready(&self) -> bool {
         let SourceStates { cluster_problems, member_problems, reboot_problems, quorum_error, .. } =
             &self.sources;

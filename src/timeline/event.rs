@@ -90,7 +90,7 @@ pub enum EventKind {
     AccessChanged,
     /// A change of another record below `/muster`, such as a budget.
     RecordChanged,
-    /// The journal misses changes here.
+    /// The journal lacks the changes at this point.
     Gap,
 }
 
@@ -102,7 +102,7 @@ pub enum Severity {
     Error,
 }
 
-/// State of a unit or a machine, for drawing bars.
+/// State of a unit or a machine, as shown in the dashboard's timeline bars.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
@@ -150,7 +150,8 @@ pub struct Timeline {
     pub journal_since: Option<Timestamp>,
     /// Store index up to which the journal was read. Pass it to `TimelineFeed::new` to continue.
     pub index: u64,
-    /// Like `index`, but exact among elections, which take no store index.
+    /// Journal position up to which the journal was read. Unlike `index`, it also orders elections, which have no
+    /// index.
     #[serde(skip)]
     pub position: JournalPosition,
 }

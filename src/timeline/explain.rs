@@ -6,7 +6,7 @@ use super::event::EventKind::{self, *};
 use super::event::{Cause, Explanation, State, Subject, TimelineEvent};
 use crate::model::journal::split_instance;
 
-/// Maximum length of a chain of causes. A unit that fails in a loop has an endless one.
+/// Maximum length of a chain of causes. The chain of a unit in a restart loop would otherwise be endless.
 const MAX_CAUSES: usize = 8;
 
 /// Events by which a user or an update makes a unit start.
@@ -64,7 +64,7 @@ pub(super) fn explain(subject: &Subject, name: &str, events: &[TimelineEvent]) -
             (Some(state), Some(events[at].time), summary);
         explanation.causes = causes.iter().map(|at| cause_from(&events[*at])).collect();
         explanation.notes.extend(history.unanswered_request(at));
-        // A unit that its file breaks also fails after each move, and the chain then names only the move.
+        // A unit with a broken file fails again after each move, so the chain may omit the file change. Add it.
         if state == State::Failed
             && let Some(change) = history.last_of_unit(at, &[UnitChanged])
             && !causes.contains(&change)
@@ -83,7 +83,7 @@ fn cause_from(event: &TimelineEvent) -> Cause {
     Cause { index, time, kind, user: event.user.clone(), text: format!("{}{by}", event.text) }
 }
 
-/// Ranks the states of a unit's copies; the highest one needs an explanation most.
+/// Ranks the states of a unit on several machines or of a template's instances. The highest rank is explained.
 fn urgency(state: State) -> u8 {
     match state {
         State::Failed => 5,
@@ -103,7 +103,7 @@ fn with_instance_counts(mut present: PresentState, instances: &[(&str, PresentSt
     present
 }
 
-/// Events, oldest first, seen from one unit. Events are referred to by their positions.
+/// The events, oldest first, from which one unit or machine is explained. Methods refer to events by position.
 #[derive(Clone, Copy)]
 struct EventHistory<'a> {
     events: &'a [TimelineEvent],
@@ -155,10 +155,11 @@ impl<'a> EventHistory<'a> {
         instances
     }
 
-    /// Returns the report that decides the unit's state: that of its machine, or the most urgent of a global unit.
+    /// Returns the state report that determines the unit's state: the latest from the unit's machine or, for a global
+    /// unit, the most urgent of each machine's latest.
     fn deciding_report(&self, placement: Option<usize>) -> Option<usize> {
         if let Some(machine) = placement.and_then(|at| self.events[at].machine.as_deref()) {
-            // The end of an earlier stay on this machine says nothing about the present one.
+            // Ignore a stop or loss that precedes the current placement on this machine.
             let is_current = |at: &usize| Some(*at) > placement || !self.is(*at, &[UnitStopped, UnitLost]);
             return self.last_of_unit_on(self.events.len(), Some(machine), &REPORTS).filter(is_current);
         }
@@ -212,7 +213,7 @@ impl<'a> EventHistory<'a> {
             _ => format!("{unit} is stopped"),
         };
         let mut causes = self.causes_of(at);
-        // An update reports its rollback only after the last replica has started again.
+        // The rollback event comes after the replicas have restarted, so look for it among later events.
         if causes.first().is_some_and(|cause| self.is(*cause, &[UpdateFailed]))
             && let Some(rollback) = self.last_of_unit(end, &[UpdateRolledBack]).filter(|it| *it > at)
         {
@@ -221,7 +222,7 @@ impl<'a> EventHistory<'a> {
         Some(PresentState { at, state, summary, causes })
     }
 
-    /// Describes a request that is newer than the event at `at` and contradicts it.
+    /// Describes a later start or stop request that the state at position `at` does not reflect yet.
     fn unanswered_request(&self, at: usize) -> Option<String> {
         let request =
             self.last_of_unit(self.events.len(), &[StartRequested, StopRequested]).filter(|it| *it > at)?;
@@ -297,7 +298,7 @@ impl<'a> EventHistory<'a> {
         cause.into_iter().collect()
     }
 
-    /// Returns what started the run that the report at `at` belongs to.
+    /// Returns the event that caused the unit to start, for the state report at position `at`.
     fn cause_of_run(&self, at: usize) -> Option<usize> {
         let machine = self.events[at].machine.as_deref();
         let placed = self.last_of_unit_on(at, machine, &[UnitPlaced, UnitMoved]);
@@ -306,7 +307,7 @@ impl<'a> EventHistory<'a> {
         let broke = self.last_of_unit_on(at, machine, &[UnitFailed, HeartbeatLost]);
         let broke = broke.filter(|_| !self.is(at, &[UnitFailed]));
         let cause = placed.max(requested).max(booted).max(broke)?;
-        // A cause that an earlier start has answered does not explain a restart.
+        // If the unit has already started once since the cause, that cause does not explain this restart.
         let is_answered =
             self.is(at, &[UnitStarted]) && self.last_of_unit_on(at, machine, &[UnitStarted]) > Some(cause);
         (!is_answered).then_some(cause)

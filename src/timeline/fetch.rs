@@ -27,7 +27,7 @@ const MAX_ENTRIES_FOR_WHY: usize = 5000;
 /// Maximum number of machines whose events `why` reads for one unit.
 const MAX_MACHINES_FOR_WHY: usize = 32;
 
-/// Up to this many host names are looked up one by one. More come from one listing of all machines.
+/// Maximum number of host names to look up one by one. For more, all machines are listed in one request.
 const MAX_HOSTNAME_LOOKUPS: usize = 32;
 
 /// Directories of the present records that `why` compares with the journal.
@@ -35,7 +35,7 @@ const RECORD_DIRS: [&str; 4] = [UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE
 
 const LONG_POLL_SECONDS: u64 = 30;
 
-/// Delay before a feed asks again after a long poll that ended without an entry, as on a node that stops.
+/// Delay before the next long poll after one that returned no entry, which happens while a node shuts down.
 const EMPTY_POLL_DELAY: Duration = Duration::from_millis(100);
 
 impl TimelineQuery {
@@ -263,8 +263,8 @@ fn related_machines(known: &Interpreter, entries: &[JournalEntry]) -> BTreeSet<S
     machines
 }
 
-/// Returns the present records of units and machines as if each had just been created, at its own `since` if it has
-/// one.
+/// Returns the current records of units and machines as synthetic journal entries that create them. An entry's time is
+/// the record's `since` field, if it has one.
 async fn read_present_records(client: &Client) -> Result<Vec<JournalEntry>, JournalError> {
     let trees = try_join_all(RECORD_DIRS.map(|directory| read_if_allowed(client, directory))).await?;
     let entries = trees.into_iter().flat_map(|tree| tree.files).map(|(key, file)| {
@@ -296,7 +296,7 @@ fn add_unrecorded(
     };
     let mut missing: Vec<JournalEntry> =
         records.iter().filter(|record| change_of(record).is_some_and(is_missing)).cloned().collect();
-    // A record without a time of its own is at least as old as the next one that has a time.
+    // A record without a timestamp gets that of the next newer record, which is an upper bound.
     missing.sort_by_key(|record| record.index);
     let mut later = journal_since.unwrap_or_else(crate::clock::wall_time);
     for record in missing.iter_mut().rev() {
@@ -308,8 +308,8 @@ fn add_unrecorded(
     entries.dedup_by_key(|entry| entry.position());
 }
 
-/// Inserts, before the last gap, a change for each key whose present record differs from its last entry before that gap.
-/// `why` would otherwise report the state before the gap as the present one. `entries` are sorted, oldest first.
+/// Inserts synthetic entries for changes that were lost in the journal's last gap, found by comparing `records` with
+/// the entries before the gap. Otherwise `why` would report an outdated state. `entries` must be sorted, oldest first.
 pub(super) fn add_changes_missed_in_gaps(entries: &mut Vec<JournalEntry>, records: &[JournalEntry]) {
     let is_gap = |entry: &JournalEntry| matches!(entry.change, JournalChange::Gap { .. });
     let Some(gap) = entries.iter().rposition(is_gap) else { return };
@@ -327,7 +327,7 @@ pub(super) fn add_changes_missed_in_gaps(entries: &mut Vec<JournalEntry>, record
     }
     let present: BTreeMap<&str, &JournalEntry> =
         records.iter().filter_map(|record| Some((change_of(record)?.key.as_str(), record))).collect();
-    // A directory without records may be one that the user cannot read.
+    // Skip directories without records: they may only look empty because the user cannot read them.
     let listed: Vec<&str> =
         RECORD_DIRS.into_iter().filter(|dir| present.keys().any(|key| key.starts_with(*dir))).collect();
     let mut missed = Vec::new();

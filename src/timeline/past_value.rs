@@ -36,7 +36,7 @@ pub async fn read_past_value(
     key: &str,
     point: PointInTime,
 ) -> Result<PastValue, JournalError> {
-    // Read first: if the journal then shows no change since `point`, this is also the value at `point`.
+    // Read the current value first. If the journal then shows no change since `point`, it was the value at `point`.
     let present = match client.get(key, &GetOptions::linearizable()).await {
         Ok(response) if response.node.dir => PastValue::Directory,
         Ok(response) => PastValue::Value {
@@ -49,7 +49,7 @@ pub async fn read_past_value(
         }
         Err(error) => return Err(error.into()),
     };
-    // Writing a key creates its parent directories without an entry for them, so the keys below `key` count too.
+    // Include keys below `key`: writing one creates its parent directories without journal entries for them.
     let mut later = JournalQuery { limit: 1, ..JournalQuery::for_key(key, true) };
     let mut earlier = JournalQuery { newest_first: true, ..later.clone() };
     match point {
@@ -74,8 +74,8 @@ pub async fn read_past_value(
     decide(key, point, earlier.entries.first(), &later, present).map_err(JournalError::NoJournal)
 }
 
-/// Returns the store index of the first change of any key since `time`, unless a gap comes first or the user may not
-/// read it. A gap has no start time, so only such a change shows that `time` precedes the gap.
+/// Returns the store index of the first change of any key since `time`; `None` if a journal gap comes first or access
+/// is denied. Gaps have no start time, so only such a change proves that `time` is not inside a later gap.
 async fn first_change_since(client: &Client, time: Timestamp) -> Result<Option<u64>, JournalError> {
     let query = JournalQuery { since: Some(time), limit: 1, ..JournalQuery::for_key("/", true) };
     let page = match client.read_journal_pages(&query).await {
@@ -89,8 +89,8 @@ fn depth(key: &str) -> usize {
     key.split('/').filter(|name| !name.is_empty()).count()
 }
 
-/// Decides from the last entry up to `point`, the page with the first entry after it, and the present value. The entries
-/// are about `key`, a key below it, or the removal of a directory above it.
+/// Determines the value of `key` at `point` from the last entry up to `point`, the first entry after it (in `later`),
+/// and the present value. The entries concern `key`, a key below it, or the removal of a directory above it.
 fn decide(
     key: &str,
     point: PointInTime,

@@ -69,7 +69,8 @@ fn read_meta(file: &File, offset: u64) -> io::Result<Meta> {
 }
 
 impl BoltFile {
-    /// Requires both meta pages to be valid: falling back to the older one would lose writes without notice.
+    /// Opens the database. Fails if either meta page is invalid, because using the older one could silently lose
+    /// writes.
     pub fn open(file: File) -> io::Result<Self> {
         let first = read_meta(&file, 0)?;
         let second = read_meta(&file, first.page_bytes)?;
@@ -103,7 +104,8 @@ impl BoltFile {
         self.walk(&self.read_page(root, &mut pages_left)?, 0, &mut pages_left, visit)
     }
 
-    /// Reads a page and its overflow pages. `pages_left` ends a walk whose pages refer to each other.
+    /// Reads a page and its overflow pages. Fails once `pages_left` is used up, so that a cycle of pages cannot loop
+    /// forever.
     fn read_page(&self, id: u64, pages_left: &mut u64) -> io::Result<Vec<u8>> {
         let invalid = || damaged(format!("page {id} is invalid"));
         if id >= self.meta.pages {

@@ -11,7 +11,7 @@ use crate::cli::Failure;
 use crate::proto::{KeyValue, Message, Permission, UserAddOptions};
 use crate::store::{V3Import, write_imported_backup};
 
-/// A key of the bucket `key` has two numbers of 8 bytes and a separator. A further byte marks a deletion.
+/// Length of a key in the bbolt bucket `key`: two 8-byte revisions and a separator. An extra byte marks a deletion.
 const REVISION_KEY_BYTES: usize = 17;
 
 #[derive(Message)]
@@ -99,7 +99,7 @@ fn read_bucket(database: &BoltFile, name: &str, visit: &mut Visitor<'_>) -> io::
 }
 
 fn read_import(database: &BoltFile) -> io::Result<V3Import> {
-    // A compaction that was only scheduled may have removed part of the history already.
+    // An unfinished compaction may already have removed history, so its scheduled revision counts too.
     let mut compact_revision = 0;
     read_bucket(database, "meta", &mut |key, value| {
         if key == b"scheduledCompactRev" || key == b"finishedCompactRev" {

@@ -19,10 +19,10 @@ use super::backup::open_backup;
 use bolt::{BoltFile, damaged};
 
 const SHA256_BYTES: u64 = 32;
-/// The size of a database is a multiple of this, so the rest of a file's size shows whether it has a checksum.
+/// A database's size is a multiple of this, so a remainder of 32 bytes shows that a checksum is appended.
 const BLOCK_BYTES: u64 = 512;
 
-/// The figures of `snapshot status`.
+/// The values that `snapshot status` prints.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotStatus {
     pub hash: u32,
@@ -73,7 +73,7 @@ pub(super) fn file_failure(path: &Path, error: &io::Error) -> Failure {
     Failure::new(format!("{}: {error}", path.display()))
 }
 
-/// Returns whether the file ends with a SHA-256 of the rest, and fails if that is wrong.
+/// Returns whether a SHA-256 is appended to the database. Fails if the checksum does not match.
 fn verify_checksum(mut file: &File) -> io::Result<bool> {
     let length = file.metadata()?.len();
     if length % BLOCK_BYTES != SHA256_BYTES {
@@ -89,7 +89,7 @@ fn verify_checksum(mut file: &File) -> io::Result<bool> {
     if hash.finalize()[..] == expected { Ok(true) } else { Err(damaged("its SHA-256 does not match")) }
 }
 
-/// Reads the revision that starts a key of the bucket `key`.
+/// Parses the main revision from the start of a key in the bbolt bucket `key`.
 fn main_revision(key: &[u8]) -> io::Result<i64> {
     key.first_chunk().copied().map(i64::from_be_bytes).ok_or_else(|| damaged("a revision is too short"))
 }

@@ -13,7 +13,7 @@ use crate::proto::{self, Bytes, Permission, PermissionType, V3Error, prefix_rang
 
 const MAX_PASSWORD_BYTES: u64 = 1 << 16;
 
-/// Sends a request whose response has only a header, and prints the formatted text in the format `simple`.
+/// Sends a request whose response has only a header. In the `simple` output format, prints the given message.
 macro_rules! confirm {
     ($context:expr, $request:expr, $($text:tt)+) => {{
         let response = $context.call($request).await?;
@@ -188,7 +188,7 @@ pub(super) async fn role(command: &str, args: &Arguments, context: &V3Context) -
     }
 }
 
-/// Returns the range that starts with the operand at `position`.
+/// Returns the key and range end of a permission, whose key is the operand at `position`.
 fn permission_range(args: &Arguments, position: usize) -> Result<(Bytes, Bytes), Failure> {
     let (key, has_end) = (args.operand(position), args.operands.len() > position + 1);
     match (args.is_on("prefix"), args.is_on("from-key")) {

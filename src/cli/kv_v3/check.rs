@@ -35,13 +35,14 @@ struct Load {
 
 #[derive(Default)]
 struct Measurement {
-    /// In seconds, for each successful write.
+    /// Latency of each successful write, in seconds.
     latencies: Vec<f64>,
     errors: BTreeMap<String, usize>,
     elapsed: Duration,
 }
 
-/// Returns the number of clients, the writes per second of `perf` and the keys of `datascale`.
+/// Returns, for `--load`: the number of clients, the write rate for `check perf`, and the key count for `check
+/// datascale`.
 fn load_size(args: &Arguments) -> Result<(usize, u32, u32), Failure> {
     match args.text("load") {
         "s" | "small" => Ok((50, 150, 10_000)),
@@ -159,7 +160,7 @@ async fn write_keys(prefix: &str, load: &Load, context: &V3Context) -> Result<Me
             context.client.call(PutRequest { key, value: value.clone(), ..Default::default() }).await;
         outcome.map(|_| sent_at.elapsed().as_secs_f64())
     };
-    // A paced load ends on time even if the cluster is too slow for it.
+    // A rate-limited test ends on time, even if the cluster was too slow for all its writes.
     let is_due = |_: &u32| {
         std::future::ready(load.interval.is_zero() || start.elapsed() < load.interval * load.writes)
     };

@@ -7,7 +7,7 @@ pub(super) enum FlagType {
     Boolean,
     Integer,
     Duration,
-    /// Text, with the name of the value in the help.
+    /// A string flag. Holds the placeholder that the help shows for its value.
     Text(&'static str),
 }
 
@@ -85,7 +85,7 @@ pub(super) const OUTPUT_FLAGS: &[Flag] = &[
     switch("hex", "Print keys and values in hexadecimal"),
 ];
 
-/// Global flags of the link. `muster kv` has Muster's global flags instead.
+/// Global flags when Muster runs as `etcdctl`. `muster kv` has Muster's global flags instead.
 pub(super) const CONNECTION_FLAGS: &[Flag] = &[
     text("endpoints", "URLS", "Client URLs of the members").or("127.0.0.1:2379"),
     text("cacert", "FILE", "CA certificate for verifying servers"),

@@ -37,7 +37,8 @@ impl V3Context {
         Failure::with_code(status, self.describe(error))
     }
 
-    /// Returns the text of `error`. The link has etcdctl's text for a missing response, and logs the cause as etcdctl does.
+    /// Returns the message for `error`. When running as `etcdctl`, a request without a response gets etcdctl's message,
+    /// and the cause is logged as a warning.
     pub fn describe(&self, error: &V3ClientError) -> String {
         match error {
             V3ClientError::Unavailable { .. } | V3ClientError::UnknownOutcome { .. } if self.is_link() => {
@@ -58,7 +59,8 @@ impl V3Context {
         }
     }
 
-    /// Returns whether `muster kv` must print JSON. etcdctl prints some results as text in every format.
+    /// Returns whether `muster kv` was asked for JSON. Always false when running as `etcdctl`, which prints some
+    /// results as text in every format.
     pub fn needs_json(&self) -> bool {
         !self.is_link() && self.printer.is(OutputFormat::Json)
     }

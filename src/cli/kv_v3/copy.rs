@@ -1,4 +1,4 @@
-//! `copy` and `make-mirror`: keys from one store to another.
+//! `copy` and `make-mirror`, which copy keys from one store to another.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::proto::{
     WatchCreateRequest,
 };
 
-/// Keys in one read. With etcd's largest values, a page stays below 400 MB.
+/// Number of keys per range request. Even with etcd's largest values, a response stays below 400 MB.
 const KEYS_PER_PAGE: i64 = 256;
 const MAX_CONCURRENT_WRITES: usize = 32;
 /// etcd's default limit for the operations of a transaction.
@@ -66,7 +66,7 @@ async fn put_all(client: &V3Client, requests: Vec<PutRequest>) -> Result<(), Fai
     let put = |request: PutRequest| async move {
         let (key, has_lease) = (request.key.clone(), request.lease != 0);
         match client.call(request).await {
-            // The lease has just expired, and the key with it.
+            // The key's lease has just expired, so the key need not be copied.
             Err(error) if has_lease && error.is(&V3Error::LeaseNotFound) => Ok(()),
             outcome => outcome
                 .map(drop)
@@ -130,7 +130,7 @@ async fn copy_lease(source: &V3Client, destination: &V3Client, id: i64) -> Resul
         return Ok(false);
     }
     let outcome = match destination.call_idempotent(LeaseGrantRequest { id, ttl: lease.granted_ttl }).await {
-        // The lease of an earlier copy has been running down, because its holder renews it only at the source.
+        // An earlier copy created this lease. Renew it, because its holder renews it only at the source.
         Err(error) if error.is(&V3Error::LeaseExists) => {
             destination.call(LeaseKeepAliveRequest { id }).await.map(drop)
         }

@@ -53,7 +53,7 @@ pub(super) async fn health(args: &Arguments, context: &V3Context) -> Result<(), 
         let (start, request) =
             (Instant::now(), RangeRequest { key: "health".into(), ..RangeRequest::default() });
         let outcome = context.client.with_endpoint(url).call(request).await;
-        // The read passed through Raft before it was denied.
+        // A denied read still went through Raft, so the endpoint is healthy.
         let error = outcome.err().filter(|error| !error.is(&V3Error::PermissionDenied));
         (
             name,

@@ -12,9 +12,9 @@ use crate::proto::{
     RangeResponse, SortOrder, SortTarget, prefix_range_end,
 };
 
-/// Limit of what is read from standard input; far above any server's limit for a request.
+/// Maximum size of a value read from standard input. It is far above any server's request limit.
 pub(super) const MAX_INPUT_BYTES: u64 = 256 << 20;
-/// As a key it is the smallest one, and as the end of a range it means "no end".
+/// A single zero byte: the lowest possible key or, as a `range_end`, "no upper bound".
 pub(super) const ZERO_BYTE: Bytes = Bytes::from_static(b"\0");
 
 /// Returns the start and the end of the range of all keys with `prefix`.
@@ -83,7 +83,7 @@ pub(super) fn range_request(args: &Arguments) -> Result<RangeRequest, Failure> {
         "VERSION" => SortTarget::Version,
         _ => return Err(unsupported(format!("bad sort target {}", args.text("sort-by")))),
     };
-    // Keys are stored in this order, and a server that need not sort can stop at the limit.
+    // Ascending key order is the default. Without a sort order, the server can stop reading at the limit.
     let order = if (target, order) == (SortTarget::Key, SortOrder::Ascend) { SortOrder::None } else { order };
     Ok(RangeRequest {
         key,

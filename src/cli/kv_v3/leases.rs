@@ -149,8 +149,8 @@ pub(super) async fn keep_alive(args: &Arguments, context: &V3Context) -> Result<
     Ok(())
 }
 
-/// Renews a lease that got `ttl` seconds from a request sent at `sent_at`. Returns when the lease is gone, or when it may
-/// have expired because no renewal got through.
+/// Keeps renewing a lease whose TTL of `ttl` seconds began at `sent_at`. Returns when the lease is gone, or when it may
+/// have expired because no renewal succeeded.
 pub(super) async fn renew_until_lost(
     context: &V3Context,
     id: i64,

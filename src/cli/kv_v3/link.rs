@@ -1,4 +1,4 @@
-//! Entry point of the link `etcdctl` with `ETCDCTL_API=3`: etcdctl's global flags, variables and form of errors.
+//! Entry point when Muster runs as `etcdctl` with `ETCDCTL_API=3`: etcdctl's global flags, variables and error format.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::client::{V3Client, srv};
 use crate::config::StoreFragment;
 use crate::proto::Bytes;
 
-/// Go's gRPC library never pings more often, and servers rely on that.
+/// Minimum interval between keepalive pings. Go's gRPC client has the same minimum, and servers rely on it.
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(in crate::cli) fn is_selected() -> bool {

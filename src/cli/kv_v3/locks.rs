@@ -90,7 +90,7 @@ async fn contend(
     }
 }
 
-/// Selects the contender that sorts first by create revision in `order`.
+/// Returns a request for the oldest (`Ascend`) or newest (`Descend`) contender's key of the lock `name`.
 fn contender(name: &[u8], order: SortOrder) -> RangeRequest {
     let (key, range_end) = prefix_range(&[name, b"/"].concat());
     let (sort_order, sort_target) = (order.into(), SortTarget::Create.into());
@@ -123,7 +123,7 @@ async fn acquire(context: &V3Context, name: &[u8], put: PutRequest) -> Result<Ra
     }
 }
 
-/// Waits for events through any outage. Returns `None` if events were compacted.
+/// Waits for the next events, retrying while the store is unavailable. Returns `None` if events were compacted.
 async fn next_change(watch: &mut V3Watch, context: &V3Context) -> Result<Option<WatchResponse>, Failure> {
     loop {
         match watch.next().await {

@@ -46,7 +46,7 @@ pub(in crate::cli) fn is_selected(words: impl Iterator<Item = OsString>) -> bool
             _ => return false,
         }
     }
-    // The v2 commands report an invalid configuration.
+    // An invalid configuration selects the v2 commands, which then report the error.
     let configured_api = || {
         let matches = global.clone().try_get_matches_from(config_flags).ok()?;
         Context::load(GlobalArgs::from_arg_matches(&matches).ok()?)
@@ -58,7 +58,7 @@ pub(in crate::cli) fn is_selected(words: impl Iterator<Item = OsString>) -> bool
     is_kv && api.unwrap_or_else(|| configured_api() == Some(ClientApi::V3))
 }
 
-/// Returns a better failure than `error` if `words` are a `muster kv` command that only the v3 API has.
+/// Returns an error that suggests `--api 3` in place of `error`, if `words` are a v3-only `muster kv` command.
 pub(in crate::cli) fn explain_missing_api_flag(
     error: &clap::Error,
     words: impl Iterator<Item = OsString>,
@@ -71,7 +71,7 @@ pub(in crate::cli) fn explain_missing_api_flag(
     })
 }
 
-/// Returns a better failure than `error` if it rejects a `muster kv` command that only the v2 API has.
+/// Returns a clearer error if clap's `error` rejects a `muster kv` command that only the v2 API has.
 pub(in crate::cli) fn explain_v2_command(error: &clap::Error, v2_syntax: &Command) -> Option<Failure> {
     let name = error.get(clap::error::ContextKind::InvalidSubcommand)?.to_string();
     v2_syntax.find_subcommand("kv")?.find_subcommand(&name)?;
@@ -121,7 +121,7 @@ fn run_in_context(matches: &ArgMatches, context: &Context) -> Result<(), Failure
         Format::Extended => OutputFormat::Fields,
         Format::Json => OutputFormat::Json,
     };
-    // etcdctl finds this out only after it has sent the request.
+    // Reject an unsupported format before sending the request; etcdctl does so only afterwards.
     if format == OutputFormat::Table && !has_table(&path) {
         return Err(format.not_supported());
     }

@@ -46,7 +46,7 @@ impl OutputFormat {
         ["simple", "json", "fields", "table", "protobuf"][self as usize]
     }
 
-    /// Returns the failure of a command that lacks this format.
+    /// Returns the error for a command that does not support this output format.
     pub fn not_supported(self) -> Failure {
         unsupported(format!("{} not supported as output format", self.name()))
     }
@@ -77,7 +77,7 @@ impl Printer {
         lines.print()
     }
 
-    /// Like `print`, for a response without the format `fields`.
+    /// Like `print`, for a response that does not support the `fields` output format.
     pub fn print_text(self, response: &(impl Message + JsonMessage), text: &str) -> Result<(), Failure> {
         if self.format == OutputFormat::Fields {
             return Err(self.format.not_supported());
@@ -115,7 +115,7 @@ pub(super) fn json_string(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// Prints a document with the escapes that Go adds for HTML.
+/// Prints a JSON document, escaping HTML characters as Go's encoder does.
 pub(super) fn print_json(document: &str) -> Result<(), Failure> {
     jsonln!(document.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026"));
     Ok(())

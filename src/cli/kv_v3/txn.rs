@@ -35,7 +35,7 @@ pub(super) async fn run(args: &Arguments, context: &V3Context) -> Result<(), Fai
     context.printer.print(&response, |lines| simple(lines, &response), |lines| fields(lines, &response))
 }
 
-/// Parses the lines up to the next empty one. Input that ends earlier may be cut off, so it is an error.
+/// Parses the lines up to the next empty line. Fails if the input ends first, because it may be truncated.
 fn read_part<T>(
     input: &mut impl BufRead,
     context: &V3Context,
@@ -143,7 +143,7 @@ fn fields(lines: &mut Lines, response: &TxnResponse) {
     }
 }
 
-/// Go writes a oneof with the names of its Go types, which differ from the names in the gateway's JSON.
+/// Formats `response` as etcdctl does. It names oneof variants after their Go types, unlike the gateway's JSON.
 fn to_json(response: &TxnResponse) -> String {
     let summary = json(&TxnResponse {
         header: response.header.clone(),

@@ -41,7 +41,7 @@ pub(super) async fn run(args: &Arguments, context: &V3Context) -> Result<(), Fai
     }
     let mut subscription = subscribe(args, context).map_err(bad_arguments)?;
     if !context.is_link() {
-        // etcdctl waits for a server without a limit.
+        // `muster kv` fails if no server is reachable, whereas etcdctl waits forever.
         match subscription.watch.connect().await {
             Err(error) if error.is_unavailable() => return Err(context.failure(&error)),
             _ => {}
@@ -119,7 +119,7 @@ async fn interact(context: &V3Context) -> Result<(), Failure> {
         };
         match subscription {
             Ok(mut subscription) => {
-                // The next line may ask for progress. `follow` tries again and reports an error.
+                // Connect now, as the next line may request progress. On failure, `follow` retries and reports.
                 let _ = subscription.watch.connect().await;
                 running.push(follow(subscription, &progress, context));
             }

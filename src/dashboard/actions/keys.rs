@@ -13,7 +13,7 @@ fn is_muster_key(key: &str) -> bool {
 
 /// Checks that the user may write `key`, and returns its current state.
 async fn writable_node(context: ActionContext<'_>, key: &str) -> Result<Option<KeyNode>, ApiError> {
-    // The store would resolve `..` and empty parts, and so change another key than the plan names.
+    // The store would normalize `..` and empty segments, and so change a key that the dry run did not show.
     if !key.strip_prefix('/').is_some_and(|path| path.split('/').all(|part| !matches!(part, "" | "." | "..")))
     {
         return Err(ApiError::bad_request(format!(

@@ -76,7 +76,7 @@ impl<'a> PreparedChange<'a> {
         self
     }
 
-    /// Adds what the scheduler would do after `change`.
+    /// Adds the placement changes that the scheduler would make after `change`.
     async fn with_placements(
         mut self,
         context: ActionContext<'_>,

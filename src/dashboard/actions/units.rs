@@ -57,7 +57,8 @@ fn describe_running(view: &ClusterView, units: &[UnitName], effect: &str) -> Vec
     lines
 }
 
-/// Returns the change of the cluster state that gives `unit` the record `next`. A template's replicas are derived anew.
+/// Returns a function that sets the record of `unit` to `next` in a cluster state. For a template, it also removes the
+/// replicas, so that they are derived from the new record.
 fn record_change(
     view: &ClusterView,
     unit: UnitName,

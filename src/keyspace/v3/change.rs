@@ -5,7 +5,7 @@ use super::key_range::KeyRange;
 use super::list::{ListItem, SharedList, Totals};
 use crate::proto::{Event, EventType, KeyValue};
 
-/// Memory of a put's slot in the history. The new entry is counted with the keys until it is replaced.
+/// Memory that a put counts for in the history. Its entry counts toward the current keys until it is replaced.
 const PUT_OVERHEAD_BYTES: u64 = 32;
 
 #[derive(Clone, Debug)]

@@ -8,14 +8,14 @@ use super::entry::{EntryMetadata, KeyEntry};
 use super::view::ALL_KEYS;
 use crate::proto::V3Error;
 
-/// Size of the history above which the oldest revisions are compacted without a request. It is no setting, because all
+/// History size above which the oldest revisions are compacted automatically. It is not configurable, because all
 /// members must compact at the same log entry.
 pub const MAX_HISTORY_BYTES: u64 = 128 << 20;
 
-/// An automatic compaction frees this fraction of the limit, so that it does not run after every write.
+/// Automatic compaction shrinks the history to 1/64 below its limit, so that it does not run after every write.
 const TRIM_DIVISOR: u64 = 64;
 
-/// The events of the compacted revision itself stay available to watchers if there are at most this many.
+/// Maximum number of events kept for watchers at the compact revision itself. If it has more, none are kept.
 pub(super) const MAX_EVENTS_AT_COMPACT_REVISION: usize = 1024;
 
 impl V3State {
@@ -30,8 +30,8 @@ impl V3State {
         Ok(())
     }
 
-    /// Compacts the oldest revisions if the history is too large. The revision at which the limit is crossed stays whole,
-    /// so that watchers have time to receive even a very large delete.
+    /// Compacts the oldest revisions if the history is too large. The revision that straddles the size limit is kept
+    /// whole, so that watchers have time to receive even a very large delete.
     pub(super) fn trim_history(&mut self) {
         let (history, limit) = (&self.current.history, self.max_history_bytes);
         let Some(excess) = history.totals().bytes.checked_sub(limit) else { return };
@@ -41,8 +41,8 @@ impl V3State {
         }
     }
 
-    /// Makes `revision` the oldest readable one. Its own changes lose their previous values. If it both put and deleted a
-    /// key, only the last change stays, because a snapshot could not replay the others without those values.
+    /// Makes `revision` the oldest readable revision. Changes at `revision` lose their previous values. Only the last
+    /// change of each key at `revision` is kept, because a snapshot could not replay earlier ones without those values.
     fn drop_history_before(&mut self, revision: i64) {
         let view = &mut self.current;
         let (start, end) = (view.history_position(revision), view.history_position(revision + 1));

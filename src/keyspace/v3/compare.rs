@@ -24,8 +24,8 @@ pub(super) fn compared_keys(keys: &SharedList<KeyEntry>, txn: &TxnRequest) -> us
     txn.compare.iter().map(count).sum()
 }
 
-/// Whether `compare` holds for every key in its range. A missing key has zeros as metadata, and no comparison of its
-/// value holds.
+/// Whether `compare` holds for every key in its range. For a missing key, the version, revisions and lease count as 0,
+/// and any comparison of the value is false.
 fn holds(keys: &SharedList<KeyEntry>, compare: &Compare) -> bool {
     let positions = KeyRange::new(&compare.key, &compare.range_end).positions(keys);
     if positions.is_empty() {
@@ -35,7 +35,8 @@ fn holds(keys: &SharedList<KeyEntry>, compare: &Compare) -> bool {
     keys.range(positions).all(|entry| holds_for(compare, entry.metadata(), entry.value()))
 }
 
-/// As in etcd, an operand of the wrong type counts as zero, an unknown target as equal, and an unknown operator as true.
+/// Evaluates `compare` for one key. As in etcd, an operand of the wrong type counts as zero, an unknown target compares
+/// equal, and an unknown operator yields true.
 fn holds_for(compare: &Compare, metadata: EntryMetadata, value: &[u8]) -> bool {
     use {CompareOperand as Operand, CompareTarget as Target};
     let order = match (Target::try_from(compare.target), &compare.target_union) {

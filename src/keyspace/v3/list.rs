@@ -50,7 +50,7 @@ pub(super) trait ListItem: Clone {
 #[derive(Clone, Debug)]
 pub(super) struct SharedList<T>(Option<Subtree<T>>);
 
-/// A node, which is never empty, with what a search needs to know about it.
+/// A non-empty node with the cached data that a search needs.
 #[derive(Clone, Debug)]
 struct Subtree<T> {
     first: T,
@@ -211,8 +211,8 @@ fn locate<T>(children: &[Subtree<T>], position: &mut usize) -> usize {
     index
 }
 
-/// Inserts `item` into a node's vector. If that is full, splits it and returns the right part. Appending to the list
-/// leaves full nodes behind, which halves the memory of the history and of keys that are written in order.
+/// Inserts `item` into a node's vector. If the vector is full, splits it and returns the right part. With `is_append`,
+/// the left part stays full, which halves the memory of the history and of keys written in order.
 fn insert_or_split<I>(items: &mut Vec<I>, index: usize, item: I, is_append: bool) -> Option<Vec<I>> {
     if items.len() < MAX_NODE_LEN {
         if items.len() == items.capacity() {

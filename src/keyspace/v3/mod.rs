@@ -51,7 +51,7 @@ use selection::header;
 /// Memory that one lease counts for in [`V3State::size_bytes`].
 const LEASE_BYTES: u64 = 96;
 
-/// Limit on raised alarms. A client may name any member id.
+/// Limit on raised alarms. It is needed because a client can raise an alarm for any member id.
 const MAX_ALARMS: usize = 256;
 
 /// Result of a [`V3Command`]. After an error nothing has changed.
@@ -62,13 +62,13 @@ pub type V3Result = Result<V3Response, V3Error>;
 pub struct V3State {
     current: V3View,
     leases: LeaseTable,
-    /// Id that the last grant without an id picked; 0 if there was none.
+    /// Most recent lease id that the store chose because a grant request had none; 0 if there was no such request.
     last_lease_id: i64,
     /// Pairs of member id and [`AlarmType`].
     alarms: BTreeSet<(u64, i32)>,
     max_history_bytes: u64,
     auth: Arc<V3AuthState>,
-    /// Waits for the next [`V3Announcement`].
+    /// Views from just before each compaction, kept until the next [`V3Announcement`] takes them.
     before_compactions: Vec<V3View>,
 }
 
@@ -78,8 +78,8 @@ pub struct V3Announcement {
     pub revision: i64,
     pub compact_revision: i64,
     pub auth: Arc<V3AuthState>,
-    /// The view just before each compaction since the last announcement, for watchers that were up to date. These views
-    /// are the last owners of the compacted history, so they must not be dropped on Raft's thread.
+    /// The view from just before each compaction since the last announcement, so that up-to-date watchers miss no
+    /// events. Dropping these views frees the compacted history, which must not happen on Raft's thread.
     pub before_compactions: Vec<V3View>,
 }
 

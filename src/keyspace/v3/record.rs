@@ -1,8 +1,8 @@
 //! The v3 state as records of a snapshot or backup.
 //!
 //! The records replay the history, so that loading shares each entry between keys and history again. After `Head` come
-//! the users and roles, the leases, the keys that no change in the history touches, and then the changes. If a change replaces an entry from
-//! before the history, that entry precedes it as a `Key`.
+//! the users and roles, the leases, the keys that no change in the history touches, and then the changes. If a
+//! change replaces an entry from before the history, that entry precedes it as a `Key`.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::keyspace::Blob;
 /// Exclusive upper bound on revisions and versions in a record, so that incrementing them cannot overflow.
 const REVISION_LIMIT: i64 = 1 << 62;
 
-/// Append new variants at the end. The fields of a variant must not change.
+/// One record of the v3 state in a snapshot or backup. Append new variants at the end, and never change existing ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum V3Record {
     Head {
@@ -203,10 +203,11 @@ impl V3State {
         self.store_entry(positions, entry)
     }
 
-    /// Replaces this state with one from a backup and returns what is left to free.
+    /// Replaces this state with one from a backup. Returns the discarded states for the caller to free.
     ///
-    /// If clients may have seen revisions of this state, the revision must not go back or get a second meaning. It then
-    /// moves past both states and the history is dropped, so that every watcher is told to read the keys again.
+    /// If this state has had key changes, clients may know its revisions, which must not be reused. The new revision is
+    /// then higher than that of both states, and the history is dropped, so that every watcher must read the keys
+    /// again.
     pub(in crate::keyspace) fn replace_with_restored(&mut self, restored: Self) -> [Self; 2] {
         let mut next = restored.clone();
         if self.revision() > 1 {

@@ -27,7 +27,7 @@ pub enum V3Response {
     Unfinished(UnfinishedResponse),
 }
 
-/// A response with the data to fill in its large parts.
+/// An incomplete response, with the data needed to fill in its large parts later.
 #[derive(Clone, Debug)]
 pub struct UnfinishedResponse(Arc<(V3Response, Vec<MissingPart>)>);
 
@@ -64,7 +64,7 @@ impl V3Response {
         let (_, parts) = &*unfinished.0;
         let keys = parts.iter().map(|part| match &part.source {
             PartSource::Range(view, request) => view.select_checked(request).len(),
-            // A key is deleted only once, so the size of the keyspace limits these.
+            // Deleted keys need no limit: each occurs once, so they cannot outnumber the keyspace.
             PartSource::Deleted(_) => 0,
         });
         check_txn_result_keys(keys.sum())

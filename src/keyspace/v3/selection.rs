@@ -37,7 +37,7 @@ impl RangeSelection {
         if request.count_only {
             positions = 0..0;
         } else if count > 0 && !is_in_key_order_without_filter(request) {
-            // etcd cuts the range before sorting if the request has a sort target but no order and no filter.
+            // With a sort target but no order and no filter, etcd applies the limit before it sorts.
             let is_cut_first = request.sort_order() == SortOrder::None && !has_filter(request);
             let candidates =
                 entries.range(positions).take(if is_cut_first { limit.saturating_add(1) } else { count });
@@ -85,7 +85,7 @@ impl RangeSelection {
         RangeResponse { kvs: self.key_values().collect(), ..self.summary() }
     }
 
-    /// Returns the keys in pieces. A piece ends with the key that takes it to `piece_bytes`.
+    /// Returns the keys in pieces. A piece ends once its size reaches `piece_bytes`.
     pub fn into_pieces(mut self, piece_bytes: usize) -> impl Iterator<Item = Vec<KeyValue>> + Send + 'static {
         std::iter::from_fn(move || {
             let (mut piece, mut bytes) = (Vec::new(), 0);

@@ -49,7 +49,7 @@ fn validate_put(put: &PutRequest) -> Result<(), V3Error> {
     Ok(())
 }
 
-/// Checks each operation. A nested transaction may have as many operations as its parents have left over.
+/// Checks each operation. The operations of enclosing transactions count toward a nested transaction's `max_ops`.
 fn validate_operations(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), V3Error> {
     let count = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     let left = max_ops.checked_sub(count).ok_or(V3Error::TooManyOps)?;
@@ -76,7 +76,7 @@ struct BranchWrites<'a> {
 
 impl<'a> BranchWrites<'a> {
     fn add_puts(&mut self, keys: &BTreeSet<&'a [u8]>) -> Result<(), V3Error> {
-        // Like etcd, this check takes a `range_end` of one zero byte literally.
+        // As in etcd, this check treats a `range_end` of one zero byte as a key, not as "no upper bound".
         let is_deleted = |(start, end): &(&'a [u8], &'a [u8])| {
             keys.range::<&[u8], _>(start..)
                 .next()

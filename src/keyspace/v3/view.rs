@@ -22,8 +22,8 @@ pub(super) const MAX_SMALL_READ_KEYS: usize = 256;
 /// Number of history items after which [`V3View::events`] returns, even if none of them matched.
 const MAX_SCANNED_CHANGES: usize = 16_384;
 
-/// Limit on the keys that the ranges of one transaction return together. The result is built whole, at about 128 bytes per
-/// key, and every range may cover the same keys.
+/// Limit on the total number of keys that the ranges of one transaction return. The result is built in memory, at about
+/// 128 bytes per key, and overlapping ranges can return a key many times.
 pub(super) const MAX_TXN_RESULT_KEYS: usize = 4_000_000;
 
 pub(super) const ALL_KEYS: KeyRange<'static> = KeyRange { key: &[], range_end: &[0] };
@@ -33,7 +33,7 @@ pub(super) const ALL_KEYS: KeyRange<'static> = KeyRange { key: &[], range_end: &
 pub struct V3View {
     /// Current keys, sorted by key.
     pub(super) keys: SharedList<KeyEntry>,
-    /// Changes in the order in which they happened. Holds every revision after `compact_revision`, and usually that one.
+    /// Changes, oldest first. Includes every revision after `compact_revision`, and usually `compact_revision` itself.
     pub(super) history: SharedList<Change>,
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
@@ -43,13 +43,13 @@ pub struct V3View {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventPage {
     pub events: Vec<Event>,
-    /// Revision from which to continue. The watcher has caught up if it is above the view's revision.
+    /// Revision from which to continue. If it is above the view's revision, the watcher has caught up.
     pub next_revision: i64,
 }
 
 impl EventPage {
-    /// A transaction can both put and delete a key. As in etcd, the delete event then gets the value from before the
-    /// transaction as its previous value.
+    /// Builds a page. If one transaction both put and deleted a key, the delete event's previous value is the value
+    /// from before the transaction, as in etcd.
     fn new(mut events: Vec<Event>, next_revision: i64) -> Self {
         let revision_of = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
         for revision in events.chunk_by_mut(|a, b| revision_of(a) == revision_of(b)) {
@@ -170,8 +170,8 @@ impl V3View {
         }
     }
 
-    /// Checks the revision of a range inside a transaction. There, etcd also compares a negative revision with the
-    /// compact revision.
+    /// Checks the revision of a range inside a transaction. As in etcd, a negative revision fails there if it is below
+    /// the compact revision.
     pub(super) fn check_revision_in_txn(&self, revision: i64) -> Result<(), V3Error> {
         if revision < self.compact_revision.min(0) {
             return Err(V3Error::Compacted);
@@ -249,8 +249,8 @@ impl V3View {
 
     /// Returns the events for the keys in `range` from revision `from` on, with their previous values.
     ///
-    /// The page ends with the revision that takes it to `max_bytes`. It also ends after a fixed amount of work, so it may
-    /// be empty although the watcher has not caught up.
+    /// The page holds whole revisions and ends once it reaches `max_bytes`. It also ends after a fixed amount of work,
+    /// so it may be empty although the watcher has not caught up.
     pub fn events(
         &self,
         range: KeyRange<'_>,

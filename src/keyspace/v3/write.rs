@@ -18,7 +18,7 @@ use crate::proto::{
 /// Limit on the keys that the conditions of one writing transaction cover. They are evaluated on Raft's thread.
 pub(super) const MAX_COMPARED_KEYS: usize = 1_000_000;
 
-/// Number of deleted keys from which the history stores them as one item.
+/// Minimum number of keys for which a delete is stored in the history as one `DeleteMany` item.
 const MIN_KEYS_FOR_DELETE_MANY: usize = 32;
 
 /// The operations that a transaction runs, given the state before it. As in etcd, the conditions of nested transactions
@@ -160,7 +160,7 @@ impl V3State {
         PutResponse { header: header(revision), prev_kv }
     }
 
-    /// Makes `entry` the current one of its key, which is at `positions`, and returns the entry that it replaces.
+    /// Stores `entry` as the current version of its key, which is at `positions`. Returns the replaced entry.
     pub(super) fn store_entry(
         &mut self,
         positions: std::ops::Range<usize>,

@@ -12,7 +12,7 @@ use crate::store::http::origin::is_cross_site;
 enum Requirement {
     /// Credentials are not looked at.
     Nothing,
-    /// Any verified name under v2 auth. With only v3 auth, nothing, as in etcd 3.4.
+    /// Any authenticated name if v2 auth is enabled. With only v3 auth, no credentials are needed, as in etcd 3.4.
     Name,
     /// A v3 user. The handler checks the rights on keys.
     User,
@@ -26,7 +26,7 @@ fn requirement(path: &str, is_v2_auth_enabled: bool) -> Requirement {
     match path.split_once('.').and_then(|(_, rest)| rest.split_once('/')).unwrap_or_default() {
         ("Auth", "Authenticate") => Requirement::Nothing,
         ("Cluster", "MemberList") | ("Maintenance", "Status" | "Alarm") => Requirement::Name,
-        // etcd reports a denied watch in the stream, and its clients rely on that to renew their token.
+        // Admit the call: etcd's clients renew their token only if the denial arrives within the stream.
         ("Watch", _) if !is_v2_auth_enabled => Requirement::Name,
         ("KV", "Compact") if is_v2_auth_enabled => Requirement::Root,
         ("KV" | "Watch" | "Lease" | "Lock" | "Election", _) | ("Auth", "UserGet" | "RoleGet") => {
@@ -90,7 +90,7 @@ impl V3Call {
         check: impl Fn(V3Rights<'_>) -> Result<(), V3Error>,
     ) -> Result<V3Principal, V3Error> {
         if !self.store.is_any_auth_enabled() {
-            // The name matters if auth is enabled before a write is applied.
+            // Keep the user's name, in case auth is enabled before the write is applied.
             let name = self.caller()?.identity.name();
             return Ok(name.map_or(V3Principal::Anonymous, |name| V3Principal::User(name.into())));
         }
@@ -100,7 +100,7 @@ impl V3Call {
     /// Proposes a write with the caller's rights, audits it and waits until it is applied.
     pub(super) async fn propose(&self, request: V3Request) -> Result<V3Response, V3Error> {
         let entry = self.audit_write(&request).await?;
-        // This check keeps denied writes out of the log. The keys of leases are checked when the write is applied.
+        // Keep denied writes out of the log. Rights on a lease's keys are checked only when the write is applied.
         let result =
             match self.authorize(|rights| rights.check_request(&request, &LeaseTable::default())).await {
                 Ok(user) => self.store.propose_v3(V3Command { request, user }).await,

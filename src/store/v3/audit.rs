@@ -134,7 +134,8 @@ impl V3Call {
         PendingAuditEntry { audit: self.store.audit(), line: None }
     }
 
-    /// With `may_wait`, a human user's request waits for space in the queue and fails on timeout.
+    /// Reserves an audit entry. With `may_wait`, a human user's request waits for space in the queue and fails on
+    /// timeout.
     async fn reserve_entry(
         &self,
         action: &'static str,

@@ -19,8 +19,8 @@ use crate::trust::Certificate;
 /// Length of the prefix of a gRPC message: a compression flag and the message's length.
 pub(super) const GRPC_PREFIX_BYTES: usize = 5;
 
-/// A long-running call that requires a leader ends after this many consecutive checks without one, so that it survives an
-/// ordinary election.
+/// Number of consecutive checks without a leader after which a long-running call that requires a leader fails. Several
+/// checks let the call survive an ordinary election.
 const MAX_CHECKS_WITHOUT_LEADER: u32 = 3;
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -85,7 +85,7 @@ impl V3Call {
         Ok(self.store.wait_for_consistency(consistency).await?)
     }
 
-    /// Runs `work` on the low-priority threads. For work whose cost the client chooses.
+    /// Runs `work` on the low-priority threads. Use it for work that a client can make arbitrarily expensive.
     pub async fn run_in_background<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

@@ -49,8 +49,8 @@ impl AuthChanges {
         Self { v2, v3, seen: store.auth_states() }
     }
 
-    /// Returns whether there was a change since the last call. It looks at the state itself, because events can be read
-    /// from there before an earlier change of permissions is published.
+    /// Returns whether users or roles have changed since the last call. It reads the state directly, because the
+    /// notification may arrive only after later watch events have become readable.
     pub fn take_change(&mut self, store: &Store) -> bool {
         let previous = std::mem::replace(&mut self.seen, store.auth_states());
         !Arc::ptr_eq(&previous.v2, &self.seen.v2) || !Arc::ptr_eq(&previous.v3, &self.seen.v3)
@@ -158,8 +158,8 @@ impl Store {
         Err(V3Error::AuthFailed)
     }
 
-    /// Guards the routes that need v2's root role while only v3 auth is enabled. They could otherwise export or replace
-    /// the v3 data, or create a v2 root user, who has all v3 rights.
+    /// Requires v3's root role on the v2 admin routes while only v3 auth is enabled. Otherwise anyone could use them to
+    /// export or replace the v3 data, or to create a v2 root user, who has all v3 rights.
     pub async fn require_v3_root(
         &self,
         headers: &HeaderMap,

@@ -8,7 +8,7 @@ use crate::proto::{self, Member, V3Error};
 use crate::store::http::go_compat::url::parse_peer_urls;
 use crate::store::{Consistency, MemberInfo, StoreError};
 
-/// Time to wait for the leader's report of how far a learner has come.
+/// Time to wait for the leader to report a learner's replication progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Number of log entries that a learner may lack and still be promoted.
@@ -22,7 +22,7 @@ pub async fn list(
         call.store.wait_for_consistency(Consistency::Linearizable).await?;
     }
     let members: Vec<_> = call.store.members_after_catch_up().await.into_iter().map(member_message).collect();
-    // A node that has applied nothing knows no members, and a client would take that for its new endpoint list.
+    // Before it applies its first entry, a node knows no members. An empty list would erase a client's endpoints.
     if members.is_empty() {
         return Err(V3Error::NoLeader);
     }

@@ -8,7 +8,7 @@ use super::requests::RequestReader;
 use crate::format::VERSION_0_2;
 use crate::proto::{Code, V3Error};
 
-/// Limit on the short calls in progress on one node, and separately on the anonymous ones.
+/// Limit on the short calls in progress on one node. Anonymous calls have a separate limit of the same size.
 const MAX_CALLS: u64 = 16_384;
 
 /// Runs one call. The caller must hold a [`super::CallRecord`] for it, which counts toward the limits.

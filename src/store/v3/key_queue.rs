@@ -1,7 +1,8 @@
-//! The queue behind the Lock and Election services, laid out as in etcd's client library so that both can share it.
+//! The queue behind the Lock and Election services. Its keys match those of etcd's client library, so that library
+//! clients can contend for the same locks.
 //!
-//! Each contender writes the key `NAME/LEASE`, with the lease id in hexadecimal. The key with the lowest create revision
-//! holds the lock. Every other contender waits for the deletion of the key just before its own.
+//! Each contender writes the key `NAME/LEASE`, with the lease id in hexadecimal. The key with the lowest create
+//! revision holds the lock. Every other contender waits for the deletion of the key just before its own.
 
 use super::call::V3Call;
 use super::watch::KeyWatch;
@@ -52,8 +53,8 @@ impl<'a> KeyQueue<'a> {
         Self { call, range_end: prefix_range_end(&prefix), prefix }
     }
 
-    /// Adds the key of `lease` and waits until it is the first. A key that exists keeps its place, and gets `value` if
-    /// one is given.
+    /// Adds the key of `lease` to the queue and waits until it is first. If the key already exists, it keeps its place,
+    /// and its value is replaced if `value` is given.
     pub async fn acquire(
         &self,
         lease: i64,
@@ -113,7 +114,7 @@ impl<'a> KeyQueue<'a> {
         }
     }
 
-    /// Also returns if the history after `revision` is gone, so that the caller reads the queue again.
+    /// Waits until `key` is deleted. Also returns if `revision` is compacted, so that the caller reads the queue again.
     async fn wait_for_deletion(&self, key: &Bytes, revision: i64) -> Result<(), V3Error> {
         let waiting = async {
             let mut watch = KeyWatch::new(self.call, key.clone(), Bytes::new(), revision + 1)?;

@@ -80,7 +80,7 @@ fn consistency(is_serializable: bool) -> Consistency {
     if is_serializable { Consistency::Local } else { Consistency::Linearizable }
 }
 
-/// Whether `txn` has operations and all of them accept stale data. Compares alone are linearizable.
+/// Whether `txn` has operations and all are serializable reads. A transaction with only compares is linearizable.
 fn is_serializable(txn: &TxnRequest) -> bool {
     let mut operations = txn.success.iter().chain(&txn.failure).peekable();
     operations.peek().is_some()

@@ -13,13 +13,13 @@ use crate::store::backup::live::LiveBackupError;
 use crate::store::http::ETCD_VERSION;
 use crate::store::{Consistency, StoreError};
 
-/// `dbSize` is a whole number of pages and never 0, as in etcd; clients divide by it.
+/// Unit to which `dbSize` is rounded. As in etcd, `dbSize` is never 0, because clients divide by it.
 const PAGE_BYTES: u64 = 4096;
 
 /// Size of one message of a snapshot, well below the 4 MiB that gRPC clients accept by default.
 const SNAPSHOT_MESSAGE_BYTES: usize = 64 << 10;
 
-/// A hash reads every key, so only one runs at a time.
+/// Allows one keyspace hash at a time, because each reads every key.
 static HASH_PERMITS: Semaphore = Semaphore::const_new(1);
 
 pub async fn status(call: &V3Call, _: proto::StatusRequest) -> Result<proto::StatusResponse, V3Error> {
@@ -121,7 +121,7 @@ pub async fn snapshot(
             let blob = chunk.split_to(chunk.len().min(SNAPSHOT_MESSAGE_BYTES));
             hash.update(&blob);
             length += blob.len() as u64;
-            // The total is not known yet, so this is a lower bound. Only the last message says 0.
+            // `remaining_bytes` is a lower bound, as the total is not known yet. It is 0 only in the last message.
             out.send(&message(blob, (chunk.len() + Sha256::output_size()) as u64)).await?;
         }
     }

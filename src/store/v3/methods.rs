@@ -88,7 +88,7 @@ macro_rules! spawn_stream {
     }};
 }
 
-/// Lookups are linear, so the most frequent methods come first.
+/// All v3 methods. Lookups are linear, so the most frequently called come first.
 pub static METHODS: &[Method] = &[
     unary!(in_pieces kv::range, "kv/range"),
     unary!(kv::put, "kv/put"),

@@ -14,7 +14,7 @@ use crate::proto::{Bytes, Code, JsonMessage, JsonStyle, Message, V3Error};
 /// Number of encoded pieces that a stream may hold for a client that has not read them yet.
 const MAX_QUEUED_PIECES: usize = 1;
 
-/// The gateway wraps each message of a stream in these.
+/// The gateway wraps each message of a stream in this prefix and [`JSON_STREAM_SUFFIX`].
 pub(super) const JSON_STREAM_PREFIX: &[u8] = b"{\"result\":";
 pub(super) const JSON_STREAM_SUFFIX: &[u8] = b"}\n";
 

@@ -13,8 +13,8 @@ use crate::proto::{Bytes, Code, JsonMessage, Message, V3Error};
 use crate::store::limits::{ResourcePermit, SMALL_BODY_BYTES};
 use crate::store::stall_timeout::MIN_BYTES_PER_SECOND;
 
-/// Amount by which a message may exceed `max_request_bytes` and still be decoded, as in etcd. The limit itself applies
-/// only to writes.
+/// Amount by which a message may exceed `max_request_bytes` and still be decoded, as in etcd. Only writes are held to
+/// `max_request_bytes` exactly.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// The JSON form of a message may be this many times as large as the largest protobuf message.

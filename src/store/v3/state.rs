@@ -23,7 +23,8 @@ impl V3NodeState {
         Self { max_watchers, hub: WatchHub::default(), result_memory }
     }
 
-    /// Counts a response of `bytes` toward the budget. It does not wait, because the memory is in use already.
+    /// Counts a response of `bytes` toward the memory budget. Fails instead of waiting, as the memory is already
+    /// allocated.
     pub(super) fn reserve_result_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, V3Error> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(RESULT_BUDGET_BYTES);
         self.result_memory.clone().try_acquire_many_owned(bytes).map_err(|_| too_many_large_responses())

@@ -2,7 +2,7 @@
 //!
 //! Tokens are signed, not stored, so every member accepts them without a write. Each token carries a proof: a MAC of
 //! the user's password hash under the cluster's token key. A new password, a deleted user or a new token key therefore
-//! ends it.
+//! invalidates the token.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -17,7 +17,8 @@ use crate::proto::{Code, V3Error};
 use crate::trust::TrustError;
 use crate::trust::jwt::{JwtKeys, equal_in_constant_time, hmac_sha256};
 
-/// Maximum number of simple tokens whose use one member records per token lifetime. Use does not prolong further ones.
+/// Maximum number of simple (non-JWT) tokens whose last use a member tracks per token lifetime. Tokens beyond this
+/// limit are not extended by use.
 const MAX_TRACKED_TOKENS: usize = 50_000;
 
 pub struct TokenProvider {
@@ -27,8 +28,8 @@ pub struct TokenProvider {
     last_uses: Mutex<LastUses>,
 }
 
-/// Time of each simple token's last use on this member, on the cluster clock. Two generations let old entries go
-/// without a timer or a scan.
+/// Time of each simple token's last use on this member, on the cluster clock. The two maps rotate once per token
+/// lifetime, which drops old entries without a timer or a scan.
 #[derive(Default)]
 struct LastUses {
     current: HashMap<Vec<u8>, i64>,
@@ -123,7 +124,7 @@ fn proven_account(auth: &AuthStates, name: &str, issued_at: i64, mac: &[u8]) -> 
     })
 }
 
-/// Returns `None` if the cluster has no token key.
+/// Returns the MAC that ties a token to the password of `account`, or `None` if the cluster has no token key.
 fn proof(auth: &AuthStates, account: &Account, issued_at: i64) -> Option<Vec<u8>> {
     let Account { source, name, hash, password_revision } = account;
     let hash = hash.as_ref()?.as_str();

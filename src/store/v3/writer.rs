@@ -52,7 +52,7 @@ impl<'a> MessageWriter<'a> {
         writer
     }
 
-    /// Sets whether sending fails if the client reads too slowly. It must while the sender holds much memory.
+    /// Sets whether sending fails if the client reads too slowly. Enable it while the sender holds much memory.
     pub fn require_fast_reader(&mut self, is_required: bool) {
         self.stall_timeout = is_required.then(|| StallTimeout::new(READER_STALL_TIMEOUT));
     }
@@ -205,7 +205,7 @@ impl<'a> MessageWriter<'a> {
             return Ok(());
         }
         let Some(stall_timeout) = &mut self.stall_timeout else { return self.pieces.send(piece).await };
-        // The wait for this piece is the time that the client needs for an earlier one, which may be as large.
+        // Sending waits until the client has read an earlier piece, so allow time for one of the same size.
         let (began, bytes) = (Instant::now(), piece.len());
         let allowance = Duration::from_secs(bytes as u64 / u64::from(MIN_BYTES_PER_SECOND));
         let sending =

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::model::journal::JournalKeyChange;
 use crate::timeline::event::{EventKind, Severity, State, TimelineEvent};
 
-/// Number of digits that stand for a machine whose host name is unknown.
+/// Length of the machine id prefix that is shown if the host name is unknown.
 const SHORT_ID_CHARS: usize = 8;
 
 /// Reasons are cut to this length, so that an event stays one line.
@@ -15,10 +15,10 @@ const MAX_REASON_CHARS: usize = 400;
 
 pub(super) struct Change<'a> {
     pub raw: &'a JournalKeyChange,
-    /// `Null` if the record did not exist or is no JSON.
+    /// The previous value; `Null` if the record did not exist or is not JSON.
     pub old: Value,
     pub new: Value,
-    /// An event with the change's index, time and user.
+    /// Template for this change's events, with only the index, time and user set.
     pub blank: TimelineEvent,
     pub hostnames: &'a BTreeMap<String, String>,
 }

@@ -64,11 +64,12 @@ pub(super) fn settings(change: &Change, id: &str) -> Option<TimelineEvent> {
     Some(event.entering(state))
 }
 
-/// `is_unanswered` says that rebootd has not begun a reboot for the machine's last request.
+/// Returns the event for a reboot request that was made or withdrawn. `is_unanswered` means that rebootd has not yet
+/// acted on the machine's last request.
 pub(super) fn reboot_request(change: &Change, id: &str, is_unanswered: bool) -> Option<TimelineEvent> {
     let host = change.host(id);
     let Some(value) = &change.raw.value else {
-        // rebootd also removes a request that it has fulfilled.
+        // rebootd also removes a request once it has fulfilled it, which is not a withdrawal.
         let cancelled =
             change.event(EventKind::RebootCancelled, format!("the reboot request of {host} was withdrawn"));
         return (is_unanswered || change.blank.user.is_some()).then(|| cancelled.on(id));

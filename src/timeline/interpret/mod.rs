@@ -19,11 +19,11 @@ use change::{Change, text_of};
 pub(super) struct Interpreter {
     /// Host names by machine id.
     pub hostnames: BTreeMap<String, String>,
-    /// Machines that are shutting down for a reboot, so that their absence is no failure.
+    /// Machines that are shutting down for a reboot. Their absence is not reported as a failure.
     rebooting: BTreeSet<String>,
     /// Machines with a reboot request for which rebootd has reported nothing yet.
     unanswered: BTreeSet<String>,
-    /// Machines that are cordoned or drained, so that they return to that state after a reboot.
+    /// Cordoned or drained machines, with the state to show again after a reboot.
     restricted: BTreeMap<String, State>,
 }
 
@@ -101,7 +101,7 @@ impl Interpreter {
         event.into_iter().collect()
     }
 
-    /// Corrects severity and state by what earlier events have shown about the event's machine.
+    /// Adjusts the severity and state of `event` using what earlier events showed about its machine.
     fn apply_machine_context(&mut self, event: &mut TimelineEvent) {
         let Some(id) = &event.machine else { return };
         match event.kind {
@@ -137,7 +137,7 @@ impl Interpreter {
     }
 }
 
-/// Reports what users do to a record, but not the bookkeeping that services keep in it.
+/// Returns an event if the record was created, deleted, or edited by a user. Ignores expiry and updates by services.
 fn other_record(change: &Change, noun: &str, name: &str) -> Option<TimelineEvent> {
     let verb = match (change.is_new(), change.raw.is_removal()) {
         (true, _) => "created",

@@ -138,7 +138,7 @@ pub(super) fn state(change: &Change, machine: &str, unit: &str) -> Option<Timeli
     let before = reported_state(old);
     let was_up = matches!(before, Some(State::Running | State::Starting)) || old["active"] == "deactivating";
     let after = if change.raw.is_removal() { State::Stopped } else { reported_state(new)? };
-    // A quick restart can go unreported, apart from the new process or start time.
+    // A quick restart may show only as a new process id or start time, without a change of state.
     let is_new_run = |field: &str| !old[field].is_null() && !new[field].is_null() && old[field] != new[field];
     let is_repeat = before == Some(after);
     let event = match after {

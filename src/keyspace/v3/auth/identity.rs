@@ -1,7 +1,8 @@
 //! Maps a client's verified identity to v3 rights, given the users of both APIs.
 //!
 //! While v2 auth is enabled, a v2 user with the root role has all v3 rights. Any other identity has the rights of the
-//! v3 user of its name. A v3 password never proves a v2 user, so v3's root cannot gain v2 rights by choosing a name.
+//! v3 user of its name. A v3 password never authenticates a v2 user, so v3's root cannot gain v2 rights by creating a
+//! user with the same name.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ pub enum UserSource {
     V3 = 3,
 }
 
-/// A user with the password that it had when the client logged in.
+/// A logged-in user, tied to the password that was valid at login.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
     pub source: UserSource,
@@ -111,8 +112,8 @@ impl AuthStates {
         self.v3.rights(principal, self.v2.is_enabled())
     }
 
-    /// Requires the right to operations that reach both keyspaces, such as backups and member changes. It belongs to
-    /// v2's root role while v2 auth is enabled, and otherwise to v3's.
+    /// Requires permission for operations that affect both keyspaces, such as backups and member changes. v2's root
+    /// role has that permission while v2 auth is enabled; otherwise v3's root role has it.
     pub fn require_cluster_admin(&self, principal: &V3Principal) -> Result<(), V3Error> {
         match principal {
             V3Principal::User(_) if self.v2.is_enabled() => Err(V3Error::PermissionDenied),

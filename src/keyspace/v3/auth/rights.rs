@@ -48,7 +48,7 @@ impl V3Rights<'_> {
         }
     }
 
-    /// Requires a known user, with any roles or none.
+    /// Requires that the user exists. It need not have any role.
     pub fn require_user(self) -> Result<(), V3Error> {
         match self {
             Self::All | Self::Roles(..) => Ok(()),

@@ -79,7 +79,7 @@ impl MergedRanges {
     }
 }
 
-/// Only the permissions are stored; the merged ranges are rebuilt from them.
+/// A v3 role. Only its permissions are serialized; the merged ranges are rebuilt from them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<V3Permission>", into = "Vec<V3Permission>")]
 pub struct V3Role {

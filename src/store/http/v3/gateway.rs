@@ -19,7 +19,7 @@ use crate::store::v3::{CallRecord, Encoding, Method, MethodKind, Reply, ReplyStr
 
 const JSON_CONTENT_TYPE: &str = "application/json";
 
-/// Returns the part of `path` below the gateway's prefix in any etcd 3 release.
+/// Strips the gateway prefix (`/v3`, `/v3beta` or `/v3alpha`) from `path`. Returns `None` if it has none.
 fn route(path: &str) -> Option<&str> {
     let rest = path.strip_prefix("/v3")?;
     ["/", "beta/", "alpha/"].iter().find_map(|suffix| rest.strip_prefix(suffix))
@@ -31,8 +31,8 @@ pub fn requested_method(request: &Request<Incoming>) -> Option<&'static Method> 
         .filter(|_| request.method() == http::Method::POST)
 }
 
-/// Answers a request that calls no method, or returns `None` if `path` is outside the gateway. The text differs from
-/// "404 page not found", by which clients such as APISIX detect a missing gateway.
+/// Returns 404 or 405 for an invalid gateway request, or `None` if `path` is outside the gateway. The body must not be
+/// "404 page not found", because clients such as APISIX then assume that there is no gateway.
 pub fn reject(path: &str) -> Option<Response> {
     Some(match Method::from_gateway_route(route(path)?) {
         Some(_) => plain_text_error_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),

@@ -13,11 +13,11 @@ use crate::proto::{Event, V3Error};
 use crate::raft::drop_in_background;
 use crate::store::{Store, StoreError};
 
-/// Size of a stream's queue above which it is dropped; the stream then continues from the history. A single revision may
-/// exceed it.
+/// Size above which a stream's queued events are discarded; the stream then reads them from the history. A single
+/// revision may exceed this size.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 
-/// A watch counts once more toward `max_watchers` for each this many bytes of its key and range end.
+/// Bytes of key and range end for which a watch counts as one additional watcher toward `max_watchers`.
 const RANGE_BYTES_PER_WATCHER: usize = 1 << 10;
 
 #[derive(Default)]
@@ -31,7 +31,7 @@ struct HubState {
     last_id: i64,
     /// Revision up to which all events have been distributed.
     dispatched: i64,
-    /// What the watches count toward `max_watchers`.
+    /// Total weight of all watches, which `max_watchers` limits.
     weight: u64,
     /// Runs only while there are subscriptions.
     dispatcher: Option<AbortOnDropHandle<()>>,
@@ -51,7 +51,7 @@ pub struct QueuedEvents {
     pub events: Vec<Arc<Event>>,
     /// First revision whose events must be read from the history instead.
     pub missed_from: Option<i64>,
-    /// Revision up to which this is complete.
+    /// Revision up to which `events` and `missed_from` account for all events.
     pub revision: i64,
 }
 
@@ -73,7 +73,8 @@ impl EventQueue {
         false
     }
 
-    /// Drops the queued events, because those of `revision` cannot follow them.
+    /// Records that the events of `revision` were missed. Drops the queued events, so the stream reads all from the
+    /// history.
     fn miss(&mut self, revision: i64) {
         let events = std::mem::take(&mut self.events);
         self.missed_from.get_or_insert(events.first().map_or(revision, |first| event_revision(first)));
@@ -89,7 +90,7 @@ impl HubState {
             return;
         }
         let current = store.node().state().read().keyspace.v3().view();
-        // Taken second, so that it holds the view of every recorded compaction that `current` shows.
+        // Take these after `current`, so that they include every recorded compaction that `current` reflects.
         let (before_compactions, recorded_compaction) = store.pending.compacted_history.take();
         for view in &before_compactions {
             self.dispatch(view, store);
@@ -97,8 +98,8 @@ impl HubState {
         if !before_compactions.is_empty() {
             drop_in_background(before_compactions);
         }
-        // If a compaction is not recorded yet, its view is about to arrive and will wake the dispatcher. Only that view has
-        // the previous values of the compacted revision.
+        // `current` reflects a compaction whose earlier view has not arrived yet. Wait for that view, which wakes the
+        // dispatcher: only it has the previous values at the compact revision.
         if recorded_compaction.max(self.dispatched) < current.compact_revision() {
             return;
         }

@@ -27,7 +27,7 @@ const NO_WATCH_ID: i64 = -1;
 
 const EVENTS: Field = Field(11, "events");
 
-/// Number of events above which a batch holds so much memory that the client must read it without stalling.
+/// Number of events above which a batch holds so much memory that a stalling client is disconnected.
 const MAX_SMALL_BATCH_EVENTS: usize = 16_384;
 
 /// Number of requests that are handled in a row, so that their responses share one write.
@@ -199,7 +199,7 @@ impl WatchStream<'_> {
         self.writer.write_message(&WatchResponse { watch_id, ..created }).await?;
         self.send_history(Replay { next: first, last: queued_after }, Some((watch_id, &range))).await?;
         if let Some(watcher) = self.watchers.get_mut(&watch_id) {
-            // The queue may hold earlier events for other watches.
+            // The shared queue may hold earlier events for other watches; this watch must skip them.
             watcher.next_revision = watcher.next_revision.max(queued_after + 1);
         }
         Ok(())
@@ -244,7 +244,7 @@ impl WatchStream<'_> {
         Ok(queued.revision)
     }
 
-    /// Sends past events to all watches, or `only` to one. Cancels those whose events are compacted.
+    /// Sends past events to all watches, or just to the watch in `only`. Cancels watches whose events are compacted.
     async fn send_history(
         &mut self,
         mut replay: Replay,
@@ -282,8 +282,9 @@ impl WatchStream<'_> {
         Ok(())
     }
 
-    /// Sends each watch its share of `events`, which are whole revisions. A response's header has `revision`, or else the
-    /// revision of its last event. It never has a later one, because clients resume from it.
+    /// Sends each watch its matching `events`, which must be whole revisions. A response's header has `revision` if
+    /// given, or else the revision of its last event. A later revision would make a client that resumes from it skip
+    /// events.
     async fn send_batch(
         &mut self,
         events: &[Arc<Event>],
@@ -319,7 +320,7 @@ impl WatchStream<'_> {
         Ok(())
     }
 
-    /// Tells each quiet watch that asked for it up to which revision it has missed nothing.
+    /// Sends a progress notification to each watch that requested them and has had no recent events.
     async fn notify_progress(&mut self) -> Result<(), V3Error> {
         let revision = self.send_queued().await?;
         let header = self.call.header(revision);
@@ -335,10 +336,10 @@ impl WatchStream<'_> {
     }
 }
 
-/// Returns the watch ids that may be told of progress up to `revision`; [`NO_WATCH_ID`] stands for all watches.
+/// Returns the ids of the watches that may be notified of progress up to `revision`; [`NO_WATCH_ID`] stands for all.
 ///
-/// A watch that has resumed on a lagging member starts after `revision`. Its client would go back to `revision` and get
-/// events again at its next reconnection.
+/// Omits watches that start after `revision`, as happens when a watch resumes on a lagging member. A notification would
+/// move the client's resume point back, so it would receive events twice after its next reconnection.
 fn progress_recipients(watchers: &BTreeMap<i64, Watcher>, revision: i64) -> Vec<i64> {
     let reached = watchers.iter().filter(|(_, watcher)| watcher.next_revision <= revision + 1);
     let ids: Vec<i64> = reached.map(|(id, _)| *id).collect();
