@@ -75,7 +75,7 @@ fn tls_settings_for_join(member: ClientTls, client: ClientTls) -> ClientTls {
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let fragment = args.tls.merge_over(args.settings.merge_over(context.section()?));
     if fragment.listen_client_urls.is_none() {
-        reject_second_store()?;
+        reject_store_on_non_member()?;
     }
     let mut settings = StoreSettings::try_from(fragment)?;
     if context.has_client_tls()? {
@@ -125,7 +125,7 @@ fn is_data_dir_in_use(data_dir: &Path) -> bool {
 
 /// Fails if this machine belongs to a cluster but is not a store member. A node started here would bootstrap a second,
 /// separate store.
-fn reject_second_store() -> Result<(), Failure> {
+fn reject_store_on_non_member() -> Result<(), Failure> {
     // Without the service user, this machine cannot have joined a cluster.
     let Ok(directory) = EnrollmentDir::system() else { return Ok(()) };
     let has = |file| directory.read(file).is_ok_and(|text| text.is_some());

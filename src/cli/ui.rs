@@ -72,7 +72,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         let serving = server
             .allow_large_bodies()
             .serve(move |request| handler.clone().handle_on_loopback(request, store.clone()));
-        let (mut serving, mut lines) = (Box::pin(serving), input_lines());
+        let (mut serving, mut lines) = (Box::pin(serving), stdin_line_notifications());
         loop {
             tokio::select! {
                 never = &mut serving => match never {},
@@ -94,7 +94,7 @@ fn user_name(settings: &ClientSettings) -> Option<String> {
 
 /// Returns a channel that gets one message per line of standard input. In a background job, standard input is not read,
 /// because that would suspend the process with SIGTTIN.
-fn input_lines() -> mpsc::Receiver<()> {
+fn stdin_line_notifications() -> mpsc::Receiver<()> {
     let (sender, receiver) = mpsc::channel(1);
     let foreground = rustix::termios::tcgetpgrp(std::io::stdin());
     if foreground.ok().is_none_or(|group| group == rustix::process::getpgrp()) {

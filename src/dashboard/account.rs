@@ -106,7 +106,7 @@ impl Backend {
     }
 
     /// Opens the connection that reads the cluster state shared by all open pages. A store node uses its own identity.
-    pub async fn connect_for_all_pages(&self) -> Result<StoreConnection, ApiError> {
+    pub async fn connect_for_shared_state(&self) -> Result<StoreConnection, ApiError> {
         match self {
             Self::Node(caller) => open_private(caller, &caller.node_identity()).await,
             Self::Remote(client) => Ok(StoreConnection::Remote(client.clone())),

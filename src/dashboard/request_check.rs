@@ -6,7 +6,7 @@ use url::{Host, Url};
 use super::error::ApiError;
 
 /// Header that every change must carry. Another site cannot set it without a CORS preflight, which is never granted.
-const CHANGE_HEADER: &str = "muster-dashboard";
+const CSRF_HEADER: &str = "muster-dashboard";
 
 fn header<'a, B>(request: &'a Request<B>, name: &str) -> Option<&'a str> {
     request.headers().get(name).map(|value| value.to_str().unwrap_or("invalid"))
@@ -38,7 +38,7 @@ pub fn check<B>(request: &Request<B>, is_plain_loopback: bool) -> Result<(), Api
     if !is_same_origin {
         return Err(ApiError::forbidden("the request comes from another site"));
     }
-    if !is_read && header(request, CHANGE_HEADER) != Some("1") {
+    if !is_read && header(request, CSRF_HEADER) != Some("1") {
         return Err(ApiError::forbidden("a change needs the header Muster-Dashboard: 1"));
     }
     Ok(())
@@ -82,7 +82,7 @@ mod tests {
             let headers = [&[("host", "m1:2379")], extra].concat();
             check(&request("POST", "/ui/api/action", &headers), false).is_ok()
         };
-        let marker = (CHANGE_HEADER, "1");
+        let marker = (CSRF_HEADER, "1");
         assert!(is_allowed(&[marker]));
         assert!(is_allowed(&[marker, ("origin", "https://m1:2379"), ("sec-fetch-site", "same-origin")]));
         assert!(!is_allowed(&[("origin", "https://m1:2379")]));

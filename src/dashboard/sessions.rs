@@ -13,7 +13,7 @@ const MAX_SESSIONS: usize = 4096;
 /// Limit on one user's sessions. A sign-in beyond it ends that user's oldest session.
 const MAX_SESSIONS_PER_USER: usize = 256;
 /// Number of failed sign-ins within [`FAILURE_WINDOW`] after which an address is temporarily blocked.
-const MAX_FAILURES: u32 = 10;
+const MAX_FAILED_SIGN_INS: u32 = 10;
 const FAILURE_WINDOW: Duration = Duration::from_secs(60);
 const MAX_FAILING_ADDRESSES: usize = 4096;
 
@@ -97,7 +97,7 @@ impl FailedSignIns {
     pub fn required_delay(&mut self, address: IpAddr, now: Instant) -> Option<Duration> {
         self.0.retain(|_, (_, window_end)| *window_end > now);
         match self.0.get(&network_of(address)) {
-            Some((count, window_end)) => (*count >= MAX_FAILURES).then(|| *window_end - now),
+            Some((count, window_end)) => (*count >= MAX_FAILED_SIGN_INS).then(|| *window_end - now),
             None => (self.0.len() >= MAX_FAILING_ADDRESSES).then_some(FAILURE_WINDOW),
         }
     }
@@ -164,7 +164,7 @@ mod tests {
     fn failures_block_one_network_for_the_rest_of_the_minute() {
         let (mut failures, now) = (FailedSignIns::default(), Instant::now());
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
-        for number in 0..MAX_FAILURES {
+        for number in 0..MAX_FAILED_SIGN_INS {
             assert_eq!(failures.required_delay(address("fd00::1"), now), None);
             failures.record(address(&format!("fd00::{number}")), now);
         }

@@ -54,7 +54,7 @@ pub fn random_token() -> std::io::Result<String> {
 pub fn require_session(call: &ApiCall) -> Result<Session, ApiError> {
     let dashboard = call.dashboard.clone();
     if let Backend::Node(caller) = &call.backend
-        && let Some(user) = caller.without_access_control()
+        && let Some(user) = caller.sign_in_if_auth_disabled()
     {
         return Ok(Session { account: Account::Delegated(user, SignInMethod::Open), dashboard, token: None });
     }

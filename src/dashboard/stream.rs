@@ -52,7 +52,7 @@ where
     Ok(response)
 }
 
-fn may_not_read(session: &Session) -> ApiError {
+fn cluster_read_denied_error(session: &Session) -> ApiError {
     let user = session.account.name().unwrap_or("guest");
     ApiError::forbidden(format!(
         "user {user} may not read the cluster's units and machines; that needs the role viewer"
@@ -61,7 +61,7 @@ fn may_not_read(session: &Session) -> ApiError {
 
 async fn require_access(session: &Session) -> Result<(), ApiError> {
     session.require_active()?;
-    if session.account.may_read_cluster().await { Ok(()) } else { Err(may_not_read(session)) }
+    if session.account.may_read_cluster().await { Ok(()) } else { Err(cluster_read_denied_error(session)) }
 }
 
 pub async fn open(call: &ApiCall, session: Session) -> ApiResult {
@@ -72,7 +72,7 @@ pub async fn open(call: &ApiCall, session: Session) -> ApiResult {
     let mut shared = call.dashboard.live.lock().await;
     let live = match shared.upgrade() {
         Some(live) => live,
-        None => Arc::new(LiveCluster::start(call.backend.connect_for_all_pages().await?)),
+        None => Arc::new(LiveCluster::start(call.backend.connect_for_shared_state().await?)),
     };
     *shared = Arc::downgrade(&live);
     event_stream(permit, |events| async move {
@@ -98,7 +98,7 @@ async fn send_changes(live: &LiveCluster, session: &Session, events: &mpsc::Send
             return error;
         }
         if !session.account.may_see_shared_data() {
-            return may_not_read(session);
+            return cluster_read_denied_error(session);
         }
         // If the page has closed, `event_stream` drops this future.
         let _ = events.send(event).await;

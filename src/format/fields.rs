@@ -145,7 +145,7 @@ impl<'de> VariantAccess<'de> for FieldDeserializer<'_, 'de> {
 }
 
 /// Implements the named `Deserializer` methods by delegating to postcard.
-macro_rules! leave_to_postcard {
+macro_rules! delegate_to_postcard {
     ($($name:ident)*) => {
         $(fn $name<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
             let mut postcard = postcard::Deserializer::from_bytes(self.rest);
@@ -159,7 +159,7 @@ macro_rules! leave_to_postcard {
 impl<'de> Deserializer<'de> for FieldDeserializer<'_, 'de> {
     type Error = DecodeError;
 
-    leave_to_postcard! {
+    delegate_to_postcard! {
         deserialize_any deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
         deserialize_i128 deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
         deserialize_f32 deserialize_f64 deserialize_char deserialize_str deserialize_string deserialize_bytes

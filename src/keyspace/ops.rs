@@ -73,7 +73,7 @@ impl Keyspace {
         if old.is_dir() {
             return self.update_dir(&old, content);
         }
-        let node = self.rewrite_file(&old, content);
+        let node = self.replace_value_and_ttl(&old, content);
         Ok(self.build_change(EventAction::Update, &node, Some(self.node_view(&old)), content.refresh))
     }
 
@@ -98,7 +98,7 @@ impl Keyspace {
         reject_root_key(key)?;
         let old = self.tree.find(key)?.clone();
         check_condition(&old, compare)?;
-        let node = self.rewrite_file(&old, content);
+        let node = self.replace_value_and_ttl(&old, content);
         Ok(self.build_change(EventAction::CompareAndSwap, &node, Some(self.node_view(&old)), content.refresh))
     }
 
@@ -157,7 +157,7 @@ impl Keyspace {
     }
 
     /// Replaces a key's value and TTL but keeps its created index.
-    fn rewrite_file(&mut self, old: &Arc<TreeNode>, content: &WriteContent) -> Arc<TreeNode> {
+    fn replace_value_and_ttl(&mut self, old: &Arc<TreeNode>, content: &WriteContent) -> Arc<TreeNode> {
         let value = value_to_store(Some(old), content);
         self.put_node(TreeNode {
             key: old.key.clone(),

@@ -126,7 +126,7 @@ fn parse_calendar(text: &str) -> Result<CalendarSpec, ParseCalendarError> {
 pub struct JobState {
     /// The job's schedule and next due time; `None` while the job is stopped.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub schedule: Option<ArmedSchedule>,
+    pub schedule: Option<ActiveJobSchedule>,
     /// Identifies the last manual run request for which a run has started. It is a copy of `run_now` in the unit
     /// record.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -148,7 +148,7 @@ impl JobState {
 
 /// The schedule of a started job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ArmedSchedule {
+pub struct ActiveJobSchedule {
     /// The `Schedule=` values from which `next` was computed.
     pub calendars: Vec<String>,
     /// Time at which the next run is due; `None` if no calendar expression matches again. The value advances only when
@@ -160,7 +160,7 @@ pub struct ArmedSchedule {
     pub problem: String,
 }
 
-impl ArmedSchedule {
+impl ActiveJobSchedule {
     /// Returns the schedule whose next run is the first match of `calendars` after `now`.
     pub fn after(calendars: &[String], now: Timestamp) -> Self {
         let parsed: Result<Vec<_>, _> = calendars.iter().map(|text| parse_calendar(text)).collect();
@@ -306,7 +306,7 @@ mod tests {
     fn next_run_is_the_earliest_match_in_utc() {
         let armed = |calendars: &[&str]| {
             let calendars: Vec<String> = calendars.iter().map(|text| text.to_string()).collect();
-            ArmedSchedule::after(&calendars, "2026-07-01T12:00:00Z".parse().unwrap())
+            ActiveJobSchedule::after(&calendars, "2026-07-01T12:00:00Z".parse().unwrap())
         };
         assert_eq!(armed(&["daily", "18:30"]).next.unwrap().to_string(), "2026-07-01T18:30:00Z");
         assert_eq!(armed(&["2020-01-01"]).next, None);

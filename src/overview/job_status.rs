@@ -11,7 +11,7 @@ use crate::model::job::{FinishedRun, JobState, RunOutcome, RunStart};
 use crate::model::unit::DesiredUnitState;
 
 /// A job's run is described as late if it starts this long after its scheduled time.
-const LATE_AFTER_SECONDS: u64 = 10;
+const LATE_RUN_THRESHOLD_SECONDS: u64 = 10;
 
 pub fn is_job(view: &ClusterView, unit: &UnitName) -> bool {
     view.units.get(unit).is_some_and(|record| record.options.job.is_scheduled()) && !unit.is_template()
@@ -45,7 +45,7 @@ pub fn machine_name(start: &RunStart) -> String {
 pub fn cause_text(start: &RunStart) -> String {
     match (start.cause.retry, start.cause.due.map(|due| due.seconds_until(start.started.into()))) {
         (Some(retry), _) => format!("retry {retry}"),
-        (_, Some(delay)) if delay >= LATE_AFTER_SECONDS => {
+        (_, Some(delay)) if delay >= LATE_RUN_THRESHOLD_SECONDS => {
             format!("schedule, {} late", format_duration(delay))
         }
         (_, Some(_)) => "schedule".into(),

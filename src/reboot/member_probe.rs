@@ -46,7 +46,7 @@ pub async fn member_ids_at_addresses(
     members: &[MemberInfo],
     addresses: &BTreeSet<IpAddr>,
 ) -> BTreeSet<String> {
-    let localities = join_all(members.iter().map(|member| has_address_in(member, addresses))).await;
+    let localities = join_all(members.iter().map(|member| resolves_to_any_of(member, addresses))).await;
     members
         .iter()
         .zip(localities)
@@ -125,7 +125,7 @@ async fn may_have_open_port(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -
     join_all(attempts).await.iter().any(|outcome| !matches!(outcome, Ok(Err(_))))
 }
 
-async fn has_address_in(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
+async fn resolves_to_any_of(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
     any_resolved_address_matches(&member.client_urls, |address| {
         !address.is_loopback() && addresses.contains(address)
     })

@@ -26,7 +26,7 @@ pub async fn require_not_adopted(client: &Client, units: &[UnitName]) -> Result<
 }
 
 /// Releases all adopted units of a machine that is removed from the cluster.
-pub async fn release_machine_units(client: &Client, id: &MachineId) -> Result<(), ClientError> {
+pub async fn release_adopted_units(client: &Client, id: &MachineId) -> Result<(), ClientError> {
     for key in client.read_tree(&adoption::records_dir(id)).await?.files.keys() {
         match client.delete(key, &DeleteOptions::default()).await {
             Err(error) if !error.is_not_found() => return Err(error),

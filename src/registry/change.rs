@@ -86,7 +86,7 @@ pub async fn delete_unit_records(
 async fn delete_history(client: &Client, unit: &UnitName, json: &str) -> Result<Vec<String>, RegistryError> {
     let record = serde_json::from_str::<UnitRecord>(json).ok();
     if record.as_ref().is_none_or(|record| !record.history.is_empty()) {
-        history::delete_archived(client, unit, None).await?;
+        history::delete_archived_unit_files(client, unit, None).await?;
     }
     Ok(record.iter().flat_map(UnitRecord::runnable_hashes).cloned().collect())
 }

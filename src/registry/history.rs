@@ -85,7 +85,7 @@ pub async fn read_revision(
 }
 
 /// Parses the unit file `source` of an earlier revision for a rollback. `record` is the unit's current record.
-pub fn parse_rollback(
+pub fn parse_unit_for_rollback(
     unit: &UnitName,
     record: &UnitRecord,
     source: String,
@@ -100,7 +100,7 @@ pub fn parse_rollback(
 }
 
 /// Deletes one earlier text of a unit, or all of them if `hash` is `None`.
-pub(super) async fn delete_archived(
+pub(super) async fn delete_archived_unit_files(
     client: &Client,
     unit: &UnitName,
     hash: Option<&str>,

@@ -10,13 +10,13 @@ mod submit;
 mod text;
 mod update;
 
-pub use adoption::{release_machine_units, require_not_adopted};
+pub use adoption::{release_adopted_units, require_not_adopted};
 pub use change::{
     delete_unit_records, require_record, set_replica_count, update_cached_record, update_unit_record,
     update_unit_records,
 };
 pub use folder::set_unit_folder;
-pub use history::{current_user_at_host, parse_rollback, read_revision, revisions};
+pub use history::{current_user_at_host, parse_unit_for_rollback, read_revision, revisions};
 pub use settings::update_machine_settings;
 pub use submit::{
     create_unit, delete_unused_unit_files, replace_unit_file, replace_unit_file_as, retry_update,
@@ -24,7 +24,7 @@ pub use submit::{
 pub use text::{
     ParsedUnit, StoredUnit, find_record, parse_unit, read_raw_record, read_record, read_stored_unit_file,
 };
-pub use update::change_update;
+pub use update::modify_update_request;
 
 use crate::client::ClientError;
 use crate::ids::UnitName;

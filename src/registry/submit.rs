@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::change::{error_if_replica, record_to_json, update_unit_record};
 use super::text::{self, ParsedUnit};
-use super::update::{VersionsInUse, request_update};
+use super::update::{VersionsInUse, build_update_request};
 use super::{RegistryError, history};
 use crate::client::{Client, DeleteOptions, EarlyExpiryRisk, PutOptions};
 use crate::clock::wall_time;
@@ -148,7 +148,7 @@ pub async fn replace_unit_file_as(
         old_hashes.extend(record.runnable_hashes().cloned());
         // Do not add a revision twice if an earlier attempt succeeded but its response was lost.
         if record.hash != text.record.hash {
-            record.update = request_update(record, &text.record, &in_use);
+            record.update = build_update_request(record, &text.record, &in_use);
             forgotten = history::add_revision(record, &text.record.hash, now, author);
             record.hash.clone_from(&text.record.hash);
         }
@@ -164,7 +164,7 @@ pub async fn replace_unit_file_as(
     text::ensure_unit_file(client, &text.text).await?;
     delete_unused_unit_files(client, old_hashes).await?;
     for hash in forgotten {
-        history::delete_archived(client, unit, Some(&hash)).await?;
+        history::delete_archived_unit_files(client, unit, Some(&hash)).await?;
     }
     Ok(generation)
 }
@@ -185,7 +185,7 @@ pub async fn retry_update(
     let in_use = VersionsInUse::read(client, template).await?;
     let retry = |record: &mut UnitRecord| {
         if let Some(request) =
-            request_update(record, record, &in_use).filter(|_| record.update == failed.update)
+            build_update_request(record, record, &in_use).filter(|_| record.update == failed.update)
         {
             record.update = Some(request);
         }

@@ -32,7 +32,7 @@ impl VersionsInUse {
 
     /// Returns whether a replica may still run version `id`. The scheduler may have changed placements since they were
     /// read, so this also returns `true` for the stable version, the update's target version and any newer one.
-    fn may_need(&self, request: &UpdateRequest, id: u64) -> bool {
+    fn may_still_run_version(&self, request: &UpdateRequest, id: u64) -> bool {
         let progress = self.progress.as_ref().filter(|progress| request.has_version(progress.stable));
         let version_of = |placed: &Option<u64>| {
             placed.filter(|id| request.has_version(*id)).unwrap_or(request.oldest_version())
@@ -44,7 +44,7 @@ impl VersionsInUse {
 
 /// Builds the request for a rolling update from the unit file of `current` to that of `new`. Returns `None` if `new`
 /// has no `Update=` or `current` has no started replicas; the file is then replaced for all at once.
-pub(super) fn request_update(
+pub(super) fn build_update_request(
     current: &UnitRecord,
     new: &UnitRecord,
     in_use: &VersionsInUse,
@@ -55,7 +55,12 @@ pub(super) fn request_update(
         return None;
     }
     let needed = |request: &UpdateRequest| {
-        request.previous.iter().filter(|version| in_use.may_need(request, version.id)).cloned().collect()
+        request
+            .previous
+            .iter()
+            .filter(|version| in_use.may_still_run_version(request, version.id))
+            .cloned()
+            .collect()
     };
     let mut previous: Vec<UnitVersion> = current.update.as_deref().map(needed).unwrap_or_default();
     previous.push(UnitVersion {
@@ -76,7 +81,7 @@ pub(super) fn request_update(
 
 /// Applies `change` to the template's update request with the given `id`. Does nothing if a newer request has replaced
 /// it. The record's generation stays the same, because a higher one would make agents start the replicas.
-pub async fn change_update(
+pub async fn modify_update_request(
     client: &Client,
     template: &UnitName,
     id: u64,
@@ -109,7 +114,7 @@ mod tests {
     fn an_earlier_version_is_kept_while_a_replica_may_need_it() {
         let replace = |current: &UnitRecord, in_use: &VersionsInUse| {
             let new = record(current.generation + 1);
-            UnitRecord { update: request_update(current, &new, in_use), ..new }
+            UnitRecord { update: build_update_request(current, &new, in_use), ..new }
         };
         let fifth = (1..5).fold(record(1), |current, _| replace(&current, &VersionsInUse::default()));
         assert_eq!(previous_ids(&fifth), [1, 2, 3, 4], "the scheduler has not begun");
@@ -129,6 +134,6 @@ mod tests {
     #[test]
     fn stopped_replicas_get_the_new_file_at_once() {
         let stopped = UnitRecord { desired: DesiredUnitState::Loaded, ..record(1) };
-        assert_eq!(request_update(&stopped, &record(2), &VersionsInUse::default()), None);
+        assert_eq!(build_update_request(&stopped, &record(2), &VersionsInUse::default()), None);
     }
 }

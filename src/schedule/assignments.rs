@@ -14,7 +14,7 @@ use crate::model::trigger::is_trigger;
 use crate::model::unit::{AssignmentRecord, DesiredUnitState, PartitionPolicy, UnitJobType, UnitRecord};
 use crate::model::update::withdrawn_hash;
 
-use super::claims::{self, StartGate};
+use super::claims::{self, ResourceStartGate};
 use super::cluster::ClusterState;
 use super::constraints::{self, UnitConstraints, UnitsOnMachine};
 use super::jobs::job_assignment;
@@ -123,7 +123,7 @@ fn diff_assignments(
         pairs.iter().for_each(|(id, unit)| by_unit.entry(unit).or_default().push(id));
         by_unit
     });
-    let gate = StartGate::new(cluster);
+    let gate = ResourceStartGate::new(cluster);
     let mut change = |(id, unit): (&MachineId, &UnitName)| {
         let before = cluster.assignments.get(id).and_then(|units| units.get(unit)).map(Option::as_ref);
         let mut evidence = Vec::new();

@@ -1,7 +1,7 @@
 //! Tracks how much CPU and memory (*room*) each unit claims on each machine.
 //!
 //! A unit claims room on the machine where it is placed, and on each other machine that still reports a copy of it. A
-//! preempted copy claims nothing, so that the preempting unit can be placed at once. [`StartGate`] then delays that
+//! preempted copy claims nothing, so that the preempting unit can be placed at once. [`ResourceStartGate`] then delays that
 //! unit's start until the copy is gone.
 
 use std::cell::OnceCell;
@@ -117,12 +117,12 @@ pub(super) fn machines_with_preempted_copy(cluster: &ClusterState) -> BTreeSet<&
 }
 
 /// Delays assignments that would start a unit before the CPU and memory that it claims are free.
-pub(super) struct StartGate<'a> {
+pub(super) struct ResourceStartGate<'a> {
     cluster: &'a ClusterState,
     machines_with_preempted_copy: OnceCell<BTreeSet<&'a MachineId>>,
 }
 
-impl<'a> StartGate<'a> {
+impl<'a> ResourceStartGate<'a> {
     pub fn new(cluster: &'a ClusterState) -> Self {
         Self { cluster, machines_with_preempted_copy: OnceCell::new() }
     }

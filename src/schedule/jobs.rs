@@ -15,7 +15,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
 use crate::model::failure::FailureHistory;
 use crate::model::job::{
-    ArmedSchedule, CurrentRun, FinishedRun, JobState, MAX_HISTORY_RUNS, MAX_OUTPUT_BYTES, PendingRepeat,
+    ActiveJobSchedule, CurrentRun, FinishedRun, JobState, MAX_HISTORY_RUNS, MAX_OUTPUT_BYTES, PendingRepeat,
     RunCause, RunOutcome, RunStart,
 };
 use crate::model::unit::{
@@ -152,7 +152,7 @@ impl Job<'_> {
         let armed =
             job.schedule.take().filter(|armed| armed.calendars == *calendars && armed.problem.is_empty());
         job.schedule = (self.record.desired == DesiredUnitState::Launched)
-            .then(|| armed.unwrap_or_else(|| ArmedSchedule::after(calendars, self.now)));
+            .then(|| armed.unwrap_or_else(|| ActiveJobSchedule::after(calendars, self.now)));
         job.repeat.take_if(|repeat| self.was_stopped_after(repeat.unit_generation));
         let Some(run) = &job.current else {
             self.start_if_due(&mut job);
@@ -160,7 +160,7 @@ impl Job<'_> {
         };
         if let Some(finished) = self.finished_run(run) {
             job.current = None;
-            job.repeat = self.repeat_after(&finished);
+            job.repeat = self.pending_repeat_for(&finished);
             job.history.push(finished);
             job.history.drain(..job.history.len().saturating_sub(MAX_HISTORY_RUNS));
         }
@@ -211,7 +211,7 @@ impl Job<'_> {
             _ => return,
         };
         if due.is_some() {
-            job.schedule = Some(ArmedSchedule::after(&self.record.options.job.schedule, self.now));
+            job.schedule = Some(ActiveJobSchedule::after(&self.record.options.job.schedule, self.now));
         }
         let number = job.history.last().map_or(0, |run| run.start.number).saturating_add(1);
         (job.run_now, job.repeat) = (run_now.or(job.run_now), None);
@@ -270,7 +270,7 @@ impl Job<'_> {
 
     /// Returns when and why `run` must be repeated, or `None` if it must not. An interrupted run is repeated at once. A
     /// failed run is repeated with backoff, if `OnFailure=restart` allows another retry.
-    fn repeat_after(&self, run: &FinishedRun) -> Option<PendingRepeat> {
+    fn pending_repeat_for(&self, run: &FinishedRun) -> Option<PendingRepeat> {
         let (options, cause) = (&self.record.options, run.start.cause);
         let retries = cause.retry.unwrap_or_default();
         let (cause, delay) = match run.outcome {

@@ -77,7 +77,7 @@ pub(super) fn placement_record(
     let finished = (cluster.is_finished(&unit) && !runs_again()).then_some(unit_generation);
     let since = since.into();
     let failures = failures.unwrap_or_else(|| previous(&unit));
-    let claim = admitted_claim(cluster, &unit, machine.as_ref()).unwrap_or_default();
+    let claim = claim_for_placement(cluster, &unit, machine.as_ref()).unwrap_or_default();
     let preempted = preempted.or_else(|| ongoing_preemption(cluster, &unit, machine.as_ref()));
     let record = PlacementRecord {
         machine,
@@ -103,7 +103,7 @@ fn placed_version(cluster: &ClusterState, unit: &UnitName) -> Option<PlacedVersi
 }
 
 /// Returns the claim to record when the unit is placed on `machine`.
-fn admitted_claim(
+fn claim_for_placement(
     cluster: &ClusterState,
     unit: &UnitName,
     machine: Option<&MachineId>,

@@ -8,7 +8,7 @@ use crate::keyspace::v3::V3View;
 use crate::raft::drop_in_background;
 
 /// Maximum number of pre-compaction views to keep. If watch delivery lags by more compactions, watches are cancelled.
-const MAX_KEPT_VIEWS: usize = 16;
+const MAX_PRE_COMPACTION_VIEWS: usize = 16;
 
 #[derive(Debug, Default)]
 pub struct CompactedHistory(Mutex<CompactedHistoryState>);
@@ -27,7 +27,8 @@ impl CompactedHistory {
     pub fn record(&self, compact_revision: i64, before_compactions: Vec<V3View>) -> bool {
         let mut state = self.0.lock().expect("compacted history lock poisoned");
         state.views.extend(before_compactions);
-        let excess = state.views.len().saturating_sub(if state.is_needed { MAX_KEPT_VIEWS } else { 0 });
+        let excess =
+            state.views.len().saturating_sub(if state.is_needed { MAX_PRE_COMPACTION_VIEWS } else { 0 });
         if excess > 0 {
             drop_in_background(state.views.drain(..excess).collect::<Vec<_>>());
         }
@@ -35,7 +36,7 @@ impl CompactedHistory {
     }
 
     /// Sets whether any v3 watch is open. Compacted history is kept only while one is.
-    pub fn set_needed(&self, is_needed: bool) {
+    pub fn set_has_watchers(&self, is_needed: bool) {
         self.0.lock().expect("compacted history lock poisoned").is_needed = is_needed;
     }
 

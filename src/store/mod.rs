@@ -178,7 +178,7 @@ impl Store {
             // Publish while holding the state lock, so that a newer auth state cannot be overwritten with this one.
             let replica = node.state().read();
             pending.auth.send_replace(replica.keyspace.auth().clone());
-            pending.announce_v3(replica.keyspace.v3().announcement());
+            pending.publish_v3_state(replica.keyspace.v3().announcement());
         }
         let backup_permits = backup::live::new_backup_semaphore();
         let store = Arc::new(Self {

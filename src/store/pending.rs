@@ -107,7 +107,7 @@ impl PendingBatches {
     }
 
     /// Publishes the v3 users and roles and then the revision, each only if it has changed.
-    pub fn announce_v3(&self, announcement: V3Announcement) {
+    pub fn publish_v3_state(&self, announcement: V3Announcement) {
         let V3Announcement { revision, compact_revision, auth, before_compactions } = announcement;
         if !Arc::ptr_eq(&self.v3_auth.borrow(), &auth) {
             self.v3_auth.send_replace(auth);
@@ -128,7 +128,7 @@ impl PendingBatches {
 impl ApplyObserver for PendingBatches {
     fn on_loaded(&self, keyspace: &Keyspace) {
         if let Some(journal) = &self.journal {
-            journal.recorder().record_loaded(keyspace);
+            journal.recorder().record_initial_keyspace(keyspace);
         }
     }
 
@@ -142,7 +142,7 @@ impl ApplyObserver for PendingBatches {
         if let Some(auth) = outcome.auth {
             self.auth.send_replace(auth);
         }
-        self.announce_v3(outcome.v3);
+        self.publish_v3_state(outcome.v3);
         self.fanout.send(EventBatch {
             changes: outcome.changes,
             events_before_restore: outcome.changes_before_restore,
@@ -161,7 +161,7 @@ impl ApplyObserver for PendingBatches {
 
     fn on_state_replaced(&self, auth: Arc<AuthState>, index: u64, v3: V3Announcement) {
         self.auth.send_replace(auth);
-        self.announce_v3(v3);
+        self.publish_v3_state(v3);
         self.fanout.notify_snapshot_installed(index);
         if let Some(journal) = &self.journal {
             journal.recorder().record_snapshot(index);

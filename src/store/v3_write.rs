@@ -48,7 +48,7 @@ impl Store {
         if command.request.needs_space() && self.exceeds_quota(bytes) {
             return Err(Box::pin(self.raise_no_space_alarm(command)).await);
         }
-        match self.propose_checked(command).await? {
+        match self.propose_validated_v3(command).await? {
             unfinished @ V3Response::Unfinished(_) => {
                 let finish = move || -> V3Result {
                     unfinished.check_result_size()?;
@@ -60,7 +60,7 @@ impl Store {
         }
     }
 
-    async fn propose_checked(&self, command: V3Command) -> V3Result {
+    async fn propose_validated_v3(&self, command: V3Command) -> V3Result {
         let result = self.propose(Command::V3(Box::new(command))).await?.v3;
         *result.ok_or_else(|| V3Error::Other(Code::Internal, "a v3 command has no result".into()))?
     }
@@ -86,7 +86,7 @@ impl Store {
             alarm: AlarmType::NoSpace.into(),
         };
         let command = V3Command { request: V3Request::Alarm(alarm), user: V3Principal::Unrestricted };
-        if let Err(error) = self.propose_checked(command).await {
+        if let Err(error) = self.propose_validated_v3(command).await {
             tracing::warn!(%error, "cannot raise the NOSPACE alarm; the next write over the quota tries again");
         }
         V3Error::NoSpace

@@ -13,14 +13,15 @@ const MAX_CAUSES: usize = 8;
 const START_REQUESTS: [EventKind; 6] =
     [UnitSubmitted, UnitChanged, StartRequested, RestartRequested, UpdateFailed, UpdateRolledBack];
 
-const PLACEMENTS: [EventKind; 4] = [UnitPlaced, UnitMoved, UnitPending, UnitPreempted];
+const PLACEMENT_EVENTS: [EventKind; 4] = [UnitPlaced, UnitMoved, UnitPending, UnitPreempted];
 
-const REPORTS: [EventKind; 6] = [UnitStarting, UnitStarted, UnitStopped, UnitFinished, UnitFailed, UnitLost];
+const UNIT_STATE_EVENTS: [EventKind; 6] =
+    [UnitStarting, UnitStarted, UnitStopped, UnitFinished, UnitFailed, UnitLost];
 
 const REBOOT_STEPS: [EventKind; 6] =
     [RebootRequested, RebootProgress, RebootStarted, RebootStuck, RebootDone, RebootCancelled];
 
-const RESTRICTIONS: [EventKind; 3] = [MachineCordoned, MachineDrained, MachineUncordoned];
+const CORDON_AND_DRAIN_EVENTS: [EventKind; 3] = [MachineCordoned, MachineDrained, MachineUncordoned];
 
 /// A subject's state, with the position of the event that began it.
 struct PresentState {
@@ -63,7 +64,7 @@ pub(super) fn explain(subject: &Subject, name: &str, events: &[TimelineEvent]) -
         (explanation.state, explanation.since, explanation.summary) =
             (Some(state), Some(events[at].time), summary);
         explanation.causes = causes.iter().map(|at| cause_from(&events[*at])).collect();
-        explanation.notes.extend(history.unanswered_request(at));
+        explanation.notes.extend(history.describe_pending_request(at));
         // A unit with a broken file fails again after each move, so the chain may omit the file change. Add it.
         if state == State::Failed
             && let Some(change) = history.last_of_unit(at, &[UnitChanged])
@@ -161,10 +162,13 @@ impl<'a> EventHistory<'a> {
         if let Some(machine) = placement.and_then(|at| self.events[at].machine.as_deref()) {
             // Ignore a stop or loss that precedes the current placement on this machine.
             let is_current = |at: &usize| Some(*at) > placement || !self.is(*at, &[UnitStopped, UnitLost]);
-            return self.last_of_unit_on(self.events.len(), Some(machine), &REPORTS).filter(is_current);
+            return self
+                .last_of_unit_on(self.events.len(), Some(machine), &UNIT_STATE_EVENTS)
+                .filter(is_current);
         }
         let reports = self.events.iter().enumerate();
-        let reports = reports.filter(|(_, event)| REPORTS.contains(&event.kind) && self.concerns_unit(event));
+        let reports =
+            reports.filter(|(_, event)| UNIT_STATE_EVENTS.contains(&event.kind) && self.concerns_unit(event));
         let newest: BTreeMap<_, _> = reports.map(|(at, event)| (&event.machine, at)).collect();
         newest.into_values().max_by_key(|at| (self.events[*at].state.map_or(0, urgency), *at))
     }
@@ -178,7 +182,7 @@ impl<'a> EventHistory<'a> {
         if let Some(at) = request.filter(|at| self.is(*at, &[UnitRemoved])) {
             return own_cause(at, State::Removed, "does not exist");
         }
-        let placement = self.last_of_unit(end, &PLACEMENTS);
+        let placement = self.last_of_unit(end, &PLACEMENT_EVENTS);
         let report = self.deciding_report(placement);
         if let Some(at) = placement.filter(|at| self.is(*at, &[UnitPending, UnitPreempted])) {
             if let Some(stop) = request.filter(|stop| *stop > at && self.is(*stop, &[StopRequested])) {
@@ -223,7 +227,7 @@ impl<'a> EventHistory<'a> {
     }
 
     /// Describes a later start or stop request that the state at position `at` does not reflect yet.
-    fn unanswered_request(&self, at: usize) -> Option<String> {
+    fn describe_pending_request(&self, at: usize) -> Option<String> {
         let request =
             self.last_of_unit(self.events.len(), &[StartRequested, StopRequested]).filter(|it| *it > at)?;
         let is_running = self.events[at].state == Some(State::Running);
@@ -236,7 +240,7 @@ impl<'a> EventHistory<'a> {
         let presence = last(&[MachineUp, MachineLost, AgentStopped]);
         let reboot = last(&REBOOT_STEPS);
         let ongoing_reboot = reboot.filter(|at| !self.is(*at, &[RebootDone, RebootCancelled]));
-        let restriction = last(&RESTRICTIONS).filter(|at| !self.is(*at, &[MachineUncordoned]));
+        let restriction = last(&CORDON_AND_DRAIN_EVENTS).filter(|at| !self.is(*at, &[MachineUncordoned]));
         let kind = |at: Option<usize>| at.map(|at| self.events[at].kind);
         let has_shut_down = last(&[RebootStarted]) > last(&[RebootDone, RebootCancelled]);
         let (at, state, what) = match (kind(presence), kind(ongoing_reboot), kind(restriction)) {
@@ -257,7 +261,7 @@ impl<'a> EventHistory<'a> {
         let event = &self.events[at];
         let machine = event.machine.as_deref();
         let cause = match event.kind {
-            UnitStarting | UnitStarted | UnitFinished | UnitFailed => self.cause_of_run(at),
+            UnitStarting | UnitStarted | UnitFinished | UnitFailed => self.cause_of_start(at),
             UnitStopped => {
                 let kinds = [
                     StopRequested,
@@ -299,7 +303,7 @@ impl<'a> EventHistory<'a> {
     }
 
     /// Returns the event that caused the unit to start, for the state report at position `at`.
-    fn cause_of_run(&self, at: usize) -> Option<usize> {
+    fn cause_of_start(&self, at: usize) -> Option<usize> {
         let machine = self.events[at].machine.as_deref();
         let placed = self.last_of_unit_on(at, machine, &[UnitPlaced, UnitMoved]);
         let requested = self.last_of_unit(at, &START_REQUESTS);
@@ -354,7 +358,8 @@ impl<'a> EventHistory<'a> {
         let is_named =
             |event: &TimelineEvent| reason.split([' ', ',', ';', '(']).any(|word| word == host_of(event));
         let changes = self.events[..at].iter().enumerate();
-        let changes = changes.filter(|(_, event)| RESTRICTIONS.contains(&event.kind) && is_named(event));
+        let changes =
+            changes.filter(|(_, event)| CORDON_AND_DRAIN_EVENTS.contains(&event.kind) && is_named(event));
         let newest: BTreeMap<_, _> = changes.map(|(at, event)| (&event.machine, at)).collect();
         let mut causes: Vec<usize> =
             newest.into_values().filter(|it| !self.is(*it, &[MachineUncordoned])).collect();

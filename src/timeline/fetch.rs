@@ -217,7 +217,7 @@ pub async fn why(client: &Client, subject: &Subject) -> Result<Explanation, Jour
     let records = Box::pin(read_present_records(client)).await?;
     let mut entries = page.entries;
     entries.reverse();
-    add_unrecorded(&mut entries, &records, &topics, page.begins_at);
+    add_records_missing_from_journal(&mut entries, &records, &topics, page.begins_at);
     let mut interpreter = Interpreter::default();
     for entry in &records {
         if matches!(&entry.change, JournalChange::Key(change) if change.key.ends_with("/info")) {
@@ -228,7 +228,7 @@ pub async fn why(client: &Client, subject: &Subject) -> Result<Explanation, Jour
         topics = related_machines(&interpreter, &entries).iter().map(|id| machine_topic(id)).collect();
         if !topics.is_empty() {
             entries.extend(read(topics.clone()).await?.entries);
-            add_unrecorded(&mut entries, &records, &topics, page.begins_at);
+            add_records_missing_from_journal(&mut entries, &records, &topics, page.begins_at);
         }
     }
     add_changes_missed_in_gaps(&mut entries, &records);
@@ -283,7 +283,7 @@ fn change_of(entry: &JournalEntry) -> Option<&JournalKeyChange> {
 
 /// Adds the present records of `topics` whose keys do not occur in `entries`, because they have not changed since the
 /// journal began. Then sorts `entries`.
-fn add_unrecorded(
+fn add_records_missing_from_journal(
     entries: &mut Vec<JournalEntry>,
     records: &[JournalEntry],
     topics: &[String],

@@ -134,7 +134,7 @@ fn load_key_pair(settings: &JwtSettings) -> Result<Keys, TrustError> {
         let key = PrivateKeyDer::from_pem_slice(&read_file_with_size_limit(path)?).map_err(|_| unusable())?;
         let key = provider.key_provider.load_private_key(key).map_err(|_| unusable())?;
         signer = Some(key.choose_scheme(&[scheme]).ok_or_else(unusable)?);
-        public_key = key.public_key().and_then(|info| key_bits(&info));
+        public_key = key.public_key().and_then(|info| public_key_from_spki(&info));
     }
     if let Some(path) = &settings.public_key {
         public_key = Some(load_public_key(path)?);
@@ -147,15 +147,16 @@ fn load_public_key(path: &Path) -> Result<Vec<u8>, TrustError> {
     let pem = read_file_with_size_limit(path)?;
     let from_certificate = || {
         let der = CertificateDer::from_pem_slice(&pem).ok()?;
-        key_bits(X509Certificate::from_der(&der).ok()?.1.public_key().raw)
+        public_key_from_spki(X509Certificate::from_der(&der).ok()?.1.public_key().raw)
     };
-    let bits = SubjectPublicKeyInfoDer::from_pem_slice(&pem).ok().and_then(|info| key_bits(&info));
+    let bits =
+        SubjectPublicKeyInfoDer::from_pem_slice(&pem).ok().and_then(|info| public_key_from_spki(&info));
     bits.or_else(from_certificate)
         .ok_or_else(|| TrustError::invalid_file(path, "contains no PEM public key or certificate"))
 }
 
 /// Returns the key inside a DER `SubjectPublicKeyInfo`.
-fn key_bits(info: &[u8]) -> Option<Vec<u8>> {
+fn public_key_from_spki(info: &[u8]) -> Option<Vec<u8>> {
     Some(SubjectPublicKeyInfo::from_der(info).ok()?.1.subject_public_key.data.to_vec())
 }
 

@@ -16,7 +16,7 @@ use crate::systemd::UnitStatus;
 
 use super::jobs::daemon_reload_error;
 use super::problems::ProblemKind;
-use super::{GUARD_FAILURE_WINDOW_US, RETRY_DELAY, UnitDriver};
+use super::{LEASE_LOSS_TOLERANCE_US, RETRY_DELAY, UnitDriver};
 
 /// A unit whose file has been written but is not yet linked into systemd's search path.
 struct WrittenUnit<'a> {
@@ -114,7 +114,7 @@ impl UnitDriver {
         let stopped_with_guard = |unit: &UnitName| {
             let status = self.statuses.get(unit).filter(|status| !status.is_running());
             status.is_some_and(|status| {
-                status.since_us == 0 || status.since_us + GUARD_FAILURE_WINDOW_US >= guard.since_us
+                status.since_us == 0 || status.since_us + LEASE_LOSS_TOLERANCE_US >= guard.since_us
             })
         };
         let needs_restart = |(unit, installed): &(&UnitName, &ManagedUnit)| {

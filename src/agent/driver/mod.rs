@@ -61,7 +61,7 @@ const MAX_JOURNAL_READERS: usize = 4;
 
 /// Tolerance, in microseconds, for deciding whether a unit stopped because this machine lost its lease. A unit that
 /// stopped more than this long before the lease was lost must have stopped for another reason.
-const GUARD_FAILURE_WINDOW_US: u64 = 2_000_000;
+const LEASE_LOSS_TOLERANCE_US: u64 = 2_000_000;
 
 pub struct DriverContext {
     pub client: Client,

@@ -439,7 +439,8 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
         *host_states = sender.host_unit_states(std::mem::take(host_states)).await;
         let mut wanted = BTreeMap::new();
         let mut interval = if is_complete { MAX_UPDATE_INTERVAL } else { sender.presence_ttl / 3 };
-        let withdrawn = sender.assignments.read(withdrawn::withdrawn_copies).unwrap_or_default();
+        let withdrawn =
+            sender.assignments.read(withdrawn::units_withdrawn_from_discovery).unwrap_or_default();
         let is_listed = |(unit, state): &(&UnitName, &UnitState)| withdrawn.get(*unit) != Some(&state.hash);
         for (unit, state) in states.iter().filter(is_listed).chain(&*host_states) {
             let Some((_, Some(heartbeat))) = heartbeats.get_mut(unit) else { continue };

@@ -9,7 +9,7 @@ use crate::model::unit::AssignmentRecord;
 
 /// Returns the units in this machine's `assignments` that an update has taken out of service discovery, each with a
 /// unit file hash. The agent sends no heartbeat for such a unit while it runs with that file.
-pub(super) fn withdrawn_copies(assignments: &DirectoryTree) -> BTreeMap<UnitName, String> {
+pub(super) fn units_withdrawn_from_discovery(assignments: &DirectoryTree) -> BTreeMap<UnitName, String> {
     let withdrawn = |(key, file): (&String, &VersionedValue)| {
         let hash = serde_json::from_str::<AssignmentRecord>(&file.value).ok()?.withdrawn?;
         Some((model::parse_assignment_key(key)?.1, hash))

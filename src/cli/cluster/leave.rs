@@ -336,7 +336,7 @@ async fn deregister_machine(store: Option<&Client>, id: &MachineId) -> Result<()
     if let Err(error) = budget::remove_machine(store, id).await {
         progress!("cannot remove this machine from budgets, which still count it: {error}");
     }
-    if let Err(error) = registry::release_machine_units(store, id).await {
+    if let Err(error) = registry::release_adopted_units(store, id).await {
         progress!(
             "cannot release this machine's adopted units: {error}; run `muster unit release UNIT --machine {id}`"
         );

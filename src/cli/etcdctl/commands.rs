@@ -128,7 +128,11 @@ pub(super) const COMMANDS: &[EtcdctlCommand] = &[
             flag(&["wal-dir"], EtcdctlFlagType::Text, "etcd's separate WAL directory (not supported)"),
             flag(&["backup-dir"], EtcdctlFlagType::Text, "destination directory"),
             flag(&["backup-wal-dir"], EtcdctlFlagType::Text, "destination of etcd's WAL (not supported)"),
-            flag(&["with-v3"], EtcdctlFlagType::Bool, "include etcd's v3 data (ignored: the copy always has it)"),
+            flag(
+                &["with-v3"],
+                EtcdctlFlagType::Bool,
+                "include etcd's v3 data (ignored: the copy always has it)",
+            ),
         ],
     ),
     command(

@@ -152,7 +152,7 @@ pub(super) async fn mirror(args: &Arguments, context: &V3Context) -> Result<(), 
     };
     let mut settings = settings_from_flags(&destination, args, "dest-", context.style)?;
     settings.request_timeout = context.settings.request_timeout;
-    let destination = V3Client::new(&settings)?.waiting_for_server();
+    let destination = V3Client::new(&settings)?.with_retry_until_timeout();
     let rename = |key: &[u8]| {
         Bytes::from([new_prefix.as_bytes(), key.get(prefix.len()..).unwrap_or_default()].concat())
     };

@@ -92,7 +92,7 @@ pub(super) async fn health(args: &Arguments, context: &V3Context) -> Result<(), 
 }
 
 /// Sends `request` to each endpoint and reports those that fail. Returns the responses and the last error.
-async fn ask_each<R: Rpc>(
+async fn call_each_endpoint<R: Rpc>(
     args: &Arguments,
     context: &V3Context,
     subject: &str,
@@ -118,7 +118,7 @@ async fn ask_each<R: Rpc>(
 pub(super) async fn status(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     const HEADINGS: &str =
         "ENDPOINT,ID,VERSION,DB SIZE,IS LEADER,IS LEARNER,RAFT TERM,RAFT INDEX,RAFT APPLIED INDEX,ERRORS";
-    let (responses, error) = ask_each(args, context, "status", StatusRequest {}).await?;
+    let (responses, error) = call_each_endpoint(args, context, "status", StatusRequest {}).await?;
     let reports = responses.into_iter().map(|(name, status)| status_report(context.printer, name, &status));
     print_reports(context.printer, &HEADINGS.split(',').collect::<Vec<_>>(), reports.collect())?;
     error.map_or(Ok(()), |_| Err(Failure::new("")))
@@ -150,7 +150,7 @@ fn status_report(printer: Printer, name: String, status: &StatusResponse) -> End
 
 pub(super) async fn hash(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let (responses, error) =
-        ask_each(args, context, "hash", HashKvRequest { revision: args.integer("rev") }).await?;
+        call_each_endpoint(args, context, "hash", HashKvRequest { revision: args.integer("rev") }).await?;
     let reports = responses.into_iter().map(|(name, response)| {
         let mut fields = context.printer.lines();
         fields.header_fields(&response.header);

@@ -124,7 +124,7 @@ async fn connect(args: &Arguments, printer: Printer) -> Result<V3Context, Failur
     };
     let client = V3Client::with_options(&settings, options)
         .map_err(|error| Failure::with_code(CONNECTION_STATUS, error))?
-        .waiting_for_server();
+        .with_retry_until_timeout();
     let endpoints = names.into_iter().zip(settings.endpoints.clone()).collect();
     Ok(V3Context { client, settings, endpoints, printer, style })
 }

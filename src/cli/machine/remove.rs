@@ -70,7 +70,7 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     delete_recursive(client, &model::machine_dir(&id)).await?;
     cleanup::remove_machine(client, &id).await?;
     budget::remove_machine(client, &id).await?;
-    registry::release_machine_units(client, &id).await?;
+    registry::release_adopted_units(client, &id).await?;
     wait_for_guarded_units_to_stop(client, &id, &name).await?;
     delete_recursive(client, &model::assignments_dir(&id)).await?;
     delete_machine_keys(client, &id).await?;

@@ -86,7 +86,7 @@ pub(super) async fn adopt_units(client: &Client, args: AdoptArgs, format: Format
     let units = unit_names(&expand_all_braces(&units)?)?;
     let view = ClusterView::load(client).await?;
     units.iter().try_for_each(|unit| require_adoptable_name(&view, unit))?;
-    let find = |name: &String| find_adopting_machine(&view, name, &units);
+    let find = |name: &String| resolve_machine_for_adoption(&view, name, &units);
     let machines: BTreeSet<MachineId> =
         expand_all_braces(&machines)?.iter().map(find).collect::<Result<_, _>>()?;
     let pairs: Vec<(&UnitName, &MachineId)> =
@@ -162,7 +162,11 @@ fn require_adoptable_name(view: &ClusterView, unit: &UnitName) -> Result<(), Fai
 }
 
 /// Resolves a machine's name, and checks that the machine can adopt `units` now.
-fn find_adopting_machine(view: &ClusterView, name: &str, units: &[UnitName]) -> Result<MachineId, Failure> {
+fn resolve_machine_for_adoption(
+    view: &ClusterView,
+    name: &str,
+    units: &[UnitName],
+) -> Result<MachineId, Failure> {
     let id = view.find_machine(name)?;
     let others = view.adopted.iter().filter(|it| it.machine == id && !units.contains(&it.unit)).count();
     let reason = match view.machines.get(&id) {
@@ -326,15 +330,17 @@ mod tests {
 
     #[test]
     fn machine_needs_a_running_agent_that_can_adopt() {
-        let find = |info: &str, name: &str| find_adopting_machine(&view(info), name, &[]);
+        let find = |info: &str, name: &str| resolve_machine_for_adoption(&view(info), name, &[]);
         assert!(find(r#","can_adopt":true"#, "one").is_ok());
         assert!(find("", "one").unwrap_err().message.contains("upgrade Muster"));
         assert!(find(r#","agent_stopped":true"#, "one").unwrap_err().message.contains("agent is stopped"));
         assert!(find("", "two").unwrap_err().message.contains("is absent"));
         let units = vec!["a.service".parse().unwrap(); MAX_ADOPTED_UNITS_PER_MACHINE + 1];
         let view = view(r#","can_adopt":true"#);
-        assert!(find_adopting_machine(&view, "one", &units[1..]).is_ok());
-        assert!(find_adopting_machine(&view, "one", &units).unwrap_err().message.contains("at most 256"));
+        assert!(resolve_machine_for_adoption(&view, "one", &units[1..]).is_ok());
+        assert!(
+            resolve_machine_for_adoption(&view, "one", &units).unwrap_err().message.contains("at most 256")
+        );
     }
 
     #[test]

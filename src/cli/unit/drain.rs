@@ -109,7 +109,7 @@ pub(in crate::cli) async fn drain(
 /// Returns the started, non-global units on `machine`.
 fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitName> {
     let needs_drain = |unit: &UnitName| {
-        if view.is_finished(unit) || is_unscheduled_job(view, unit) {
+        if view.is_finished(unit) || is_job_with_stopped_schedule(view, unit) {
             return is_unit_running_on(view, unit, machine);
         }
         view.units
@@ -125,7 +125,7 @@ fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitName>
 }
 
 /// Returns whether `unit` is a job whose schedule is stopped, so that only `muster unit run-now` runs it.
-fn is_unscheduled_job(view: &ClusterView, unit: &UnitName) -> bool {
+fn is_job_with_stopped_schedule(view: &ClusterView, unit: &UnitName) -> bool {
     job_state(view, unit).is_some_and(|job| job.schedule.is_none())
 }
 
@@ -149,7 +149,7 @@ enum DrainState {
 }
 
 fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> DrainState {
-    if view.is_finished(unit) || is_unscheduled_job(view, unit) {
+    if view.is_finished(unit) || is_job_with_stopped_schedule(view, unit) {
         return if is_unit_running_on(view, unit, machine) {
             DrainState::Pending("still running its job".into())
         } else {

@@ -179,7 +179,7 @@ fn exit_status(run: &FinishedRun) -> u8 {
 
 /// Progress of a `run-now` request. The strings are status messages.
 #[derive(Debug, PartialEq, Eq)]
-enum RequestProgress {
+enum RunNowProgress {
     Pending(String),
     /// No machine is eligible.
     Blocked(String),
@@ -190,31 +190,31 @@ enum RequestProgress {
 }
 
 /// Returns the progress of the `run-now` request that created version `request` of the unit record.
-fn request_progress(view: &ClusterView, unit: &UnitName, request: u64) -> RequestProgress {
-    let Some(record) = view.units.get(unit) else { return RequestProgress::Withdrawn };
+fn request_progress(view: &ClusterView, unit: &UnitName, request: u64) -> RunNowProgress {
+    let Some(record) = view.units.get(unit) else { return RunNowProgress::Withdrawn };
     let job = job_state(view, unit).cloned().unwrap_or_default();
     // One run serves all requests that were made before it started.
     let serves = |run_now: Option<u64>| run_now >= Some(request);
     if let Some(run) = job.current.as_ref().filter(|run| serves(run.start.cause.run_now)) {
-        return RequestProgress::Started(format!("running on {}", machine_name(&run.start)));
+        return RunNowProgress::Started(format!("running on {}", machine_name(&run.start)));
     }
     let last = job.history.iter().rfind(|run| serves(run.start.cause.run_now));
     match last {
         Some(run) if job.repeat.as_ref().is_some_and(|repeat| serves(repeat.cause.run_now)) => {
-            return RequestProgress::Started(format!("{}; it will be repeated", result_text(run)));
+            return RunNowProgress::Started(format!("{}; it will be repeated", result_text(run)));
         }
-        Some(run) => return RequestProgress::Finished(run.clone()),
+        Some(run) => return RunNowProgress::Finished(run.clone()),
         None => {}
     }
     if record.generation > request && record.run_now != Some(record.generation) && !serves(job.run_now) {
-        return RequestProgress::Withdrawn;
+        return RunNowProgress::Withdrawn;
     }
     match view.placements.get(unit).map(|placement| (placement, placement.machine.as_ref())) {
         Some((placement, None)) if placement.unit_generation >= request => {
-            RequestProgress::Blocked(placement.reason.clone())
+            RunNowProgress::Blocked(placement.reason.clone())
         }
-        Some((_, Some(id))) => RequestProgress::Pending(format!("waiting for {}", view.machine_name(id))),
-        _ => RequestProgress::Pending("waiting to be placed".into()),
+        Some((_, Some(id))) => RunNowProgress::Pending(format!("waiting for {}", view.machine_name(id))),
+        _ => RunNowProgress::Pending("waiting to be placed".into()),
     }
 }
 
@@ -240,17 +240,17 @@ async fn wait_for_run(
         }
         let Some(view) = live.view() else { continue };
         status = match request_progress(&view, unit, request) {
-            RequestProgress::Finished(run) => break Ok(run),
-            RequestProgress::Withdrawn => {
+            RunNowProgress::Finished(run) => break Ok(run),
+            RunNowProgress::Withdrawn => {
                 break Err(Failure::new(format!(
                     "{unit}: no result: another client changed or destroyed the job"
                 )));
             }
-            RequestProgress::Blocked(reason) if timeout.is_none() => {
+            RunNowProgress::Blocked(reason) if timeout.is_none() => {
                 break Err(Failure::new(format!("{unit} cannot be placed: {reason}; {continues}")));
             }
-            RequestProgress::Pending(status) | RequestProgress::Blocked(status) => status,
-            RequestProgress::Started(status) => {
+            RunNowProgress::Pending(status) | RunNowProgress::Blocked(status) => status,
+            RunNowProgress::Started(status) => {
                 default_timeout = DEFAULT_RUN_TIMEOUT;
                 status
             }
@@ -268,7 +268,7 @@ mod tests {
 
     const START: &str = r#""number":1,"machine":"m1","hostname":"one","started":"2026-01-31T12:00:00Z""#;
 
-    fn progress(generation: u64, job: &str) -> RequestProgress {
+    fn progress(generation: u64, job: &str) -> RunNowProgress {
         let units = format!(
             r#"{{"a.service":{{"hash":"h","options":{{"job":{{"schedule":["daily"]}}}},"desired":"launched","generation":{generation},"run_now":5}}}}"#
         );
@@ -288,11 +288,11 @@ mod tests {
         let history = |run_now: u64| {
             format!(r#""history":[{{{START},"run_now":{run_now},"seconds":1,"outcome":"failed","exit":3}}]"#)
         };
-        assert_eq!(progress(5, &history(4)), RequestProgress::Pending("waiting for m1".into()));
-        assert_eq!(progress(6, &history(4)), RequestProgress::Withdrawn);
-        assert!(matches!(progress(6, &history(5)), RequestProgress::Finished(run) if exit_status(&run) == 3));
+        assert_eq!(progress(5, &history(4)), RunNowProgress::Pending("waiting for m1".into()));
+        assert_eq!(progress(6, &history(4)), RunNowProgress::Withdrawn);
+        assert!(matches!(progress(6, &history(5)), RunNowProgress::Finished(run) if exit_status(&run) == 3));
         let repeat = r#""repeat":{"run_now":5,"not_before":"2026-01-31T12:00:02Z","request":5}"#;
-        assert!(matches!(progress(5, &format!("{},{repeat}", history(5))), RequestProgress::Started(_)));
+        assert!(matches!(progress(5, &format!("{},{repeat}", history(5))), RunNowProgress::Started(_)));
     }
 
     #[test]

@@ -60,7 +60,7 @@ pub(in crate::cli) async fn verify_unit_texts(texts: &[(UnitName, String)]) -> R
         print_warnings(unit, lint::compatibility_warnings(text));
         if let Ok(Some(files)) = QuadletFiles::parse(text) {
             verify_quadlet(unit, &files).await?;
-            files_to_analyze.push((unit.clone(), quadlet::text_for_analysis(text)));
+            files_to_analyze.push((unit.clone(), quadlet::to_systemd_analyze_input(text)));
         } else {
             files_to_analyze.push((unit.clone(), text.clone()));
         }

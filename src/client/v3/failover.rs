@@ -56,7 +56,7 @@ impl V3Client {
             let Some((position, outcome)) = finished else {
                 return Err(V3ClientError::Unavailable { attempts });
             };
-            let failure = match outcome.map_err(|failure| failure.into_answer()) {
+            let failure = match outcome.map_err(|failure| failure.into_server_error()) {
                 Ok(stream) => {
                     self.endpoints.record_success(position);
                     return Ok(stream);

@@ -149,7 +149,7 @@ impl V3Client {
     }
 
     /// Returns a clone that uses the shared list `endpoints`. A failover by any client of that list applies to all.
-    pub(super) fn sharing_endpoints(&self, endpoints: Arc<Endpoints>) -> Self {
+    pub(super) fn with_shared_endpoints(&self, endpoints: Arc<Endpoints>) -> Self {
         Self { endpoints, ..self.clone() }
     }
 
@@ -159,7 +159,7 @@ impl V3Client {
     }
 
     /// Makes calls try unreachable endpoints again until the timeout, as etcd's own client does.
-    pub fn waiting_for_server(self) -> Self {
+    pub fn with_retry_until_timeout(self) -> Self {
         Self { waits_for_server: true, ..self }
     }
 

@@ -48,7 +48,7 @@ impl CallFailure {
 
     /// Classifies this failure: `Ok` holds a definitive error from the server, and `Err` a failure that is specific to
     /// this endpoint.
-    pub fn into_answer(self) -> Result<V3Error, RequestFailure> {
+    pub fn into_server_error(self) -> Result<V3Error, RequestFailure> {
         let error = match self {
             Self::Status(error) => error,
             Self::Transport(failure) => return Err(failure),
@@ -68,7 +68,7 @@ impl CallFailure {
 
     /// Converts the failure of an open stream.
     pub fn into_error(self, endpoint: &Url) -> V3ClientError {
-        self.into_answer().map_or_else(
+        self.into_server_error().map_or_else(
             |failure| V3ClientError::Unavailable { attempts: vec![failure.into_attempt(endpoint)] },
             V3ClientError::Server,
         )
@@ -278,7 +278,7 @@ mod tests {
     #[test]
     fn only_a_certain_refusal_lets_a_write_fail_over() {
         let classify =
-            |error| CallFailure::Status(error).into_answer().map_err(|failure| failure.may_be_applied);
+            |error| CallFailure::Status(error).into_server_error().map_err(|failure| failure.may_be_applied);
         assert_eq!(classify(V3Error::NoLeader), Err(false));
         for error in [V3Error::Timeout, V3Error::LeaderChanged, V3Error::Stopped] {
             assert_eq!(classify(error), Err(true));

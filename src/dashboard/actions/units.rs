@@ -178,7 +178,7 @@ pub async fn roll_back(
     if to.is_none() && number == 0 {
         return Err(ApiError::refused(format!("{unit} has no earlier revision")));
     }
-    let text = registry::parse_rollback(
+    let text = registry::parse_unit_for_rollback(
         &unit,
         &record,
         read_revision(context.client, &unit, &record, number).await?,

@@ -13,7 +13,7 @@ use crate::proto::V3Error;
 pub const MAX_HISTORY_BYTES: u64 = 128 << 20;
 
 /// Automatic compaction shrinks the history to 1/64 below its limit, so that it does not run after every write.
-const TRIM_DIVISOR: u64 = 64;
+const COMPACTION_HEADROOM_DIVISOR: u64 = 64;
 
 /// Maximum number of events kept for watchers at the compact revision itself. If it has more, none are kept.
 pub(super) const MAX_EVENTS_AT_COMPACT_REVISION: usize = 1024;
@@ -35,7 +35,8 @@ impl V3State {
     pub(super) fn trim_history(&mut self) {
         let (history, limit) = (&self.current.history, self.max_history_bytes);
         let Some(excess) = history.totals().bytes.checked_sub(limit) else { return };
-        let oldest_kept = history.item_at_byte(excess + limit / TRIM_DIVISOR).map_or(0, Change::revision);
+        let oldest_kept =
+            history.item_at_byte(excess + limit / COMPACTION_HEADROOM_DIVISOR).map_or(0, Change::revision);
         if oldest_kept - 1 > self.compact_revision() {
             self.drop_history_before(oldest_kept - 1);
         }

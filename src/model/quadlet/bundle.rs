@@ -122,7 +122,7 @@ pub fn bundle(
 
 /// Converts a Quadlet text to a service file that systemd-analyze(1) can check. Podman's sections are renamed so that
 /// systemd ignores them, and the line numbers stay the same.
-pub fn text_for_analysis(text: &str) -> String {
+pub fn to_systemd_analyze_input(text: &str) -> String {
     let is_podmans =
         |section: &str| matches!(section, "Container" | "Quadlet") || split_section_name(section).is_some();
     let hidden = rename_sections(text, |section| is_podmans(section).then(|| "X-Podman".into()));

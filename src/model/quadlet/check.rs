@@ -45,7 +45,7 @@ pub fn check(unit: &UnitName, text: &str) -> Result<(), String> {
         }
         let problem = reference_problem(&files, entry)
             .or_else(|| key_problem(unit, entry, stops_on_partition).map(Into::into))
-            .or_else(|| companion_problem(file?, entry));
+            .or_else(|| companion_setting_error(file?, entry));
         if let Some(problem) = problem {
             return Err(format!("{place}: {}={}: {problem}", entry.key, entry.value));
         }
@@ -135,7 +135,7 @@ fn key_problem(unit: &UnitName, entry: &UnitFileEntry, stops_on_partition: bool)
 
 /// Returns an error message if a `.volume`, `.network` or `.image` file has an unsupported setting. These files run as
 /// part of the container's service, so most of their `[Unit]` and `[Service]` settings cannot apply.
-fn companion_problem(file: &str, entry: &UnitFileEntry) -> Option<String> {
+fn companion_setting_error(file: &str, entry: &UnitFileEntry) -> Option<String> {
     let key = entry.key.as_str();
     let is_supported = match &*entry.section {
         "Install" | "Quadlet" => true,

@@ -11,7 +11,7 @@ mod bundle;
 mod check;
 mod service;
 
-pub use bundle::{QuadletFiles, bundle, is_companion_file, text_for_analysis};
+pub use bundle::{QuadletFiles, bundle, is_companion_file, to_systemd_analyze_input};
 pub use check::check;
 pub use service::{ContainerService, GENERATED_STOP_COMMANDS, OLD_VERSION_KEPT_SUFFIX, PULL_TIMEOUT};
 

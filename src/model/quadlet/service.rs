@@ -132,7 +132,7 @@ impl QuadletFiles {
             pulls.push((image, apply_pull_policy(policy, podman, image, &pull)));
         }
         entries.extend(service);
-        entries.retain_mut(|entry| self.detach_from_generator(entry));
+        entries.retain_mut(|entry| self.remove_generator_references(entry));
         let environment = entries.iter().filter(|entry| is_environment(entry));
         let environment = environment.map(|entry| format!("{}={}\n", entry.key, entry.value));
         let commands = pulls.iter().map(|(_, command)| format!("ExecStart={command}\n"));
@@ -145,7 +145,7 @@ impl QuadletFiles {
 
     /// Removes from `entry` all references to the Quadlet source files and to the generated volume, network and image
     /// services, because none of them is installed. Returns false if the entry is then empty.
-    fn detach_from_generator(&self, entry: &mut UnitFileEntry) -> bool {
+    fn remove_generator_references(&self, entry: &mut UnitFileEntry) -> bool {
         let is_companion =
             |word: &str| self.companions.keys().any(|name| companion_service_name(name) == word);
         if &*entry.section != "Unit" {

@@ -44,7 +44,7 @@ impl<'a> UnplacedReasonCache<'a> {
                     let cached = self.blocking_units.entry((patterns, *rule, machines.clone()));
                     summary.merge(cached.or_insert_with(|| UnmetConstraintSummary::from_machines(refusals)));
                 } else if let PlacementRule::Room(resource, needed) = *rule
-                    && let Some(unmet) = planner.lack_of_room(resource, needed, machines)
+                    && let Some(unmet) = planner.no_room_constraint(resource, needed, machines)
                 {
                     summary.add(unmet, machines.iter().map(state), machines.len());
                 } else if let Some((_, unmet)) = refusals.next() {

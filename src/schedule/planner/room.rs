@@ -35,7 +35,7 @@ impl Planner<'_> {
 
     /// Builds the error for `machines` that all have too little of `resource`. The error quotes the amounts of the
     /// machine with the most free.
-    pub(super) fn lack_of_room(
+    pub(super) fn no_room_constraint(
         &self,
         resource: Resource,
         needed: u64,
@@ -58,7 +58,7 @@ impl Planner<'_> {
     pub fn evict_outgrown_units(&mut self) -> Vec<(usize, Option<String>)> {
         let mut evicted = Vec::new();
         for unit in 0..self.units.len() {
-            if let Some(machine) = self.outgrown_machine(unit) {
+            if let Some(machine) = self.machine_too_small_for(unit) {
                 self.remove_unit(unit);
                 let hostname = &self.machines.states[machine].hostname;
                 evicted.push((unit, Some(format!("its larger claim does not fit on {hostname}"))));
@@ -67,7 +67,7 @@ impl Planner<'_> {
         evicted
     }
 
-    fn outgrown_machine(&self, unit: usize) -> Option<usize> {
+    fn machine_too_small_for(&self, unit: usize) -> Option<usize> {
         let (cluster, planned) = (self.cluster, &self.units[unit]);
         let id = planned.placed_on.filter(|_| planned.record.options.resources.requires_room())?;
         let machine = planned.machines.first()?;

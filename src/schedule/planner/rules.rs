@@ -261,7 +261,7 @@ impl<'a> Planner<'a> {
                 UnmetConstraint::MissingUnit { unit: name.clone(), placed }
             }
             PlacementRule::Room(resource, needed) => {
-                self.lack_of_room(resource, needed, &MachineSet::from_iter([machine]))?
+                self.no_room_constraint(resource, needed, &MachineSet::from_iter([machine]))?
             }
             PlacementRule::Replaces => UnmetConstraint::ReplacedBy {
                 unit: self.units[self.replacing_unit_index(unit, machine)?].name.clone(),

@@ -80,7 +80,7 @@ pub(in crate::schedule) fn plan_updates(
         };
         let stored = cluster.updates.get(template);
         let Some(progress) = stored.filter(|progress| progress.target == request.id) else {
-            plan.progress.insert(template.clone(), Some(first_progress(record, request, stored)));
+            plan.progress.insert(template.clone(), Some(initial_update_progress(record, request, stored)));
             plan.is_advancing = true;
             continue;
         };
@@ -115,7 +115,7 @@ pub(in crate::schedule) fn plan_updates(
 }
 
 /// Returns the initial progress record of a newly requested update. `before` is the previous update's record.
-fn first_progress(
+fn initial_update_progress(
     record: &UnitRecord,
     request: &UpdateRequest,
     before: Option<&UpdateProgress>,
@@ -195,7 +195,7 @@ impl Update<'_> {
     fn roll_out(&self, next: &mut UpdateProgress) -> Steps {
         let (target, policy, count) = (self.request.id, self.policy(), self.count());
         let updated = || self.all().filter(|replica| replica.version == target);
-        if let Some(failure) = updated().find_map(Replica::failure).or_else(|| self.surge_obstacle()) {
+        if let Some(failure) = updated().find_map(Replica::failure).or_else(|| self.surge_blocked_reason()) {
             next.failure = failure;
             (next.phase, next.waiting_for) = match policy.reverts_on_failure() {
                 true => (UpdatePhase::Reverting, "the scheduler".into()),
@@ -233,7 +233,7 @@ impl Update<'_> {
     }
 
     /// Returns an error message if the update needs the extra replicas of `MaxSurge=`, but they cannot be created.
-    fn surge_obstacle(&self) -> Option<String> {
+    fn surge_blocked_reason(&self) -> Option<String> {
         let needs_surge = self.policy().max_unavailable(self.count()) == 0 && self.progress.surge > 0;
         (needs_surge && self.extra.is_empty()).then(|| {
             format!(

@@ -6,7 +6,7 @@ const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
 /// Bloom filter bits per inserted hash. With three probes, the false positive rate is about 1%.
 const BITS_PER_HASH: usize = 12;
-const PROBES: u64 = 3;
+const BLOOM_PROBE_COUNT: u64 = 3;
 
 /// Marker in the Bloom filter of a chunk that has a gap entry (a record of missing changes). Every key search also
 /// looks for this marker.
@@ -31,7 +31,8 @@ pub fn removal_hash(directory: u64) -> u64 {
 
 fn bit_positions(hash: u64, bits: usize) -> impl Iterator<Item = usize> {
     let mixed = (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    (0..PROBES).map(move |probe| ((((mixed >> (43 - 21 * probe)) & 0x1f_ffff) * bits as u64) >> 21) as usize)
+    (0..BLOOM_PROBE_COUNT)
+        .map(move |probe| ((((mixed >> (43 - 21 * probe)) & 0x1f_ffff) * bits as u64) >> 21) as usize)
 }
 
 pub fn build(hashes: &[u64]) -> Vec<u8> {

@@ -153,15 +153,15 @@ impl<'a> StoredNode<'a> {
             Content::Withheld => 4,
             Content::Earlier => 5,
         };
-        put_number(out, kind << 1 | u64::from(self.expiry.is_some()));
-        put_number(out, index.wrapping_sub(self.modified));
-        put_number(out, self.modified.wrapping_sub(self.created));
+        write_leb128(out, kind << 1 | u64::from(self.expiry.is_some()));
+        write_leb128(out, index.wrapping_sub(self.modified));
+        write_leb128(out, self.modified.wrapping_sub(self.created));
         if let Some((wall, ttl)) = self.expiry {
-            put_number(out, wall.cast_unsigned());
-            put_number(out, ttl.cast_unsigned());
+            write_leb128(out, wall.cast_unsigned());
+            write_leb128(out, ttl.cast_unsigned());
         }
         if let Content::Value(value) = self.content {
-            put_bytes(out, value);
+            write_length_prefixed(out, value);
         }
     }
 
@@ -224,24 +224,24 @@ impl<'a> StoredEntry<'a> {
                     | flag(!change.removed.is_empty(), HAS_REMOVED_KEYS)
             }
         };
-        put_number(out, tag | flag(!self.user.is_empty(), HAS_USER));
-        put_number(out, self.position.index.wrapping_sub(base.0));
-        put_number(out, self.time.wrapping_sub(base.1).cast_unsigned());
+        write_leb128(out, tag | flag(!self.user.is_empty(), HAS_USER));
+        write_leb128(out, self.position.index.wrapping_sub(base.0));
+        write_leb128(out, self.time.wrapping_sub(base.1).cast_unsigned());
         if !self.user.is_empty() {
-            put_bytes(out, self.user);
+            write_length_prefixed(out, self.user);
         }
         match &self.body {
             StoredBody::Note(json) => {
-                put_number(out, self.position.term);
-                put_bytes(out, json);
+                write_leb128(out, self.position.term);
+                write_length_prefixed(out, json);
             }
             StoredBody::Change(change) => {
-                put_bytes(out, change.key);
+                write_length_prefixed(out, change.key);
                 change.node.encode(self.position.index, out);
                 change.prev.iter().for_each(|prev| prev.encode(self.position.index, out));
                 if !change.removed.is_empty() {
-                    put_number(out, (change.removed.len() as u64) << 1 | u64::from(change.removed_more));
-                    change.removed.iter().for_each(|key| put_bytes(out, key));
+                    write_leb128(out, (change.removed.len() as u64) << 1 | u64::from(change.removed_more));
+                    change.removed.iter().for_each(|key| write_length_prefixed(out, key));
                 }
             }
         }
@@ -277,7 +277,7 @@ impl<'a> StoredEntry<'a> {
 }
 
 /// Appends `number` as LEB128.
-pub fn put_number(out: &mut Vec<u8>, mut number: u64) {
+pub fn write_leb128(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -285,8 +285,8 @@ pub fn put_number(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    put_number(out, bytes.len() as u64);
+pub fn write_length_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
+    write_leb128(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 

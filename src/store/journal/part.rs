@@ -27,7 +27,7 @@ const SEAL_FILE: &str = "seal";
 
 /// Maximum size of one sled value; longer data is split into pieces. This bounds memory use, because sled caches 256
 /// pages of up to 16 values regardless of their size.
-const MAX_PIECE_BYTES: usize = 4 << 10;
+const MAX_SLED_VALUE_BYTES: usize = 4 << 10;
 
 const CACHE_BYTES: u64 = 256 << 10;
 
@@ -71,7 +71,7 @@ fn open_database(directory: &Path) -> io::Result<Database> {
     }
 }
 
-fn key_of(kind: u8, segment: u32, rest: &[u8]) -> Vec<u8> {
+fn segment_db_key(kind: u8, segment: u32, rest: &[u8]) -> Vec<u8> {
     [&[kind][..], &segment.to_be_bytes(), rest].concat()
 }
 
@@ -84,7 +84,7 @@ impl Part {
     pub fn create(directory: PathBuf, owner: u64, previous: SegmentSummary) -> io::Result<Self> {
         let database = open_database(&directory)?;
         let newest = SegmentSummary { after: previous.last, min_time: previous.max_time, ..previous };
-        database.0.insert(key_of(b's', 0, &[]), newest.encode())?;
+        database.0.insert(segment_db_key(b's', 0, &[]), newest.encode())?;
         let begins_after = previous.last.index;
         let part = Self {
             database,
@@ -111,8 +111,11 @@ impl Part {
         let sealed: u32 =
             sealed.ok_or_else(|| damaged("its seal is unreadable or belongs to another member"))?;
         let database = open_database(&directory)?;
-        let last =
-            database.0.range(key_of(b's', 0, &[])..=key_of(b's', u32::MAX, &[])).next_back().transpose()?;
+        let last = database
+            .0
+            .range(segment_db_key(b's', 0, &[])..=segment_db_key(b's', u32::MAX, &[]))
+            .next_back()
+            .transpose()?;
         let (key, summary) = last.ok_or_else(|| damaged("a database is empty"))?;
         let segment_count = segment_number(&key)? + 1;
         if segment_count < sealed {
@@ -173,24 +176,24 @@ impl Part {
     pub fn append(&mut self, segment: Segment) -> io::Result<()> {
         let number = self.segment_count;
         for (slot, chunk) in (0..).zip(segment.chunks) {
-            self.put_pieces(key_of(b'c', number, &[slot]), chunk)?;
+            self.insert_split_value(segment_db_key(b'c', number, &[slot]), chunk)?;
         }
-        self.put_pieces(key_of(b'l', number, &[0]), segment.chunk_list)?;
+        self.insert_split_value(segment_db_key(b'l', number, &[0]), segment.chunk_list)?;
         for (topic, chunks) in &segment.topics {
             self.database.0.insert(topic_key(topic, number), &chunks.to_le_bytes())?;
         }
-        self.database.0.insert(key_of(b's', number, &[]), segment.summary.encode())?;
+        self.database.0.insert(segment_db_key(b's', number, &[]), segment.summary.encode())?;
         (self.segment_count, self.newest) = (number + 1, segment.summary);
         self.begins_at.get_or_insert(segment.summary.min_time);
         Ok(())
     }
 
     /// Stores `bytes` and their checksum as numbered pieces under the key `prefix`. A piece shorter than
-    /// [`MAX_PIECE_BYTES`], possibly empty, marks the end.
-    fn put_pieces(&self, prefix: Vec<u8>, mut bytes: Vec<u8>) -> io::Result<()> {
+    /// [`MAX_SLED_VALUE_BYTES`], possibly empty, marks the end.
+    fn insert_split_value(&self, prefix: Vec<u8>, mut bytes: Vec<u8>) -> io::Result<()> {
         bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
-        let terminator = bytes.len().is_multiple_of(MAX_PIECE_BYTES).then_some(&[][..]);
-        for (number, piece) in (0_u16..).zip(bytes.chunks(MAX_PIECE_BYTES).chain(terminator)) {
+        let terminator = bytes.len().is_multiple_of(MAX_SLED_VALUE_BYTES).then_some(&[][..]);
+        for (number, piece) in (0_u16..).zip(bytes.chunks(MAX_SLED_VALUE_BYTES).chain(terminator)) {
             self.database.0.insert([&prefix[..], &number.to_be_bytes()].concat(), piece)?;
         }
         Ok(())
@@ -202,7 +205,7 @@ impl Part {
             let piece = self.database.0.get([prefix, &number.to_be_bytes()].concat())?;
             let piece = piece.ok_or_else(|| damaged("a chunk is missing"))?;
             bytes.extend_from_slice(&piece);
-            if piece.len() < MAX_PIECE_BYTES {
+            if piece.len() < MAX_SLED_VALUE_BYTES {
                 break;
             }
         }
@@ -212,15 +215,15 @@ impl Part {
     }
 
     pub fn chunk(&self, segment: u32, slot: u8) -> io::Result<Vec<u8>> {
-        self.read_pieces(&key_of(b'c', segment, &[slot]))
+        self.read_pieces(&segment_db_key(b'c', segment, &[slot]))
     }
 
     pub fn chunk_list(&self, segment: u32) -> io::Result<Vec<u8>> {
-        self.read_pieces(&key_of(b'l', segment, &[0]))
+        self.read_pieces(&segment_db_key(b'l', segment, &[0]))
     }
 
     pub fn summary(&self, segment: u32) -> io::Result<SegmentSummary> {
-        let bytes = self.database.0.get(key_of(b's', segment, &[]))?;
+        let bytes = self.database.0.get(segment_db_key(b's', segment, &[]))?;
         SegmentSummary::decode(&bytes.ok_or_else(|| damaged("a segment is missing"))?)
     }
 

@@ -19,7 +19,7 @@ use crate::config::JournalLimits;
 
 /// A new journal part starts when the current one reaches 1/N of the journal's size or age limit, where N is this
 /// value.
-const PARTS_PER_LIMIT: u32 = 8;
+const TARGET_JOURNAL_PART_COUNT: u32 = 8;
 
 /// Disk space that the journal leaves to Raft's log and snapshots.
 const MIN_FREE_BYTES: u64 = 512 << 20;
@@ -118,7 +118,7 @@ impl JournalParts {
         segment.close_chunk();
         let bytes = segment.bytes;
         // Only delete old parts here. Do not start a new one yet: the segment may refer to values in the current part.
-        self.delete_oldest(WRITE_AMPLIFICATION * bytes as u64, now)?;
+        self.delete_oldest_parts(WRITE_AMPLIFICATION * bytes as u64, now)?;
         self.newest.append(segment)?;
         if bytes >= LARGE_SEGMENT_BYTES {
             self.newest.flush()?;
@@ -133,8 +133,8 @@ impl JournalParts {
     pub fn enforce_limits(&mut self, now: i64) -> io::Result<()> {
         let (max_age, size) = (millis(self.limits.max_age), self.newest.size_on_disk()?);
         let is_due = |begin: i64| {
-            size >= self.limits.max_bytes / u64::from(PARTS_PER_LIMIT)
-                || now.saturating_sub(begin) >= max_age / i64::from(PARTS_PER_LIMIT)
+            size >= self.limits.max_bytes / u64::from(TARGET_JOURNAL_PART_COUNT)
+                || now.saturating_sub(begin) >= max_age / i64::from(TARGET_JOURNAL_PART_COUNT)
         };
         if self.newest.begins_at.is_some_and(is_due) {
             self.seal()?;
@@ -144,11 +144,11 @@ impl JournalParts {
             self.closed.push((std::mem::replace(&mut self.newest, next), sealed_size));
             self.newest_number += 1;
         }
-        self.delete_oldest(0, now)
+        self.delete_oldest_parts(0, now)
     }
 
     /// Deletes closed parts until none is too old and the journal can grow by `incoming_bytes`.
-    fn delete_oldest(&mut self, incoming_bytes: u64, now: i64) -> io::Result<()> {
+    fn delete_oldest_parts(&mut self, incoming_bytes: u64, now: i64) -> io::Result<()> {
         let (max_age, closed) = (millis(self.limits.max_age), self.closed.iter().map(|(_, size)| size));
         let mut total =
             closed.sum::<u64>() + self.newest.size_on_disk()? + incoming_bytes + GROWTH_ALLOWANCE_BYTES;
@@ -167,8 +167,10 @@ impl JournalParts {
     /// Returns `None` if the journal is empty.
     pub fn next_expiry(&self, now: i64) -> Option<Duration> {
         let max_age = millis(self.limits.max_age);
-        let close_at =
-            self.newest.begins_at.map(|begin| begin.saturating_add(max_age / i64::from(PARTS_PER_LIMIT)));
+        let close_at = self
+            .newest
+            .begins_at
+            .map(|begin| begin.saturating_add(max_age / i64::from(TARGET_JOURNAL_PART_COUNT)));
         let delete_at = self.closed.first().map(|(oldest, _)| oldest.newest.max_time.saturating_add(max_age));
         let due = close_at.into_iter().chain(delete_at).min()?;
         Some(Duration::from_millis(due.saturating_sub(now).max(1).cast_unsigned()))

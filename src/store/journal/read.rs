@@ -26,7 +26,7 @@ const MAX_SEARCH_TIME: Duration = Duration::from_millis(500);
 const TARGET_PAGE_BYTES: usize = 1 << 20;
 
 /// Number of segments whose index entries are read at once.
-const SEGMENTS_PER_STEP: u32 = 512;
+const SEGMENTS_PER_INDEX_SCAN: u32 = 512;
 
 /// Decides which journal entries a client may read. Holds the client's user name and a snapshot of the users and roles.
 #[derive(Clone, Debug, Default)]
@@ -159,8 +159,8 @@ pub fn search(
     };
     for part in in_order(&view.parts, newest_first) {
         let range = segment_range(part, query)?;
-        for start in in_order(range.clone().step_by(SEGMENTS_PER_STEP as usize), newest_first) {
-            let step = start..range.end.min(start + SEGMENTS_PER_STEP);
+        for start in in_order(range.clone().step_by(SEGMENTS_PER_INDEX_SCAN as usize), newest_first) {
+            let step = start..range.end.min(start + SEGMENTS_PER_INDEX_SCAN);
             for (segment, chunks) in in_order(target.candidates(part, step.clone())?, newest_first) {
                 let slots = (0..part.summary(segment)?.chunk_count.min(64) as u8)
                     .filter(|slot| chunks >> slot & 1 == 1);

@@ -4,7 +4,7 @@
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use super::segment::is_cluster_key;
+use super::segment::is_muster_or_locksmith_key;
 use crate::clock::{LogTimestamp, wall_nanos};
 use crate::keyspace::auth::AuthCommand;
 use crate::keyspace::{
@@ -23,13 +23,13 @@ const WRITE_THRESHOLD_BYTES: u64 = 4 << 20;
 const WRITE_DELAY: Duration = Duration::from_millis(500);
 
 /// Shorter [`WRITE_DELAY`] for changes of Muster's own keys and cluster events, which the timeline shows live.
-const CLUSTER_WRITE_DELAY: Duration = Duration::from_millis(50);
+const TIMELINE_EVENT_WRITE_DELAY: Duration = Duration::from_millis(50);
 
 /// Limit on the total length of the keys that are listed for one removed directory.
 const MAX_REMOVED_KEY_BYTES: usize = 256 << 10;
 
 /// Approximate size of a queued journal entry other than a key change, such as a leader election.
-const NOTE_BYTES: u64 = 256;
+const NON_KEY_ENTRY_BYTES: u64 = 256;
 
 const NANOS_PER_MILLI: i64 = 1_000_000;
 
@@ -141,7 +141,7 @@ impl JournalRecorder {
     }
 
     /// Records the store index and time of the keyspace loaded at startup, and lets the journal writer begin.
-    pub fn record_loaded(&self, keyspace: &Keyspace) {
+    pub fn record_initial_keyspace(&self, keyspace: &Keyspace) {
         let (history, mut queue) = (keyspace.history(), self.queue());
         let last_change = history.newest_index().max(history.last_dropped_index());
         let time = keyspace.now().wall / NANOS_PER_MILLI;
@@ -176,7 +176,7 @@ impl JournalRecorder {
                 queue.input.index = change.event.index;
                 if !change.event.is_ttl_refresh {
                     let is_own = own_event.is_some() && change.event.index == index;
-                    has_topic |= is_cluster_key(change.event.key().as_bytes());
+                    has_topic |= is_muster_or_locksmith_key(change.event.key().as_bytes());
                     queue.push_change(change, time, user.as_ref().filter(|_| is_own));
                 }
             }
@@ -184,31 +184,37 @@ impl JournalRecorder {
                 && let Some(body) = result.as_ref().ok().and_then(|applied| describe(command, applied))
             {
                 has_topic = true;
-                queue.push(QueuedEntry { index, time, user: user.clone(), body }, NOTE_BYTES);
+                queue.push(QueuedEntry { index, time, user: user.clone(), body }, NON_KEY_ENTRY_BYTES);
             }
             queue.input.index = index;
         }
         if queue.bytes >= WRITE_THRESHOLD_BYTES {
             self.schedule(&mut queue, Duration::ZERO);
         } else if queue.bytes > bytes_before {
-            self.schedule(&mut queue, if has_topic { CLUSTER_WRITE_DELAY } else { WRITE_DELAY });
+            self.schedule(&mut queue, if has_topic { TIMELINE_EVENT_WRITE_DELAY } else { WRITE_DELAY });
         }
     }
 
-    fn record_now(&self, index: Option<u64>, body: QueuedBody) {
+    fn queue_entry_at_current_time(&self, index: Option<u64>, body: QueuedBody) {
         let mut queue = self.queue();
         queue.input.index = index.unwrap_or(queue.input.index);
         let entry = QueuedEntry { index: queue.input.index, time: now_millis(), user: None, body };
-        queue.push(entry, NOTE_BYTES);
-        self.schedule(&mut queue, CLUSTER_WRITE_DELAY);
+        queue.push(entry, NON_KEY_ENTRY_BYTES);
+        self.schedule(&mut queue, TIMELINE_EVENT_WRITE_DELAY);
     }
 
     pub fn record_snapshot(&self, index: u64) {
-        self.record_now(Some(index), QueuedBody::Gap("this member caught up from a snapshot"));
+        self.queue_entry_at_current_time(
+            Some(index),
+            QueuedBody::Gap("this member caught up from a snapshot"),
+        );
     }
 
     pub fn record_leader(&self, member: String, term: u64) {
-        self.record_now(None, QueuedBody::Note(Box::new(JournalChange::Leader { member, term })));
+        self.queue_entry_at_current_time(
+            None,
+            QueuedBody::Note(Box::new(JournalChange::Leader { member, term })),
+        );
     }
 
     /// Asks the writer to write all queued entries now. Returns a sequence number that the caller can wait for.

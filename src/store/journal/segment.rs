@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use super::bloom;
-use super::entry::{Content, Decoder, StoredBody, StoredEntry, put_bytes, put_number};
+use super::entry::{Content, Decoder, StoredBody, StoredEntry, write_leb128, write_length_prefixed};
 use crate::model::journal::{CLUSTER_TOPIC, JournalPosition, topics_of_key};
 use crate::model::{LOCKSMITH_DIR, ROOT};
 
@@ -54,7 +54,7 @@ impl SegmentSummary {
             term,
             chunk_count,
         ] {
-            put_number(&mut out, number);
+            write_leb128(&mut out, number);
         }
         out
     }
@@ -83,7 +83,7 @@ pub fn decode_chunk_list(bytes: &[u8]) -> io::Result<Vec<(u64, &[u8])>> {
 }
 
 /// Returns whether `key` is one of Muster's or locksmith's keys. Only these keys are indexed by topic.
-pub fn is_cluster_key(key: &[u8]) -> bool {
+pub fn is_muster_or_locksmith_key(key: &[u8]) -> bool {
     key.starts_with(ROOT.as_bytes()) || key.starts_with(LOCKSMITH_DIR.as_bytes())
 }
 
@@ -91,7 +91,7 @@ pub fn is_cluster_key(key: &[u8]) -> bool {
 pub fn topics_of(entry: &StoredEntry) -> Vec<String> {
     match &entry.body {
         StoredBody::Note(_) => vec![CLUSTER_TOPIC.into()],
-        StoredBody::Change(change) if !is_cluster_key(change.key) => Vec::new(),
+        StoredBody::Change(change) if !is_muster_or_locksmith_key(change.key) => Vec::new(),
         StoredBody::Change(change) => {
             let values = [change.prev.and_then(|prev| prev.value()), change.node.value()];
             let mut topics =
@@ -197,8 +197,8 @@ impl Segment {
         if self.open_chunk.is_empty() {
             return;
         }
-        put_number(&mut self.chunk_list, self.base.0);
-        put_bytes(&mut self.chunk_list, &bloom::build(&self.hashes));
+        write_leb128(&mut self.chunk_list, self.base.0);
+        write_length_prefixed(&mut self.chunk_list, &bloom::build(&self.hashes));
         self.bytes += self.open_chunk.len();
         self.chunks.push(std::mem::take(&mut self.open_chunk));
         self.summary.chunk_count = self.chunks.len() as u64;

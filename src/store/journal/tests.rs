@@ -46,7 +46,7 @@ fn disk_usage(path: &Path) -> u64 {
 impl Node {
     fn start(directory: &Path, limits: JournalLimits, keyspace: Keyspace) -> Self {
         let journal = Journal::start(directory.join("journal"), 1, limits).unwrap();
-        journal.recorder().record_loaded(&keyspace);
+        journal.recorder().record_initial_keyspace(&keyspace);
         Self { keyspace, journal, time: now_millis() }
     }
 

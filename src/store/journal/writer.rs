@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::entry::{StoredBody, StoredChange, StoredEntry, damaged};
 use super::parts::JournalParts;
 use super::recorder::{JournalRecorder, QueuedBody, QueuedEntry, WriterInput, now_millis};
-use super::segment::{Segment, SegmentSummary, is_cluster_key};
+use super::segment::{Segment, SegmentSummary, is_muster_or_locksmith_key};
 use super::view::{JournalState, JournalView};
 use crate::config::JournalLimits;
 use crate::model::journal::{JournalChange, JournalPosition};
@@ -188,7 +188,7 @@ impl JournalWriter {
             let known_time = Some(baseline.time).filter(|time| *time > 0);
             let time = known_time.or(input.entries.first().map(|first| first.time)).unwrap_or(now);
             let gap = JournalChange::Gap { after_index, reason: self.gap_reason.clone() };
-            push_note(&mut segment, JournalPosition::at(baseline.index), time, b"", &gap)?;
+            push_non_key_entry(&mut segment, JournalPosition::at(baseline.index), time, b"", &gap)?;
         }
         let mut entries = input.entries.iter().peekable();
         while entries.peek().is_some() || !segment.is_empty() {
@@ -226,7 +226,7 @@ fn push_entry(segment: &mut Segment, entry: &QueuedEntry, part_begins_after: u64
     let user = entry.user.as_deref().unwrap_or_default().as_bytes();
     match &entry.body {
         QueuedBody::Note(note) => match **note {
-            JournalChange::Leader { term, .. } if term > known_term => push_note(
+            JournalChange::Leader { term, .. } if term > known_term => push_non_key_entry(
                 segment,
                 JournalPosition { index: entry.index.max(last.index), term },
                 time,
@@ -234,18 +234,18 @@ fn push_entry(segment: &mut Segment, entry: &QueuedEntry, part_begins_after: u64
                 note,
             ),
             JournalChange::Leader { .. } => Ok(()),
-            _ if position > last => push_note(segment, position, time, user, note),
+            _ if position > last => push_non_key_entry(segment, position, time, user, note),
             _ => Ok(()),
         },
         _ if position <= last => Ok(()),
         QueuedBody::Gap(reason) => {
             let gap = JournalChange::Gap { after_index: last.index, reason: (*reason).into() };
-            push_note(segment, position, time, user, &gap)
+            push_non_key_entry(segment, position, time, user, &gap)
         }
         QueuedBody::Change { event, removed, removed_more } => {
             // For Muster's keys, always store the previous value inline, because the timeline needs it for every
             // change.
-            let is_compared = is_cluster_key(event.key().as_bytes());
+            let is_compared = is_muster_or_locksmith_key(event.key().as_bytes());
             let stored_after = if is_compared { u64::MAX } else { part_begins_after.max(complete_after) };
             let body = StoredBody::Change(StoredChange::new(event, removed, *removed_more, stored_after));
             segment.push(&StoredEntry { position, time, user, body }, false);
@@ -254,7 +254,7 @@ fn push_entry(segment: &mut Segment, entry: &QueuedEntry, part_begins_after: u64
     }
 }
 
-fn push_note(
+fn push_non_key_entry(
     segment: &mut Segment,
     position: JournalPosition,
     time: i64,

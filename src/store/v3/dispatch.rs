@@ -9,7 +9,7 @@ use crate::format::VERSION_0_2;
 use crate::proto::{Code, V3Error};
 
 /// Limit on the short calls in progress on one node. Anonymous calls have a separate limit of the same size.
-const MAX_CALLS: u64 = 16_384;
+const MAX_SHORT_CALLS: u64 = 16_384;
 
 /// Runs one call. The caller must hold a [`super::CallRecord`] for it, which counts toward the limits.
 pub async fn dispatch(method: &Method, call: V3Call, reader: &mut RequestReader) -> Result<Reply, V3Error> {
@@ -44,7 +44,7 @@ async fn admit(call: &V3Call) -> Result<(), V3Error> {
 
 fn check_call_limit(method: &Method, call: &V3Call) -> Result<(), V3Error> {
     let class = method.class();
-    let limit = if class == CallClass::LongRunning { call.store.v3.max_watchers } else { MAX_CALLS };
+    let limit = if class == CallClass::LongRunning { call.store.v3.max_watchers } else { MAX_SHORT_CALLS };
     if call.metrics().calls_in_progress(class).get().unsigned_abs() > limit {
         call.store.metrics().http.overload_rejections.inc();
         return Err(V3Error::TooManyRequests);

@@ -36,9 +36,9 @@ pub(super) struct JournalWaker {
 /// The directory cannot be created, or no journal exists. journalctl can then still follow the journal directly, at a
 /// higher latency.
 pub(super) fn prepare_follow_directory(machine_id: &str) -> io::Result<(&'static Path, Arc<JournalWaker>)> {
-    static BELL: Mutex<Weak<JournalWaker>> = Mutex::new(Weak::new());
+    static SHARED_WAKER: Mutex<Weak<JournalWaker>> = Mutex::new(Weak::new());
     let directory = Path::new(JOURNAL_FOLLOW_DIR);
-    let mut shared = BELL.lock().expect("journal waker lock poisoned");
+    let mut shared = SHARED_WAKER.lock().expect("journal waker lock poisoned");
     link_journals(directory, machine_id)?;
     if let Some(waker) = shared.upgrade() {
         return Ok((directory, waker));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::plan::{ApplyAction, ApplyPlan, ApplyStep, running_units_of_record, units_of_record};
+use super::plan::{ApplyAction, ApplyPlan, ApplyStep, replicas_or_self, running_replicas_or_self};
 use crate::cli::terminal::tree::read_tree;
 use crate::cli::unit::wait::DEFAULT_TIMEOUT;
 use crate::cli::unit::{DryRunArgs, WaitArgs, change, combine_failures, lifecycle, scale};
@@ -22,12 +22,12 @@ use crate::schedule::ClusterState;
 use crate::schedule::budget::{BudgetError, budget_members};
 
 const BUDGET_RETRY_DELAY: Duration = Duration::from_millis(500);
-const BUDGET_REASON: &str = "muster apply";
+const BUDGET_RESERVATION_REASON: &str = "muster apply";
 
 /// Returns the running units that `step` restarts all at once.
 fn restarted_units(view: &ClusterView, step: &ApplyStep) -> Vec<UnitName> {
     match step.action {
-        ApplyAction::Update if !step.has_update_policy => running_units_of_record(view, &step.unit),
+        ApplyAction::Update if !step.has_update_policy => running_replicas_or_self(view, &step.unit),
         _ => Vec::new(),
     }
 }
@@ -39,7 +39,7 @@ pub(super) async fn check_budgets(
     view: &ClusterView,
     cluster: &ClusterState,
 ) -> Result<(), Failure> {
-    let pruned = plan.pruned_units().iter().flat_map(|unit| units_of_record(view, unit)).collect();
+    let pruned = plan.pruned_units().iter().flat_map(|unit| replicas_or_self(view, unit)).collect();
     let restarts = plan.changes().map(|step| (format!("update {}", step.unit), restarted_units(view, step)));
     let groups: Vec<(String, Vec<UnitName>)> = restarts.chain([("prune".into(), pruned)]).collect();
     let slot = |unit: &UnitName| BudgetSlot {
@@ -47,7 +47,7 @@ pub(super) async fn check_budgets(
         cause: DisruptionCause::Stop,
         machine: None,
         since: RecordTime::new(wall_time()),
-        reason: BUDGET_REASON.into(),
+        reason: BUDGET_RESERVATION_REASON.into(),
     };
     for (key, file) in &read_tree(client, BUDGETS_DIR).await?.files {
         let Some(name) = parse_budget_key(key) else { continue };
@@ -94,7 +94,7 @@ pub(super) async fn execute(
             change::destroy_units(client, &pruned, WaitArgs { no_block, ..wait_args }).await?;
         }
         while !pending.is_empty() {
-            let round = reserve_round(client, &pending, view, wait_args).await?;
+            let round = reserve_slots_for_next_steps(client, &pending, view, wait_args).await?;
             pending.retain(|step| !round.contains(step));
             apply_steps(client, &round, wait_args).await?;
         }
@@ -106,12 +106,12 @@ pub(super) async fn execute(
         let names: Vec<&str> = pending.iter().map(|step| step.unit.as_str()).collect();
         failures.push(Failure::new(format!("not applied: {}", names.join(" "))));
     }
-    failures.extend(record_folder(client, plan, view).await.err());
+    failures.extend(tag_units_with_folder(client, plan, view).await.err());
     combine_failures(failures)
 }
 
 /// Reserves budget slots for as many steps as possible, and returns those steps. Waits until there is at least one.
-async fn reserve_round<'a>(
+async fn reserve_slots_for_next_steps<'a>(
     client: &Client,
     pending: &[&'a ApplyStep],
     view: &ClusterView,
@@ -123,8 +123,13 @@ async fn reserve_round<'a>(
         let (mut round, mut refusal) = (Vec::new(), None);
         for step in pending {
             let units = restarted_units(view, step);
-            match budget::reserve_slots(client, &units, BUDGET_REASON, wait_args.force || units.is_empty())
-                .await
+            match budget::reserve_slots(
+                client,
+                &units,
+                BUDGET_RESERVATION_REASON,
+                wait_args.force || units.is_empty(),
+            )
+            .await
             {
                 Ok(()) => round.push(*step),
                 Err(failure) => refusal = refusal.or(Some((&step.unit, failure))),
@@ -171,7 +176,7 @@ async fn apply_steps(client: &Client, steps: &[&ApplyStep], wait_args: WaitArgs)
 }
 
 /// Writes the folder's name into the records of its units, so that a later `muster apply --prune` can find them.
-async fn record_folder(client: &Client, plan: &ApplyPlan, view: &ClusterView) -> Result<(), Failure> {
+async fn tag_units_with_folder(client: &Client, plan: &ApplyPlan, view: &ClusterView) -> Result<(), Failure> {
     let is_marked = |step: &&ApplyStep| {
         let folder = view.units.get(&step.unit).and_then(|record| record.folder.as_ref());
         step.action != ApplyAction::Create && folder == Some(&plan.folder_name)

@@ -16,7 +16,7 @@ const MAX_FOLDER_ENTRIES: usize = 10_000;
 const QUADLET_UNIT_TYPES: [&str; 4] = ["container", "pod", "kube", "build"];
 
 /// Common file extensions that resemble a unit type. They are not reported as misspelled unit types.
-const SIMILAR_FILE_TYPES: [&str; 5] = ["patch", "swp", "conf", "sock", "tar"];
+const NON_TYPO_EXTENSIONS: [&str; 5] = ["patch", "swp", "conf", "sock", "tar"];
 
 pub(super) struct UnitFolder {
     pub files: BTreeMap<UnitName, FolderFile>,
@@ -31,7 +31,7 @@ pub(super) struct FolderFile {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum EntryKind {
+enum FolderEntryKind {
     Unit,
     /// A hidden file or an editor's backup.
     Ignored,
@@ -69,9 +69,9 @@ impl UnitFolder {
     fn add_entry(&mut self, path: &Path, name: String) -> Result<(), Failure> {
         let is_directory = path.is_dir();
         match classify(&name, is_directory).map_err(Failure::new)? {
-            EntryKind::Ignored => {}
-            EntryKind::Skipped => self.skipped.push(if is_directory { name + "/" } else { name }),
-            EntryKind::Unit => {
+            FolderEntryKind::Ignored => {}
+            FolderEntryKind::Skipped => self.skipped.push(if is_directory { name + "/" } else { name }),
+            FolderEntryKind::Unit => {
                 let unit = unit_name(&name)?;
                 let is_file = path.is_file();
                 let path = path.to_string_lossy().into_owned();
@@ -111,28 +111,28 @@ fn entry_names(directory: &Path) -> Result<Vec<String>, Failure> {
 
 /// Classifies a directory entry as a unit file, skipped or ignored. Fails for entries that the user probably meant to
 /// apply: drop-in directories and misspelled unit types.
-fn classify(name: &str, is_directory: bool) -> Result<EntryKind, String> {
+fn classify(name: &str, is_directory: bool) -> Result<FolderEntryKind, String> {
     let types = || UNIT_SUFFIXES.iter().map(|suffix| &suffix[1..]).chain(QUADLET_UNIT_TYPES);
     let is_unit_file =
         |name: &str| name.rsplit_once('.').is_some_and(|(_, it)| types().any(|kind| kind == it));
     if name.starts_with(['.', '#']) || name.ends_with('~') {
-        return Ok(EntryKind::Ignored);
+        return Ok(FolderEntryKind::Ignored);
     }
-    let Some((stem, suffix)) = name.rsplit_once('.') else { return Ok(EntryKind::Skipped) };
+    let Some((stem, suffix)) = name.rsplit_once('.') else { return Ok(FolderEntryKind::Skipped) };
     if is_directory {
         return match suffix == "d" && is_unit_file(stem) {
             true => Err(format!("drop-ins are not supported; move their lines into {stem}")),
-            false => Ok(EntryKind::Skipped),
+            false => Ok(FolderEntryKind::Skipped),
         };
     }
     if is_unit_file(name) {
-        return Ok(EntryKind::Unit);
+        return Ok(FolderEntryKind::Unit);
     }
     match most_similar_word(suffix, types()) {
-        Some(meant) if !SIMILAR_FILE_TYPES.contains(&suffix) && !is_unit_file(stem) => {
+        Some(meant) if !NON_TYPO_EXTENSIONS.contains(&suffix) && !is_unit_file(stem) => {
             Err(format!("unknown unit type; rename the file to {stem}.{meant}, or move it to a subfolder"))
         }
-        _ => Ok(EntryKind::Skipped),
+        _ => Ok(FolderEntryKind::Skipped),
     }
 }
 
@@ -143,17 +143,17 @@ mod tests {
     #[test]
     fn entries_are_classified_by_name() {
         for name in ["web.service", "web@.service", "a.b.timer", "web.container"] {
-            assert_eq!(classify(name, false), Ok(EntryKind::Unit), "{name}");
+            assert_eq!(classify(name, false), Ok(FolderEntryKind::Unit), "{name}");
         }
         for name in [".git", ".web.service.swp", "._web.service", "#web.service#", "web.service~"] {
-            assert_eq!(classify(name, false), Ok(EntryKind::Ignored), "{name}");
+            assert_eq!(classify(name, false), Ok(FolderEntryKind::Ignored), "{name}");
         }
         let others = "README README.md web.service.bak web.service.orig a.patch a.cfg a.conf a.sh a.yml a.toml a.env \
                       a.json a.txt a.tmpl a.sql a.pem a.py a.png a.html a.service.save a.volume a.network a.image";
         for name in others.split_whitespace() {
-            assert_eq!(classify(name, false), Ok(EntryKind::Skipped), "{name}");
+            assert_eq!(classify(name, false), Ok(FolderEntryKind::Skipped), "{name}");
         }
-        assert_eq!(classify("old.service", true), Ok(EntryKind::Skipped));
+        assert_eq!(classify("old.service", true), Ok(FolderEntryKind::Skipped));
         assert!(classify("web.service.d", true).unwrap_err().contains("drop-ins"));
         for name in ["web.servce", "web.SERVICE"] {
             assert!(classify(name, false).unwrap_err().contains("web.service"), "{name}");

@@ -25,7 +25,7 @@ use crate::overview::update_status::UpdateStatus;
 use crate::registry;
 use crate::schedule::{self, ClusterState, PlacementAction};
 use folder::UnitFolder;
-use plan::{ApplyAction, ApplyPlan, stored_record, units_of_record};
+use plan::{ApplyAction, ApplyPlan, replicas_or_self, stored_record};
 
 /// Exit status of a dry run that finds changes.
 const CHANGES_FOUND_EXIT_STATUS: u8 = 2;
@@ -56,10 +56,10 @@ pub struct Args {
 }
 
 pub(in crate::cli) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let folder = UnitFolder::read(&args.directory).map_err(nothing_changed)?;
+    let folder = UnitFolder::read(&args.directory).map_err(append_nothing_changed_note)?;
     let client = Client::new(&context.client_settings()?)?;
     block_on(async {
-        let (plan, view) = prepare(&client, args, &folder).await.map_err(nothing_changed)?;
+        let (plan, view) = prepare(&client, args, &folder).await.map_err(append_nothing_changed_note)?;
         let (id, is_json) = (plan.id(), context.output == Format::Json);
         let has_changes = plan.changes().next().is_some();
         if let Some(expected) = args.caution.if_plan.as_ref().filter(|expected| **expected != id) {
@@ -103,7 +103,7 @@ fn require_no_failed_update(plan: &ApplyPlan, view: &ClusterView) -> Result<(), 
     super::combine_failures(failed.map(|it| Failure::new(format!("{}: {}", it.unit, it.summary()))).collect())
 }
 
-fn nothing_changed(failure: Failure) -> Failure {
+fn append_nothing_changed_note(failure: Failure) -> Failure {
     Failure { message: format!("{}\nmuster: nothing was changed", failure.message), ..failure }
 }
 
@@ -122,7 +122,7 @@ async fn prepare(
         return Err(Failure::new(error));
     }
     reject_timers_of_scheduled_jobs(folder)?;
-    let same_text = units_with_same_text(client, folder, &view).await?;
+    let same_text = units_differing_only_in_line_endings(client, folder, &view).await?;
     let mut plan = ApplyPlan::new(folder, &name, &view, &same_text, args.prune);
     if let Some((target, trigger)) = plan.pruned_trigger_target(folder) {
         return Err(Failure::new(format!(
@@ -166,7 +166,7 @@ fn default_folder_name(directory: &Path) -> Result<String, Failure> {
 
 /// Returns the units whose local file differs from the stored one only in line endings or a byte order mark. Version
 /// control can introduce such differences, and they must not restart a unit.
-async fn units_with_same_text(
+async fn units_differing_only_in_line_endings(
     client: &Client,
     folder: &UnitFolder,
     view: &ClusterView,
@@ -198,7 +198,7 @@ fn add_placement_notes(
     mut cluster: ClusterState,
 ) {
     for step in plan.changes() {
-        for unit in units_of_record(view, &step.unit) {
+        for unit in replicas_or_self(view, &step.unit) {
             cluster.units.remove(&unit);
         }
         match folder.files.get(&step.unit) {

@@ -84,7 +84,7 @@ impl ApplyPlan {
     ) -> Self {
         let triggers = triggers_by_target(folder);
         let step = |(unit, file): (&UnitName, &FolderFile)| {
-            let mut step = file_step(unit, file, view, triggers.get(unit), same_text.contains(unit));
+            let mut step = plan_step_for_file(unit, file, view, triggers.get(unit), same_text.contains(unit));
             let previous = stored_record(view, unit).and_then(|record| record.folder.as_deref());
             let previous = previous.filter(|previous| *previous != folder_name);
             step.notes.extend(previous.map(|previous| format!("taken over from folder {previous}")));
@@ -147,7 +147,7 @@ pub(super) fn stored_record<'a>(view: &'a ClusterView, unit: &UnitName) -> Optio
 }
 
 /// Returns the replicas of `unit` if it is a replicated template, and otherwise only `unit`.
-pub(super) fn units_of_record(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
+pub(super) fn replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
     match view.units.get(unit).and_then(|record| replicas::count(unit, record)) {
         Some(count) => {
             replicas::instance_names(unit, count).filter(|it| stored_record(view, it).is_none()).collect()
@@ -156,8 +156,8 @@ pub(super) fn units_of_record(view: &ClusterView, unit: &UnitName) -> Vec<UnitNa
     }
 }
 
-pub(super) fn running_units_of_record(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
-    units_of_record(view, unit).into_iter().filter(|unit| view.running_on(unit).is_some()).collect()
+pub(super) fn running_replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
+    replicas_or_self(view, unit).into_iter().filter(|unit| view.running_on(unit).is_some()).collect()
 }
 
 /// Finds the folder's timer, path, socket and automount units. Returns them keyed by the unit that each activates.
@@ -168,7 +168,7 @@ fn triggers_by_target(folder: &UnitFolder) -> BTreeMap<UnitName, UnitName> {
     folder.files.iter().filter_map(pair).collect()
 }
 
-fn file_step(
+fn plan_step_for_file(
     unit: &UnitName,
     file: &FolderFile,
     view: &ClusterView,
@@ -215,7 +215,7 @@ fn file_step(
             let is_busy = states.any(|state| matches!(state.active.as_str(), "active" | "activating"));
             notes.extend(is_busy.then(|| "stops until it is activated again".into()));
         }
-        ApplyAction::Update if !running_units_of_record(view, unit).is_empty() => {
+        ApplyAction::Update if !running_replicas_or_self(view, unit).is_empty() => {
             notes.push("restarts".into())
         }
         ApplyAction::Unchanged => notes.extend(unchanged_unit_note(view, unit)),
@@ -242,7 +242,7 @@ fn unchanged_unit_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     if let Some(update) = UpdateStatus::of(view, unit).filter(|update| update.state != UpdateState::Done) {
         return Some(format!("update not complete ({}); see `muster unit status {unit}`", update.state));
     }
-    let units = units_of_record(view, unit);
+    let units = replicas_or_self(view, unit);
     let mut states = units.iter().filter_map(|unit| view.states.get(unit)).flatten();
     let (id, _) = states.find(|(_, state)| state.active == "failed")?;
     let is_job = view.units.get(unit).is_some_and(|record| record.options.job.is_scheduled());
@@ -251,7 +251,7 @@ fn unchanged_unit_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
 }
 
 fn prune_step(view: &ClusterView, unit: UnitName) -> ApplyStep {
-    let is_running = !running_units_of_record(view, &unit).is_empty();
+    let is_running = !running_replicas_or_self(view, &unit).is_empty();
     ApplyStep {
         action: ApplyAction::Prune,
         desired: DesiredUnitState::Inactive,

@@ -74,7 +74,9 @@ pub(super) async fn pause(client: &Client, argument: &str, format: Format) -> Re
     match status
         .filter(|it| matches!(it.state, UpdateState::Running | UpdateState::Paused | UpdateState::Canary))
     {
-        Some(status) => registry::change_update(client, &template, status.id, |it| it.paused = true).await?,
+        Some(status) => {
+            registry::modify_update_request(client, &template, status.id, |it| it.paused = true).await?
+        }
         None => return Err(Failure::new(format!("{template} has no update in progress"))),
     }
     show(client, &template, false, format).await
@@ -91,7 +93,7 @@ pub(super) async fn resume(
     let status = status.ok_or_else(|| Failure::new(format!("{template} has no update to resume")))?;
     if status.failure.is_empty() {
         let promotes = status.state == UpdateState::Canary;
-        registry::change_update(client, &template, status.id, |request| {
+        registry::modify_update_request(client, &template, status.id, |request| {
             (request.paused, request.promoted) = (false, request.promoted || promotes);
         })
         .await?;

@@ -122,7 +122,7 @@ pub(super) async fn roll_back(
     let UnitHistory { unit, record, .. } = &history;
     let view = ClusterView::load(client).await?;
     let number = to.unwrap_or_else(|| rollback_revision(&view, unit, history.current()));
-    let text = registry::parse_rollback(unit, record, history.read_text(client, number).await?)?;
+    let text = registry::parse_unit_for_rollback(unit, record, history.read_text(client, number).await?)?;
     if text.record.hash == record.hash {
         outln!("{unit}: the current unit file is already that of revision {number}");
         return Ok(());

@@ -16,9 +16,9 @@ use crate::client::v3::V3ClientError;
 use crate::proto::{KeyValue, RangeRequest, TxnRequest, TxnResponse, TxnResult, V3Error};
 
 /// Maximum number of keys in one response of a listing.
-const PAGE_KEYS: i64 = 1000;
+const MAX_KEYS_PER_PAGE: i64 = 1000;
 /// Maximum number of keys that a write reads below its target path, to tell whether the path is a non-empty directory.
-const PROBE_KEYS: i64 = 8;
+const WRITE_PROBE_KEY_COUNT: i64 = 8;
 /// Maximum number of times that a listing starts over because its revision was compacted.
 const MAX_READ_ATTEMPTS: u32 = 5;
 /// Maximum number of times that a write starts over because other clients changed the same keys.
@@ -38,7 +38,7 @@ impl V3Backend {
         let mut node = state.listing(options.recursive, &mut |_, id| _ = ids.insert(id))?;
         let mut header = state.header.clone();
         if ttls == RemainingTtls::Needed && !ids.is_empty() {
-            let leases = self.describe_leases(ids).await.map_err(failed)?;
+            let leases = self.fetch_lease_ttls(ids).await.map_err(failed)?;
             let remaining = |id| leases.get(&id).map_or(0, remaining_seconds);
             node =
                 state.listing(options.recursive, &mut |node, id| set_remaining_ttl(node, remaining(id)))?;
@@ -67,11 +67,11 @@ impl V3Backend {
         let mut attempts = 0;
         'read: loop {
             attempts += 1;
-            let mut state = self.read_state(path, PAGE_KEYS, serializable).await?;
+            let mut state = self.read_state(path, MAX_KEYS_PER_PAGE, serializable).await?;
             while let Some(key) = state.next_page_start(options.recursive) {
                 let revision = state.header.revision;
                 let request =
-                    RangeRequest { key, limit: PAGE_KEYS, revision, serializable, ..path.contents() };
+                    RangeRequest { key, limit: MAX_KEYS_PER_PAGE, revision, serializable, ..path.contents() };
                 match self.calls.call(request).await {
                     Ok(page) => state.add_page(page.kvs, page.more),
                     Err(V3ClientError::Server(V3Error::Compacted | V3Error::FutureRevision))
@@ -108,8 +108,8 @@ impl V3Backend {
         path: &KeyPath,
         options: &PutOptions,
     ) -> Result<Option<KeyResponse>, ClientError> {
-        let failed = |error| self.preparation_error(error, path);
-        let mut state = self.read_state(path, PROBE_KEYS, false).await.map_err(failed)?;
+        let failed = |error| self.pre_write_error(error, path);
+        let mut state = self.read_state(path, WRITE_PROBE_KEY_COUNT, false).await.map_err(failed)?;
         let mut checked = plan::check_put(&state, options)?;
         if let (true, Some(ttl), Some(id)) = (options.refresh, options.ttl, state.own_lease()) {
             match self.renew(id, ttl, &state).await.map_err(failed)? {
@@ -138,7 +138,7 @@ impl V3Backend {
     ) -> Result<Option<KeyResponse>, ClientError> {
         let granted = match ttl {
             Some(ttl) => {
-                Some(self.grant(ttl).await.map_err(|error| self.preparation_error(error, &state.path))?)
+                Some(self.grant(ttl).await.map_err(|error| self.pre_write_error(error, &state.path))?)
             }
             None => None,
         };
@@ -195,8 +195,8 @@ impl V3Backend {
     ) -> Result<KeyResponse, ClientError> {
         let path = KeyPath::parse(key)?;
         for _ in 0..MAX_WRITE_ATTEMPTS {
-            let state = self.read_state(&path, PROBE_KEYS, false).await;
-            let state = state.map_err(|error| self.preparation_error(error, &path))?;
+            let state = self.read_state(&path, WRITE_PROBE_KEY_COUNT, false).await;
+            let state = state.map_err(|error| self.pre_write_error(error, &path))?;
             let checked = plan::check_delete(&state, options)?;
             let Some(response) = self.commit(checked.txn, &path).await? else { continue };
             let deleted = response.responses.into_iter().flat_map(|result| match result.response {

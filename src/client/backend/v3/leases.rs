@@ -74,7 +74,7 @@ impl V3Backend {
         })
     }
 
-    pub(super) async fn describe_leases(
+    pub(super) async fn fetch_lease_ttls(
         &self,
         ids: BTreeSet<i64>,
     ) -> Result<BTreeMap<i64, LeaseTimeToLiveResponse>, V3ClientError> {

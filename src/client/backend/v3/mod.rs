@@ -67,7 +67,7 @@ impl V3Backend {
         user_name: Option<Arc<str>>,
     ) -> Result<Self, ClientError> {
         let connect = || match V3Client::new(settings) {
-            Ok(client) => Ok(client.sharing_endpoints(endpoints.clone())),
+            Ok(client) => Ok(client.with_shared_endpoints(endpoints.clone())),
             Err(error) => Err(ClientError::Setup { problem: error.to_string() }),
         };
         Ok(Self {
@@ -87,7 +87,7 @@ impl V3Backend {
 
     pub fn with_endpoints(&self, endpoints: Arc<Endpoints>) -> Self {
         let [calls, watches] =
-            [&self.calls, &self.watches].map(|client| client.sharing_endpoints(endpoints.clone()));
+            [&self.calls, &self.watches].map(|client| client.with_shared_endpoints(endpoints.clone()));
         Self { calls, watches, endpoints, ..self.clone() }
     }
 
@@ -105,7 +105,7 @@ impl V3Backend {
     }
 
     /// Translates the error of a request that precedes the transaction of a write.
-    fn preparation_error(&self, error: V3ClientError, path: &KeyPath) -> ClientError {
+    fn pre_write_error(&self, error: V3ClientError, path: &KeyPath) -> ClientError {
         self.translate_error(error, &format!("write {}", path.as_str()))
     }
 
@@ -114,7 +114,7 @@ impl V3Backend {
             V3ClientError::UnknownOutcome { attempt } | V3ClientError::Malformed { attempt } => {
                 ClientError::UnknownOutcome { attempt }
             }
-            error => self.preparation_error(error, path),
+            error => self.pre_write_error(error, path),
         }
     }
 

@@ -73,14 +73,14 @@ impl KeyPath {
 
     /// Returns the range of the directory's marker and everything below it.
     pub fn contents(&self) -> RangeRequest {
-        RangeRequest { key: marker(&self.text), range_end: contents_end(&self.text), ..Default::default() }
+        RangeRequest { key: marker(&self.text), range_end: dir_range_end(&self.text), ..Default::default() }
     }
 
     /// Returns the start and end of the v3 key range to watch for this path. The range covers the key, its tombstone,
     /// its directory marker and, if `recursive`, all keys below it. It also covers unrelated keys such as `KEY.bak`.
     pub fn watch_range(&self, recursive: bool) -> (Bytes, Bytes) {
         let start = if self.is_root() { marker(&self.text) } else { bytes(&self.text) };
-        (start, if recursive { contents_end(&self.text) } else { format!("{}/\0", self.text).into() })
+        (start, if recursive { dir_range_end(&self.text) } else { format!("{}/\0", self.text).into() })
     }
 }
 
@@ -94,7 +94,7 @@ pub(super) fn marker(dir: &str) -> Bytes {
 }
 
 /// Returns the first key after the contents of `dir`. `0` follows `/` in ASCII.
-pub(super) fn contents_end(dir: &str) -> Bytes {
+pub(super) fn dir_range_end(dir: &str) -> Bytes {
     format!("{dir}0").into()
 }
 

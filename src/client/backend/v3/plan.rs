@@ -86,23 +86,23 @@ pub(super) fn put_txn(
     own_lease: Option<i64>,
 ) -> Result<TxnRequest, ClientError> {
     let lease = own_lease.unwrap_or_else(|| state.inherited_lease());
-    let mut txn = TxnRequest { compare: unchanged_entries(state), ..Default::default() };
+    let mut txn = TxnRequest { compare: compare_entries_unchanged(state), ..Default::default() };
     if checked.creates_parents {
-        txn.success.extend(missing_markers(state));
+        txn.success.extend(put_missing_markers(state));
     }
     if let Some(file) = state.file().filter(|file| file.key != checked.key) {
         txn.success.push(delete(DeleteRangeRequest { key: file.key.clone(), ..Default::default() }));
     }
     txn.success.push(put(checked.key.clone(), checked.value.clone(), lease));
     if checked.key.ends_with(b"/") {
-        txn.compare.push(no_new_contents(state));
-        txn.success.extend(move_contents(state, lease)?);
+        txn.compare.push(compare_no_new_contents(state));
+        txn.success.extend(reattach_contents_to_lease(state, lease)?);
     }
     Ok(txn)
 }
 
 /// Attaches the directory's contents to `lease`, except for keys with a TTL of their own.
-fn move_contents(state: &PathState, lease: i64) -> Result<Vec<RequestOp>, ClientError> {
+fn reattach_contents_to_lease(state: &PathState, lease: i64) -> Result<Vec<RequestOp>, ClientError> {
     let old_lease = state.own_lease().unwrap_or_else(|| state.inherited_lease());
     let moved =
         state.contents.iter().filter(|entry| [0, old_lease].contains(&entry.lease) && entry.lease != lease);
@@ -136,19 +136,19 @@ pub(super) fn check_delete(state: &PathState, options: &DeleteOptions) -> Result
     if is_conditional {
         check_conditions(state, options.prev_value.as_deref(), options.prev_index)?;
     }
-    let mut txn = TxnRequest { compare: unchanged_entries(state), ..Default::default() };
+    let mut txn = TxnRequest { compare: compare_entries_unchanged(state), ..Default::default() };
     let (key, range_end) = match state.require_node()?.dir {
         false => (path::bytes(state.path.as_str()), Bytes::new()),
-        true => (path::marker(state.path.as_str()), path::contents_end(state.path.as_str())),
+        true => (path::marker(state.path.as_str()), path::dir_range_end(state.path.as_str())),
     };
     if state.is_dir() && !options.recursive {
         if !options.dir {
             return Err(state.refuse(Refusal::NotAFile));
         }
-        if state.has_contents() {
+        if state.has_keys_below() {
             return Err(state.refuse(Refusal::DirectoryNotEmpty));
         }
-        txn.compare.push(no_new_contents(state));
+        txn.compare.push(compare_no_new_contents(state));
     }
     txn.success.push(delete(DeleteRangeRequest { key, range_end, prev_kv: true }));
     let lease = state.entry().map_or(0, |entry| entry.lease);
@@ -157,15 +157,15 @@ pub(super) fn check_delete(state: &PathState, options: &DeleteOptions) -> Result
         // Attach the tombstone to the deleted key's lease, so that it expires if this client fails to remove it.
         Some(tombstone) => txn.success.push(put(tombstone.clone(), Bytes::new(), lease)),
         // Create missing markers for the parent directories, so that they still exist after their last key is deleted.
-        None => txn.success.extend(missing_markers(state)),
+        None => txn.success.extend(put_missing_markers(state)),
     }
     Ok(CheckedDelete { action: if is_conditional { "compareAndDelete" } else { "delete" }, txn, tombstone })
 }
 
-fn missing_markers(state: &PathState) -> Vec<RequestOp> {
+fn put_missing_markers(state: &PathState) -> Vec<RequestOp> {
     let (mut puts, mut lease) = (Vec::new(), 0);
     for parent in state.path.parents() {
-        match state.marker_of(parent) {
+        match state.dir_marker_entry(parent) {
             Some(marker) if marker.lease != 0 => lease = marker.lease,
             Some(_) => {}
             None => puts.push(put(path::marker(parent), Bytes::new(), lease)),
@@ -174,15 +174,15 @@ fn missing_markers(state: &PathState) -> Vec<RequestOp> {
     puts
 }
 
-fn unchanged_entries(state: &PathState) -> Vec<Compare> {
+fn compare_entries_unchanged(state: &PathState) -> Vec<Compare> {
     let unchanged = |key: Bytes| {
         let revision = state.entries.get(&key).map_or(0, |entry| entry.mod_revision);
         compare_mod_revision(key, CompareResult::Equal, revision)
     };
-    state::entry_keys(&state.path).map(unchanged).collect()
+    state::file_and_marker_keys(&state.path).map(unchanged).collect()
 }
 
-fn no_new_contents(state: &PathState) -> Compare {
+fn compare_no_new_contents(state: &PathState) -> Compare {
     let contents = state.path.contents();
     let compare = compare_mod_revision(contents.key, CompareResult::Less, state.header.revision + 1);
     Compare { range_end: contents.range_end, ..compare }

@@ -36,7 +36,7 @@ pub(super) struct PathState {
 }
 
 /// Returns the v3 keys to look up for `path` and its parents: a file key and a directory marker key for each.
-pub(super) fn entry_keys(path: &KeyPath) -> impl Iterator<Item = Bytes> {
+pub(super) fn file_and_marker_keys(path: &KeyPath) -> impl Iterator<Item = Bytes> {
     let paths = path.parents().chain((!path.is_root()).then(|| path.as_str()));
     paths.flat_map(|path| [path::bytes(path), path::marker(path)])
 }
@@ -77,7 +77,7 @@ pub(super) fn response(
 impl PathState {
     /// Returns the transaction that reads the state, with at most `limit` keys below the path.
     pub fn request(path: &KeyPath, limit: i64, serializable: bool) -> TxnRequest {
-        let entries = entry_keys(path).map(|key| RangeRequest { key, ..Default::default() });
+        let entries = file_and_marker_keys(path).map(|key| RangeRequest { key, ..Default::default() });
         let ranges = entries.chain([RangeRequest { limit, ..path.contents() }]);
         let read = |range| operation(TxnOperation::Range(RangeRequest { serializable, ..range }));
         TxnRequest { success: ranges.map(read).collect(), ..Default::default() }
@@ -90,7 +90,7 @@ impl PathState {
             _ => None,
         });
         let mut ranges: Vec<_> = ranges.collect::<Option<_>>()?;
-        let page = ranges.pop().filter(|_| ranges.len() == entry_keys(path).count())?;
+        let page = ranges.pop().filter(|_| ranges.len() == file_and_marker_keys(path).count())?;
         let entries = ranges.into_iter().flat_map(|range| range.kvs).map(|entry| (entry.key.clone(), entry));
         let (header, entries) = (response.header?, entries.collect());
         let mut state = Self { path: path.clone(), header, entries, contents: Vec::new(), more_after: None };
@@ -120,29 +120,29 @@ impl PathState {
         self.entries.get(self.path.as_str().as_bytes())
     }
 
-    pub fn marker_of(&self, dir: &str) -> Option<&KeyValue> {
+    pub fn dir_marker_entry(&self, dir: &str) -> Option<&KeyValue> {
         self.entries.get(&path::marker(dir))
     }
 
     /// Returns the path's file or marker.
     pub fn entry(&self) -> Option<&KeyValue> {
-        self.file().or_else(|| self.marker_of(self.path.as_str()))
+        self.file().or_else(|| self.dir_marker_entry(self.path.as_str()))
     }
 
-    pub fn has_contents(&self) -> bool {
+    pub fn has_keys_below(&self) -> bool {
         !self.contents.is_empty() || self.more_after.is_some()
     }
 
     /// Returns whether the path is a directory: it has a marker key or keys below it. Other tools write keys without
     /// markers.
     pub fn is_dir(&self) -> bool {
-        self.file().is_none() && (self.path.is_root() || self.entry().is_some() || self.has_contents())
+        self.file().is_none() && (self.path.is_root() || self.entry().is_some() || self.has_keys_below())
     }
 
     /// Returns the lease of the innermost parent that has one, or 0.
     pub fn inherited_lease(&self) -> i64 {
         let leases =
-            self.path.parents().filter_map(|parent| self.marker_of(parent)).map(|marker| marker.lease);
+            self.path.parents().filter_map(|parent| self.dir_marker_entry(parent)).map(|marker| marker.lease);
         leases.filter(|lease| *lease != 0).last().unwrap_or(0)
     }
 

@@ -1,11 +1,11 @@
 //! Tests of the translation between the two APIs, without a server.
 
-use super::cluster::ignores_deposed_leaders;
+use super::cluster::ignores_stale_revocations;
 use super::events::translate_revision;
 use super::leases::remaining_seconds;
 use super::path::{KeyPath, bytes};
 use super::plan::{MAX_MOVED_KEYS, check_delete, check_put, put_txn};
-use super::state::{PathState, entry_keys};
+use super::state::{PathState, file_and_marker_keys};
 use crate::client::{ClientError, DeleteOptions, KeyNode, PutOptions};
 use crate::proto::{
     Event, EventType, KeyValue, LeaseTimeToLiveResponse, RequestOp, ResponseHeader, TxnOperation, TxnResponse,
@@ -23,7 +23,7 @@ fn entry(key: &str, lease: i64) -> KeyValue {
 fn state(key: &str, stored: &[(&str, i64)]) -> PathState {
     let path = path(key);
     let stored = || stored.iter().map(|(key, lease)| entry(key, *lease));
-    let entries = stored().filter(|entry| entry_keys(&path).any(|key| key == entry.key));
+    let entries = stored().filter(|entry| file_and_marker_keys(&path).any(|key| key == entry.key));
     let entries = entries.map(|entry| (entry.key.clone(), entry)).collect();
     let header = ResponseHeader { revision: 9, ..Default::default() };
     let mut state = PathState { path, header, entries, contents: Vec::new(), more_after: None };
@@ -60,7 +60,7 @@ fn only_keys_below_musters_roots_are_used() {
     assert!(KeyPath::parse(&format!("/muster{}", "/a".repeat(24))).is_err());
     for key in ["/muster", "/muster/a/b"] {
         assert!(
-            entry_keys(&path(key))
+            file_and_marker_keys(&path(key))
                 .chain([path(key).watch_range(true).0])
                 .all(|key| key.starts_with(b"/muster/"))
         );
@@ -179,6 +179,6 @@ fn remaining_ttls_are_rounded_up() {
 
 #[test]
 fn old_versions_may_revoke_leases_early() {
-    assert!(["3.4.31", "3.5.13", "3.6.0-rc.1", "4.0.0"].into_iter().all(ignores_deposed_leaders));
-    assert!(!["3.3.27", "3.4.30", "3.5.12", "3.6", ""].into_iter().any(ignores_deposed_leaders));
+    assert!(["3.4.31", "3.5.13", "3.6.0-rc.1", "4.0.0"].into_iter().all(ignores_stale_revocations));
+    assert!(!["3.3.27", "3.4.30", "3.5.12", "3.6", ""].into_iter().any(ignores_stale_revocations));
 }

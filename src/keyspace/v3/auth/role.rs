@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::keyspace::Blob;
 
 /// The `range_end` that means "no upper bound".
-const OPEN_END: &[u8] = b"\0";
+const UNBOUNDED_RANGE_END: &[u8] = b"\0";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RangeAccess {
@@ -56,7 +56,7 @@ impl MergedRanges {
         for V3Permission { key, range_end, .. } in permissions {
             let end = match &**range_end {
                 [] => RangeEnd::Before([key, &b"\0"[..]].concat()),
-                OPEN_END => RangeEnd::Unbounded,
+                UNBOUNDED_RANGE_END => RangeEnd::Unbounded,
                 end => RangeEnd::Before(end.to_vec()),
             };
             match merged.last_mut() {
@@ -148,7 +148,9 @@ pub(super) fn covers<'a>(
         match ends.max() {
             None => return false,
             Some(RangeEnd::Unbounded) => return true,
-            Some(RangeEnd::Before(end)) if range_end != OPEN_END && range_end <= end.as_slice() => {
+            Some(RangeEnd::Before(end))
+                if range_end != UNBOUNDED_RANGE_END && range_end <= end.as_slice() =>
+            {
                 return true;
             }
             Some(RangeEnd::Before(end)) => first_unchecked = end,

@@ -205,7 +205,7 @@ impl RecoveredLog {
         if let SegmentTail::Damaged(reason) = scan.tail {
             return Err(corruption_error(
                 path,
-                format!("record {} at byte {}: {reason}", self.record_number_after(&scan), scan.end),
+                format!("record {} at byte {}: {reason}", self.next_record_number_after(&scan), scan.end),
             ));
         }
         if self.segments.is_empty() {
@@ -266,7 +266,7 @@ impl RecoveredLog {
         }
     }
 
-    fn record_number_after(&self, scan: &record::SegmentScan) -> u64 {
+    fn next_record_number_after(&self, scan: &record::SegmentScan) -> u64 {
         scan.records.last().map_or(self.next_record, |located| located.header.number + 1)
     }
 

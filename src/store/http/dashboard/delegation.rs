@@ -61,7 +61,7 @@ impl DashboardCaller {
     }
 
     /// Signs the caller in without credentials. Returns `None` unless access control is known to be disabled.
-    pub fn without_access_control(&self) -> Option<DelegatedUser> {
+    pub fn sign_in_if_auth_disabled(&self) -> Option<DelegatedUser> {
         let certificate = self.connection.certificate.as_deref();
         // A node that has just started may not have applied the entry that enabled access control yet.
         if !self.is_node_ready() || certificate.is_some_and(|it| it.is_expired(wall_time().as_second())) {

@@ -81,7 +81,7 @@ async fn accept_connections(
         let origin = Arc::new(ClientConnectionInfo {
             address,
             uses_tls: false,
-            certificate: user.name().map(|name| Arc::new(certificate_naming(name))),
+            certificate: user.name().map(|name| Arc::new(synthetic_user_certificate(name))),
             last_ttl_refresh: Default::default(),
         });
         connections.spawn(async move {
@@ -110,7 +110,7 @@ async fn has_ticket(stream: &TcpStream, ticket: &str) -> bool {
 }
 
 /// Builds a synthetic client certificate with the common name `name`, so that handlers treat requests as that user's.
-fn certificate_naming(name: &str) -> Certificate {
+fn synthetic_user_certificate(name: &str) -> Certificate {
     Certificate {
         common_name: Some(name.into()),
         organizational_unit: None,

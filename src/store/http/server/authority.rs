@@ -23,10 +23,10 @@ const MAX_FRAME_BYTES: usize = 16 << 10;
 const HEADERS_FRAME: u8 = 1;
 
 /// Huffman codes of `http` and `https`, with their lengths in bits.
-const SCHEME_CODES: [(u64, u32); 2] = [(0x27_4a6b, 22), (0x4e9_4d68, 27)];
+const SCHEME_HUFFMAN_CODES: [(u64, u32); 2] = [(0x27_4a6b, 22), (0x4e9_4d68, 27)];
 /// Huffman codes of `://` and `B--`.
-const SEPARATOR_CODE: u64 = 0x5_c618;
-const REPLACEMENT_CODE: u64 = 0x5_d596;
+const SEPARATOR_HUFFMAN_CODE: u64 = 0x5_c618;
+const REPLACEMENT_HUFFMAN_CODE: u64 = 0x5_d596;
 const SEPARATOR_BITS: u32 = 19;
 /// Huffman code of `X`, which fills exactly one byte.
 const FILLER_CODE: u8 = 0xfc;
@@ -47,7 +47,7 @@ impl<S> AuthorityRepair<S> {
         Self { socket, held: Vec::new(), checked: PREFACE_BYTES, is_done: false, checks_all_requests: false }
     }
 
-    fn check_whole_frames(&mut self) {
+    fn scan_buffered_frames(&mut self) {
         while !self.is_done {
             let Some(&[a, b, c, kind, ..]) = self.held.get(self.checked..) else { return };
             let length = u32::from_be_bytes([0, a, b, c]) as usize;
@@ -118,10 +118,10 @@ fn replace_separator(value: &mut [u8], is_huffman_coded: bool) {
     }
     let Some(start) = value.first_chunk_mut::<8>() else { return };
     let bits = u64::from_be_bytes(*start);
-    for (scheme, scheme_bits) in SCHEME_CODES {
+    for (scheme, scheme_bits) in SCHEME_HUFFMAN_CODES {
         let shift = u64::BITS - scheme_bits - SEPARATOR_BITS;
-        if bits >> shift == (scheme << SEPARATOR_BITS) | SEPARATOR_CODE {
-            *start = (bits ^ ((SEPARATOR_CODE ^ REPLACEMENT_CODE) << shift)).to_be_bytes();
+        if bits >> shift == (scheme << SEPARATOR_BITS) | SEPARATOR_HUFFMAN_CODE {
+            *start = (bits ^ ((SEPARATOR_HUFFMAN_CODE ^ REPLACEMENT_HUFFMAN_CODE) << shift)).to_be_bytes();
         }
     }
 }
@@ -149,7 +149,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRepair<S> {
             ready!(Pin::new(&mut this.socket).poll_read(context, &mut chunk))?;
             this.is_done = chunk.filled().is_empty();
             this.held.extend_from_slice(chunk.filled());
-            this.check_whole_frames();
+            this.scan_buffered_frames();
         }
     }
 }

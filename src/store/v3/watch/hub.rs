@@ -158,7 +158,7 @@ impl Subscription {
     pub fn new(store: &Arc<Store>) -> Self {
         let (mut hub, wake) = (lock_hub(store), Arc::new(Notify::new()));
         if hub.dispatcher.is_none() {
-            store.pending.compacted_history.set_needed(true);
+            store.pending.compacted_history.set_has_watchers(true);
             hub.dispatched = store.node().state().read().keyspace.v3().revision();
             let dispatcher = store.runtimes().watchers.spawn(run_dispatcher(store.clone()));
             hub.dispatcher = Some(AbortOnDropHandle::new(dispatcher));
@@ -237,7 +237,7 @@ impl Drop for Subscription {
         if hub.queues.is_empty() {
             *hub = HubState::default();
             let history = &self.store.pending.compacted_history;
-            history.set_needed(false);
+            history.set_has_watchers(false);
             let (views, _) = history.take();
             if !views.is_empty() {
                 drop_in_background(views);
