@@ -193,7 +193,7 @@ impl EnrollmentDir {
     }
 
     /// Atomically writes a file outside the enrollment directory, such as a user's key.
-    pub fn write_external_file(path: &Path, text: &str, mode: u32) -> Result<(), EnrollmentError> {
+    pub fn write_outside_enrollment_dir(path: &Path, text: &str, mode: u32) -> Result<(), EnrollmentError> {
         replace_atomically(path, text.as_bytes(), mode, None)
             .map_err(|cause| EnrollmentError::Write { path: path.into(), cause })
     }

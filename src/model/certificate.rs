@@ -115,7 +115,7 @@ impl AdmissionRecord {
 
     /// Records that a client has used the certificate with the public key `key`. If that is the client's newest key, its
     /// previous key becomes invalid.
-    pub fn record_used_key(&mut self, cluster: &str, name: &str, key: &str) {
+    pub fn record_certificate_key_use(&mut self, cluster: &str, name: &str, key: &str) {
         let keys = self.public_keys_mut(cluster, name);
         if keys.last().is_none_or(|last| last == key) {
             *keys = vec![key.into()];
@@ -325,22 +325,22 @@ mod tests {
         assert_eq!(given(&admitted, "root", "r"), Some(false), "the machine has no node");
         assert_eq!(given(&admitted, "machine:m2", "a"), Some(false));
         assert_eq!(given(&admitted, "machine:m1", "a"), Some(true), "which key it has is not known yet");
-        admitted.record_used_key("c", "machine:m1", "a");
+        admitted.record_certificate_key_use("c", "machine:m1", "a");
         admitted.record_issued_key("c", "machine:m1", "a", "b");
         let known =
             |admitted: &AdmissionRecord| ["a", "b", "c"].map(|key| given(admitted, "machine:m1", key));
         assert_eq!(known(&admitted), [true, true, false].map(Some));
         // The response was lost, so the machine keeps using the old key.
-        admitted.record_used_key("c", "machine:m1", "a");
+        admitted.record_certificate_key_use("c", "machine:m1", "a");
         assert_eq!(known(&admitted), [true, true, false].map(Some));
-        admitted.record_used_key("c", "machine:m1", "b");
+        admitted.record_certificate_key_use("c", "machine:m1", "b");
         assert_eq!(known(&admitted), [false, true, false].map(Some));
         assert_eq!(given(&admitted, "store:m1", "s"), None);
-        admitted.record_used_key("c", "store:m1", "s");
+        admitted.record_certificate_key_use("c", "store:m1", "s");
         assert_eq!(given(&admitted, "root", "r"), None);
         // In a cluster restored from a backup, the machine has changed its key since.
         assert_eq!(admitted.has_issued_key("d", "machine:m1", "z"), Some(true));
-        admitted.record_used_key("d", "machine:m1", "z");
+        admitted.record_certificate_key_use("d", "machine:m1", "z");
         assert_eq!(admitted.has_issued_key("d", "machine:m1", "b"), Some(false));
     }
 

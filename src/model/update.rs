@@ -145,7 +145,7 @@ fn replica_record(template: &UnitRecord, request: &UpdateRequest, id: u64) -> Un
 }
 
 /// If an update has taken the replica out of service discovery, returns the hash of the unit file being replaced.
-pub fn withdrawn_hash<'a>(replica: &UnitRecord, placement: &'a PlacementRecord) -> Option<&'a String> {
+pub fn replaced_file_hash<'a>(replica: &UnitRecord, placement: &'a PlacementRecord) -> Option<&'a String> {
     let version = placement.version.as_ref()?;
     version.withdrawn.as_ref().filter(|_| replica.version_id() == Some(version.id))
 }

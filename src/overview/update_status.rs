@@ -126,7 +126,7 @@ impl UpdateStatus {
 pub fn replica_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     let (replica, template) = (view.units.get(unit).filter(|it| it.update.is_some())?, unit.template()?);
     let withdrawn =
-        view.placements.get(unit).and_then(|placement| update::withdrawn_hash(replica, placement));
+        view.placements.get(unit).and_then(|placement| update::replaced_file_hash(replica, placement));
     if withdrawn == Some(&replica.hash) {
         return Some("leaving service discovery for an update".into());
     }

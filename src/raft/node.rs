@@ -230,7 +230,7 @@ impl RaftNode {
     ///
     /// The leader must call this at least once per [`crate::clock::MAX_CLOCK_STEP`], or the clock runs slow.
     pub fn advance_clock(&self) -> i64 {
-        let has_quorum = self.quorum_ack_age() < self.timeouts().clock_pause_timeout();
+        let has_quorum = self.quorum_ack_age() < self.timeouts().ttl_clock_pause_delay();
         let (mut clock, now) = (self.state.clock(), Instant::now());
         if has_quorum { clock.advance(now) } else { clock.discard_elapsed_time(now) }
     }

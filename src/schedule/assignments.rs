@@ -12,7 +12,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::partition;
 use crate::model::trigger::is_trigger;
 use crate::model::unit::{AssignmentRecord, DesiredUnitState, PartitionPolicy, UnitJobType, UnitRecord};
-use crate::model::update::withdrawn_hash;
+use crate::model::update::replaced_file_hash;
 
 use super::claims::{self, ResourceStartGate};
 use super::cluster::ClusterState;
@@ -275,7 +275,7 @@ fn assignment_for_placement(
         && assigned.stop_seconds.is_some()
         && triggered.get_or_init(|| triggered_units(cluster)).contains(unit);
     let withdrawn =
-        cluster.placements.get(unit).and_then(|placement| withdrawn_hash(record, placement)).cloned();
+        cluster.placements.get(unit).and_then(|placement| replaced_file_hash(record, placement)).cloned();
     AssignmentRecord { desired, may_be_triggered: triggered, withdrawn, ..assigned }
 }
 

@@ -128,12 +128,13 @@ impl ClusterState {
 
     /// Returns whether an update has told the unit to leave service discovery, because the unit is about to stop.
     pub fn is_withdrawn(&self, unit: &UnitName) -> bool {
-        self.withdrawn_hash(unit).is_some_and(|hash| self.units.get(unit).is_some_and(|it| it.hash == *hash))
+        self.replaced_file_hash(unit)
+            .is_some_and(|hash| self.units.get(unit).is_some_and(|it| it.hash == *hash))
     }
 
     /// If an update has taken `unit` out of service discovery, returns the hash of the unit file being replaced.
-    pub fn withdrawn_hash(&self, unit: &UnitName) -> Option<&String> {
-        update::withdrawn_hash(self.units.get(unit)?, self.placements.get(unit)?)
+    pub fn replaced_file_hash(&self, unit: &UnitName) -> Option<&String> {
+        update::replaced_file_hash(self.units.get(unit)?, self.placements.get(unit)?)
     }
 
     /// Returns the units to schedule. Excludes inactive units, templates and units with an invalid record.

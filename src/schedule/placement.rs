@@ -11,7 +11,7 @@ use super::{jobs, updates};
 use crate::ids::{MachineId, UnitName};
 use crate::model::resources::ResourceAmounts;
 use crate::model::unit::{PlacedVersion, PlacementRecord, Preemption};
-use crate::model::update::withdrawn_hash;
+use crate::model::update::replaced_file_hash;
 
 /// Appends the next steps of scheduled jobs to `actions`. Call this before `actions` is written to the store. Returns
 /// the time after which the jobs must be planned again.
@@ -98,7 +98,7 @@ pub(super) fn placement_record(
 /// Returns the template version to record in a replica's new placement. Placing a replica does not change its version.
 fn placed_version(cluster: &ClusterState, unit: &UnitName) -> Option<PlacedVersion> {
     let record = cluster.units.get(unit)?;
-    let withdrawn = cluster.placements.get(unit).and_then(|placement| withdrawn_hash(record, placement));
+    let withdrawn = cluster.placements.get(unit).and_then(|placement| replaced_file_hash(record, placement));
     Some(PlacedVersion { id: record.version_id()?, withdrawn: withdrawn.cloned() })
 }
 

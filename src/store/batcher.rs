@@ -34,7 +34,7 @@ const MAX_IN_FLIGHT_BATCHES: usize = 4;
 /// batches even if each reply takes a second.
 const MAX_PIPELINED_BATCHES: usize = 256;
 
-/// A batch is sent without delay once it has this many commands for each batch that is already in flight.
+/// The next batch is sent without delay once its size reaches this number times the number of batches in flight.
 const MIN_COMMANDS_PER_IN_FLIGHT_BATCH: usize = 24;
 
 /// Maximum time that a small batch waits for more commands while earlier batches are in flight. After this time the

@@ -31,7 +31,7 @@ pub(super) fn create_link(directory: &Path, file: &Path) -> Result<(), BusError>
 
 /// Corrects the symlink `link`, which systemd has just created while enabling `files`. If it enables another unit
 /// through `Also=`, removes it. If it is an alias, points it at the entry in `directory` that has the unit's primary
-/// name. Otherwise systemd 252 would load the alias as a separate unit.
+/// name, because systemd 252 would load an alias with another target as a separate unit.
 pub(super) fn fix_enabled_link(
     directory: &Path,
     files: &[PathBuf],

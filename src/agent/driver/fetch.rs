@@ -32,7 +32,7 @@ pub(super) struct ConvertedQuadlet {
 
 /// A fetch of a unit's new version while the old version runs. It may include an image pull, which can take minutes.
 /// After a failure, the driver keeps this value until the next attempt.
-pub(super) struct UpdateFetch {
+pub(super) struct NewVersionDownload {
     hash: String,
     cancel: CancellationToken,
 }
@@ -48,7 +48,7 @@ impl UnitDriver {
         self.update_fetches.remove(&unit);
         if is_update {
             self.update_fetches
-                .insert(unit.clone(), UpdateFetch { hash: hash.clone(), cancel: cancel.clone() });
+                .insert(unit.clone(), NewVersionDownload { hash: hash.clone(), cancel: cancel.clone() });
         }
         let number = self.next_job_number();
         let on_panic = |unit| DriverTaskResult::Deferred { unit, problem: TASK_PANIC_MESSAGE.into() };

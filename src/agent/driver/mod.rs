@@ -48,7 +48,7 @@ use crate::agent::steps::UnitAssignment;
 use lost_heartbeats::wait_for_heartbeat_losses;
 pub use lost_heartbeats::{LostHeartbeat, LostHeartbeats};
 
-use fetch::{ConvertedQuadlet, UpdateFetch};
+use fetch::{ConvertedQuadlet, NewVersionDownload};
 use jobs::{DriverTaskResult, RunningJob};
 use problems::UnitProblems;
 
@@ -97,7 +97,7 @@ pub struct UnitDriver {
     /// Ordinary unit files that are ready to be installed, by hash.
     fetched_unit_files: BTreeMap<String, String>,
     converted_quadlets: BTreeMap<UnitName, ConvertedQuadlet>,
-    update_fetches: BTreeMap<UnitName, UpdateFetch>,
+    update_fetches: BTreeMap<UnitName, NewVersionDownload>,
     running_jobs: BTreeMap<UnitName, RunningJob>,
     job_counter: u64,
     name_checker: UnitNameChecker,

@@ -54,10 +54,10 @@ pub(in crate::cli) async fn issue_user_certificate(
     put_certificate_record(client, &certificate::admission_record_key(&admission), &admitted).await?;
     client.ensure_user(name, &[]).await?;
     let (cert_file, key_file) = (out.join(format!("{name}.crt")), out.join(format!("{name}.key")));
-    EnrollmentDir::write_external_file(&key_file, &key.to_pem(), 0o600)?;
-    EnrollmentDir::write_external_file(&cert_file, &signed, 0o644)?;
+    EnrollmentDir::write_outside_enrollment_dir(&key_file, &key.to_pem(), 0o600)?;
+    EnrollmentDir::write_outside_enrollment_dir(&cert_file, &signed, 0o644)?;
     let trusted = folder.read(EnrollmentFile::Authority)?.unwrap_or_default();
-    EnrollmentDir::write_external_file(&ca_file, &trusted, 0o644)?;
+    EnrollmentDir::write_outside_enrollment_dir(&ca_file, &trusted, 0o644)?;
     outln!(
         "wrote {} and {} for {name}, valid for 30 days; to revoke them, run: muster cert revoke {admission}",
         cert_file.display(),

@@ -65,7 +65,7 @@ impl V3Context {
         !self.is_link() && self.printer.is(OutputFormat::Json)
     }
 
-    /// Prints a result that etcdctl prints as text in every format.
+    /// Prints `text`, as etcdctl does in every output format. Only `muster kv` with JSON output prints `response`.
     pub fn print_confirmation(&self, response: &impl JsonMessage, text: &str) -> Result<(), Failure> {
         if self.needs_json() {
             return print_json(&json(response));

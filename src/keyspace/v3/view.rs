@@ -39,7 +39,7 @@ pub struct V3View {
     pub(super) compact_revision: i64,
 }
 
-/// Watch events of whole revisions, in order.
+/// A page of events for a watch, in order. It never ends in the middle of a revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventPage {
     pub events: Vec<Event>,

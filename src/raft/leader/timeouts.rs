@@ -42,7 +42,7 @@ impl RaftTimeouts {
 
     /// Returns how long the leader may go without an acknowledgement from a quorum before it pauses the clock that
     /// expires TTLs.
-    pub fn clock_pause_timeout(self) -> Duration {
+    pub fn ttl_clock_pause_delay(self) -> Duration {
         self.add_latency(self.election_timeout / 2)
     }
 

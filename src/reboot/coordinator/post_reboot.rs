@@ -91,7 +91,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(argv) = &self.settings.notify_command
             && let Err(failure) = self.run_configured_command("notify", argv, failure_reason).await
         {
-            tracing::error!(error = %failure, "notify_command failed; the stopped rollout was not reported");
+            tracing::error!(error = %failure, "notify_command failed; operators were not told that the rollout has stopped");
         }
         Ok(())
     }

@@ -75,8 +75,8 @@ impl PatternIndex {
         matching.iter().for_each(|pattern| self.matching_unit_counts[*pattern].update(machine, change));
     }
 
-    /// Returns the machines that host a unit whose `Conflicts=` (or `Replaces=`, depending on the index) matches the
-    /// name of `unit`.
+    /// Returns the machines that host a unit with a pattern that matches the name of `unit`. `self` holds either the
+    /// `Conflicts=` or the `Replaces=` patterns.
     pub fn machines_with_pattern_for(&self, unit: usize) -> MachineSet {
         machines_with_nonzero_count(&self.declaring_unit_counts, &self.patterns_by_unit[unit].matching)
     }

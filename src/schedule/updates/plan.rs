@@ -47,7 +47,7 @@ pub(in crate::schedule) fn unfinished_updates(cluster: &ClusterState) -> Vec<&Un
         };
         Some(match progress.phase {
             UpdatePhase::Running | UpdatePhase::Canary | UpdatePhase::Reverting => true,
-            UpdatePhase::Failed => names.any(|name| cluster.withdrawn_hash(&name).is_some()),
+            UpdatePhase::Failed => names.any(|name| cluster.replaced_file_hash(&name).is_some()),
             UpdatePhase::Done | UpdatePhase::Reverted => {
                 progress.surge > 0
                     || !progress.waiting_for.is_empty()
@@ -146,7 +146,7 @@ struct Update<'a> {
     extra: Vec<Replica>,
 }
 
-/// Limits on the replicas that may begin to change their version now.
+/// Limits on how many replicas may begin to change their version now.
 struct StepLimits {
     /// Replicas that must remain available.
     min_available: usize,
@@ -186,7 +186,7 @@ impl Update<'_> {
 
     fn restore_withdrawn_replicas(&self) -> Steps {
         self.all()
-            .filter(|it| it.withdrawn_hash.is_some())
+            .filter(|it| it.replaced_file_hash.is_some())
             .map(|it| (it.name.clone(), UpdateStep::Restore))
             .collect()
     }
@@ -308,7 +308,7 @@ impl Update<'_> {
             }
             // The replica may still run an older, withdrawn file while its machine pulls the next image.
             let keeps_withdrawn =
-                replica.runs_withdrawn_copy && replica.withdrawn_hash.as_ref() != Some(hash);
+                replica.runs_withdrawn_copy && replica.replaced_file_hash.as_ref() != Some(hash);
             let restart = UpdateStep::Switch { version, restarts: true, keeps_withdrawn };
             if replica.hash == *hash {
                 return Some(UpdateStep::Switch { version, restarts: false, keeps_withdrawn });

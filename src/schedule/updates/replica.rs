@@ -52,8 +52,8 @@ pub(super) struct Replica {
     /// Whether the update has taken the replica's current version out of service discovery.
     pub is_withdrawn: bool,
     /// Hash of the unit file with which the replica must stay out of service discovery, if any.
-    pub withdrawn_hash: Option<String>,
-    /// The machine still reports the unit file `withdrawn_hash`.
+    pub replaced_file_hash: Option<String>,
+    /// The machine still reports the unit file `replaced_file_hash`.
     pub runs_withdrawn_copy: bool,
     /// The machine has handled the latest generation of the template's record.
     pub has_latest_request: bool,
@@ -154,7 +154,7 @@ impl Replica {
             Some(placement) => ReplicaHealth::Pending(format!("is pending: {}", placement.reason)),
             None => ReplicaHealth::Pending("is not placed yet".into()),
         };
-        let (state, withdrawn_hash) = (report.state.as_ref(), cluster.withdrawn_hash(unit));
+        let (state, replaced_file_hash) = (report.state.as_ref(), cluster.replaced_file_hash(unit));
         Some(Self {
             name: unit.clone(),
             version: record.version_id()?,
@@ -163,8 +163,8 @@ impl Replica {
             health,
             has_heartbeat: report.has_heartbeat,
             is_withdrawn: cluster.is_withdrawn(unit),
-            withdrawn_hash: withdrawn_hash.cloned(),
-            runs_withdrawn_copy: state.is_some_and(|state| withdrawn_hash == Some(&state.hash)),
+            replaced_file_hash: replaced_file_hash.cloned(),
+            runs_withdrawn_copy: state.is_some_and(|state| replaced_file_hash == Some(&state.hash)),
             has_latest_request: state.is_none_or(|state| state.unit_generation >= record.generation),
             is_drained: false,
             is_verified: false,

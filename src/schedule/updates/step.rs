@@ -55,7 +55,7 @@ pub(in crate::schedule) fn apply_step(
         return Some(placement);
     };
     let version = |id, withdrawn| Some(PlacedVersion { id, withdrawn });
-    let withdrawn = cluster.withdrawn_hash(unit).cloned();
+    let withdrawn = cluster.replaced_file_hash(unit).cloned();
     Some(match step {
         UpdateStep::Withdraw => PlacementRecord { version: version(id, Some(hash)), ..placement },
         UpdateStep::Restore => PlacementRecord { version: version(id, None), ..placement },

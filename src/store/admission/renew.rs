@@ -74,7 +74,7 @@ impl Store {
         let cluster = self.cluster_id_hex();
         let update = |holder: &mut AdmissionRecord| {
             holder.ca_state.merge(reported);
-            holder.record_used_key(&cluster, name, &presented.key_id);
+            holder.record_certificate_key_use(&cluster, name, &presented.key_id);
         };
         self.update_record(&certificate::admission_record_key(&admission), None, update).await
     }

@@ -174,8 +174,8 @@ pub struct WatcherHub {
     max_watches: u64,
     /// Store index of the last event that was dispatched to the watchers.
     published_index: AtomicU64,
-    /// Store index of the last event dispatched to watchers before this node installed its latest Raft snapshot. The
-    /// node skipped the events after this index, up to `snapshot_gap_end`.
+    /// Installing a Raft snapshot skips events. The latest snapshot skipped those after this store index, up to
+    /// `snapshot_gap_end`.
     snapshot_gap_start: AtomicU64,
     /// Store index of the last event that this node skipped by installing a Raft snapshot.
     snapshot_gap_end: AtomicU64,

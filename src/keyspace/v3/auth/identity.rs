@@ -17,7 +17,7 @@ pub struct AuthStates {
     pub v3: Arc<V3AuthState>,
 }
 
-/// The API whose user list holds a user.
+/// Whether a user is a v2 user or a v3 user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UserSource {
     V2 = 2,

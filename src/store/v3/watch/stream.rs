@@ -27,7 +27,7 @@ const NO_WATCH_ID: i64 = -1;
 
 const EVENTS: Field = Field(11, "events");
 
-/// Number of events above which a batch holds so much memory that a stalling client is disconnected.
+/// A batch with more events holds much memory, so its client is disconnected if it stops reading.
 const MAX_SMALL_BATCH_EVENTS: usize = 16_384;
 
 /// Number of requests that are handled in a row, so that their responses share one write.
