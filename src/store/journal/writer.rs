@@ -18,8 +18,8 @@ use crate::config::JournalLimits;
 use crate::model::journal::{JournalChange, JournalPosition};
 use crate::raft::lower_thread_priority;
 
-/// Nice value of the journal's writer thread. It favors client requests but lets the writer keep up on a busy CPU.
-const WRITER_NICENESS: i32 = 10;
+/// Requests get the CPU first. With a much higher value, busy processes would starve the writer and cause gaps.
+const WRITER_NICENESS: i32 = 3;
 
 /// Delay before the journal is tried again after a temporary error or repeated corruption.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
