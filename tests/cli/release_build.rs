@@ -85,8 +85,10 @@ fn missing_profile_warns_once() {
 
 #[test]
 fn profile_generate_replaces_profile_use() {
-    let arguments = WrapperFixture::new("9.9.9").arguments(RELEASE_ARGS[1], Some("/counts"));
-    assert_eq!(arguments, "-C lto=fat a b.rs -C profile-generate=/counts");
+    let directory = WrapperFixture::new("9.9.9");
+    let [library, program] = RELEASE_ARGS.map(|args| directory.arguments(args, Some("/counts")));
+    assert_eq!(library, format!("{} -C profile-generate=/counts", RELEASE_ARGS[0].join(" ")));
+    assert_eq!(program, "-C lto=fat a b.rs -C opt-level=0 -C profile-generate=/counts");
 }
 
 #[test]
