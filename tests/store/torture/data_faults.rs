@@ -13,6 +13,8 @@ const EXIT_REMOVED: i32 = 3;
 /// Exit status of a node whose data directory does not match the cluster's record.
 const EXIT_DATA_MISMATCH: i32 = 4;
 
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Time within which a node must detect a wrong data directory while all other nodes run.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -119,6 +121,27 @@ fn ensure_healthy(cluster: &mut Cluster) -> bool {
         return false;
     }
     cluster.wait_until_healthy();
+    wait_until_all_vote(cluster)
+}
+
+/// Waits until a member that has just joined is a voter. Until that change is committed, a quorum needs both other
+/// members, and wiping one of them would stop the cluster for good. Returns `false` after a timeout.
+fn wait_until_all_vote(cluster: &Cluster) -> bool {
+    let all_vote = |node: usize| {
+        let node = &cluster.nodes[node];
+        let has_quorum = node.get("/v2/members?quorum=true").is_ok_and(|reply| reply.status == 200);
+        let statuses = node.get("/muster/v1/members").ok().filter(|reply| has_quorum && reply.status == 200);
+        let members = statuses.and_then(|reply| reply.json()["members"].as_array().cloned());
+        members.is_some_and(|members| members.iter().all(|member| member["role"] == "voter"))
+    };
+    let mut watch = Stopwatch::start();
+    // The change takes two log entries, and the roles show the first. Each further check takes a round trip to a quorum.
+    while !(0..2 * cluster.count()).all(|check| all_vote(check % cluster.count())) {
+        if watch.elapsed() > PROMOTION_TIMEOUT {
+            return false;
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
     true
 }
 
