@@ -162,3 +162,17 @@ fn periodic_compaction_drops_old_revisions() {
     wait_for("a compaction", TIMEOUT, || keys_at(node, 2) == Err(V3Error::Compacted.to_string()));
     assert_eq!(keys_at(node, 3).expect("the newest revision")[0].value, "2");
 }
+
+#[test]
+fn v3_is_unavailable_until_every_initial_member_has_started() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    cluster.nodes[..2].iter_mut().for_each(Node::launch);
+    cluster.nodes[..2].iter_mut().for_each(Node::wait_until_healthy);
+    wait_for("the error to name the missing member", TIMEOUT, || {
+        let reply = cluster.nodes[0].request("POST", "/v3/kv/put", Some(r#"{"key":"YQ=="}"#));
+        assert_eq!(reply.status, 503, "{}", reply.text());
+        reply.text().contains("member n2 has never started; start or remove it")
+    });
+    cluster.nodes[2].start();
+    wait_for("a v3 write", TIMEOUT, || put(&cluster.nodes[0], "a", "1", 0).is_ok());
+}

@@ -35,6 +35,20 @@ impl Store {
         let error = BatchError::ClusterVersionTooLow { needed, cluster: state.cluster_version().current() };
         Err(StoreError::FailedPrecondition(error.to_string()))
     }
+
+    /// Returns the name and version of a member that keeps the cluster version below `needed`. The version is `None`
+    /// if the member has never started. Such a member is returned only if no other is too old.
+    pub fn member_below_version(&self, needed: Version) -> Option<(String, Option<Version>)> {
+        let (version, id) = {
+            let keyspace = &self.node().state().read().keyspace;
+            let version_of = |id: u64| keyspace.members().get(id).map(|attributes| attributes.version);
+            let versions = keyspace.member_list().members().keys().map(|id| (version_of(*id), *id));
+            versions.filter(|(version, _)| *version < Some(needed)).max()?
+        };
+        let id = format!("{id:x}");
+        let named = self.members().into_iter().find(|member| member.id == id && !member.name.is_empty());
+        Some((named.map_or(id, |member| member.name), version))
+    }
 }
 
 /// Proposes a higher cluster version whenever the members allow one, until `stop` is cancelled.

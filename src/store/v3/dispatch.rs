@@ -52,18 +52,28 @@ fn check_call_limit(method: &Method, call: &V3Call) -> Result<(), V3Error> {
     Ok(())
 }
 
+/// Fails with `FailedPrecondition` only if a member runs an older version. All other causes are `Unavailable`, which
+/// clients retry.
 async fn wait_for_cluster_version(call: &V3Call) -> Result<(), V3Error> {
     if call.store.wait_for_cluster_version(VERSION_0_2).await.is_ok() {
         return Ok(());
     }
-    let node = call.store.node();
-    if node.healthy_leader().is_none() {
+    if call.store.node().healthy_leader().is_none() {
         return Err(V3Error::NoLeader);
     }
-    let current = node.state().cluster_version().current();
-    let text = format!(
-        "the v3 API needs cluster version {VERSION_0_2}, but the cluster is at {current}: upgrade every member to \
-         Muster {VERSION_0_2} or later"
-    );
-    Err(V3Error::Other(Code::FailedPrecondition, text))
+    let unavailable =
+        |reason: &str| (Code::Unavailable, format!("the v3 API is not available yet: {reason}"));
+    let (code, text) = match call.store.member_below_version(VERSION_0_2) {
+        _ if !call.store.is_published() => unavailable("this member is catching up with the cluster"),
+        Some((name, Some(version))) => (
+            Code::FailedPrecondition,
+            format!(
+                "the v3 API needs cluster version {VERSION_0_2}, but member {name} runs {version}: upgrade every \
+                 member to Muster {VERSION_0_2} or later"
+            ),
+        ),
+        Some((name, None)) => unavailable(&format!("member {name} has never started; start or remove it")),
+        None => unavailable("the leader has not raised the cluster version yet"),
+    };
+    Err(V3Error::Other(code, text))
 }
