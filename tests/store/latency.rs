@@ -65,6 +65,26 @@ fn a_distant_member_takes_over_and_removes_a_near_one_that_died() {
 }
 
 #[test]
+fn a_wiped_member_is_rejected_by_a_distant_member_without_a_quorum() {
+    let Some(mut network) = Network::enter_new(2) else { return };
+    network.delay(&[1], MAX_ROUND_TRIP);
+    let mut cluster = Cluster::prepare(1, &[]);
+    cluster.move_to_network(&network);
+    cluster.nodes[0].start();
+    cluster.add_node(&["--join", &cluster.nodes[0].url()]);
+    cluster.move_to_network(&network);
+    cluster.nodes[1].start();
+    wait_until_listed(&cluster.nodes[0], "voter ");
+    write_and_read(&cluster.nodes[0], &cluster.nodes[1], "one");
+    let wiped = &mut cluster.nodes[1];
+    wiped.kill();
+    wiped.wipe();
+    wiped.launch();
+    assert_eq!(wiped.wait_for_exit(TIMEOUT).code(), Some(4), "{}", wiped.log());
+    assert!(!wiped.log().contains("timed out after"), "{}", wiped.log());
+}
+
+#[test]
 fn bootstrap_and_failover_tolerate_latency_and_packet_loss() {
     let Some(mut network) = Network::enter_new(3) else { return };
     network.delay(&[0, 1, 2], MAX_ROUND_TRIP);

@@ -17,6 +17,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// some time to learn that the node was added.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Timeout of a request to the `--join` URLs. It exceeds the client's default, because a distant member without a
+/// quorum takes about five seconds to list the members.
+const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     #[error(
@@ -147,9 +151,13 @@ async fn ensure_added_to_cluster(
 ) -> Result<Vec<Vec<String>>, JoinError> {
     let refused = |error: &dyn std::fmt::Display| JoinError::Refused(error.to_string());
     let defaults = ClientSettings::try_from(ClientFragment::default()).map_err(|e| refused(&e))?;
-    let credentials = settings.join_credentials.clone();
-    let tls = settings.join_tls.clone();
-    let client_settings = ClientSettings { endpoints: endpoints.to_vec(), credentials, tls, ..defaults };
+    let client_settings = ClientSettings {
+        endpoints: endpoints.to_vec(),
+        request_timeout: JOIN_REQUEST_TIMEOUT,
+        credentials: settings.join_credentials.clone(),
+        tls: settings.join_tls.clone(),
+        ..defaults
+    };
     let client = Client::new(&client_settings).map_err(|e| refused(&e))?;
     let own_urls = &settings.advertise_peer_urls;
     loop {
