@@ -217,10 +217,10 @@ impl Store {
 
     fn raised_alarm_names(&self) -> Vec<String> {
         let replica = self.node.state().read();
-        let alarms = [(AlarmType::NoSpace, "NOSPACE"), (AlarmType::Corrupt, "CORRUPT")].into_iter();
+        let alarms = [AlarmType::NoSpace, AlarmType::Corrupt].into_iter();
         alarms
-            .filter(|(alarm, _)| replica.keyspace.v3().has_alarm(*alarm))
-            .map(|(_, name)| name.into())
+            .filter(|alarm| replica.keyspace.v3().has_alarm(*alarm))
+            .map(|alarm| alarm.name().into())
             .collect()
     }
 }

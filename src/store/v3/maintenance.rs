@@ -30,10 +30,8 @@ pub async fn status(call: &V3Call, _: proto::StatusRequest) -> Result<proto::Sta
     };
     let db_size = size.max(1).next_multiple_of(PAGE_BYTES).cast_signed();
     let (raft, leader) = (node.status(), node.healthy_leader());
-    let alarm_text = |alarm: &proto::AlarmMember| {
-        let kind = if alarm.alarm() == AlarmType::Corrupt { "CORRUPT" } else { "NOSPACE" };
-        format!("memberID:{} alarm:{kind} ", alarm.member_id)
-    };
+    let alarm_text =
+        |alarm: &proto::AlarmMember| format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().name());
     let no_leader = leader.is_none().then(|| V3Error::NoLeader.to_string());
     Ok(proto::StatusResponse {
         header: call.current_header(),
