@@ -8,7 +8,7 @@ use crate::client::{MemberInfo, MemberStatus, MemberStatuses, Reachability, Repo
 use crate::ids::{MachineId, UnitName};
 use crate::model::machine::effective_metadata;
 use crate::model::resources::ResourceAmounts;
-use crate::model::unit::{DesiredUnitState, UnitState};
+use crate::model::unit::DesiredUnitState;
 use crate::model::{RecordTime, replicas};
 use crate::overview::machines::{claimed_amounts, machine_note, note_needs_attention};
 use crate::overview::{self, ClusterView, problems};
@@ -163,7 +163,7 @@ pub fn cluster_rows(view: &ClusterView) -> ClusterRows {
             *failing.entry(machine.clone()).or_default() += 1;
         }
         let id = format!("{}/{}", row.unit, row.machine.as_ref().map_or("", MachineId::as_str));
-        let exit = row.state.as_ref().filter(|_| row.note.starts_with("result: ")).and_then(describe_exit);
+        let note = row.note_with_exit_status();
         let (active, sub, since) =
             row.state.map(|state| (state.active, state.sub, state.since)).unwrap_or_default();
         let row = UnitTableRow {
@@ -175,7 +175,7 @@ pub fn cluster_rows(view: &ClusterView) -> ClusterRows {
             active,
             sub,
             since: Some(since).filter(|since| !since.is_empty()),
-            note: exit.unwrap_or(row.note),
+            note,
             attention,
             adopted: row.adopted,
         };
@@ -187,15 +187,6 @@ pub fn cluster_rows(view: &ClusterView) -> ClusterRows {
         (id.to_string(), machine_row(view, id, failing_units, claimed.get(id).copied()))
     });
     ClusterRows { machines: machines.collect(), units, problems: problems.into_iter().flatten().collect() }
-}
-
-/// Returns how a failed unit's process ended, which systemd's result alone does not say.
-fn describe_exit(state: &UnitState) -> Option<String> {
-    match (state.result.as_str(), state.exit_status?) {
-        ("exit-code", status) => Some(format!("exit status {status}")),
-        ("signal", signal) => Some(format!("killed by signal {signal}")),
-        _ => None,
-    }
 }
 
 fn machine_row(

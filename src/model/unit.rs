@@ -390,6 +390,18 @@ impl UnitState {
     }
 }
 
+/// Describes how a service's main process ended, given systemd's `Result` and `ExecMainStatus`. Returns `None` if the
+/// status does not explain the result.
+pub fn describe_exit(result: &str, status: i64) -> Option<String> {
+    match result {
+        _ if status == 0 => None,
+        "exit-code" => Some(format!("exit status {status}")),
+        "signal" => Some(format!("killed by signal {status}")),
+        "core-dump" => Some(format!("killed by signal {status}, core dumped")),
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,7 +10,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::adoption::AdoptedUnit;
 use crate::model::replicas;
 use crate::model::timer_services::timer_of;
-use crate::model::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
+use crate::model::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState, describe_exit};
 
 /// One row of the list: a unit on one machine, or an unplaced unit.
 #[derive(Debug, Serialize)]
@@ -30,6 +30,15 @@ pub struct UnitRow {
 }
 
 impl UnitRow {
+    /// Returns the note, with the exit status or signal in place of systemd's result if the machine has reported it.
+    pub fn note_with_exit_status(&self) -> String {
+        let replace_result = |state: &UnitState| {
+            let rest = self.note.strip_prefix(&result_note(state))?;
+            Some(describe_exit(&state.result, state.exit_status?.into())? + rest)
+        };
+        self.state.as_ref().and_then(replace_result).unwrap_or_else(|| self.note.clone())
+    }
+
     /// Whether the unit has failed, or should run but is neither running nor starting.
     pub fn needs_attention(&self, view: &ClusterView) -> bool {
         if self.adopted {
@@ -191,7 +200,7 @@ fn explain_unit_state(
     }
     let is_up_to_date = state.unit_generation >= record.generation;
     match state.active.as_str() {
-        "failed" => format!("result: {}", state.result),
+        "failed" => result_note(state),
         "inactive" if state.finished || view.is_finished(unit) => "finished".into(),
         "inactive" if record.desired == DesiredUnitState::Launched && is_up_to_date => {
             "exited or stopped by hand".into()
@@ -200,6 +209,10 @@ fn explain_unit_state(
         _ if !state.hash.is_empty() && state.hash != record.hash => "outdated unit file".into(),
         _ => update_status::replica_note(view, unit).unwrap_or_default(),
     }
+}
+
+fn result_note(state: &UnitState) -> String {
+    format!("result: {}", state.result)
 }
 
 /// Builds the table row for a unit without a reported state. Either the unit has no machine, or its machine has not

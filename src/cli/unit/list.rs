@@ -183,6 +183,9 @@ mod tests {
             unit_rows(&view, false).into_iter().map(|row| row.note).collect::<Vec<_>>()
         };
         assert_eq!(notes("m1", "failed", "h"), ["result: exit-code"]);
+        let drifted = state("failed", "h").replace(r#""sub""#, r#""exit":3,"drift":["masked"],"sub""#);
+        let rows = unit_rows(&view(LAUNCHED, &placed("m1"), &drifted), false);
+        assert_eq!(rows[0].note_with_exit_status(), "exit status 3; drift: masked");
         assert_eq!(notes("m1", "inactive", "h"), ["exited or stopped by hand"]);
         assert_eq!(notes("m1", "active", "other"), ["outdated unit file"]);
         assert_eq!(notes("m2", "active", "h"), ["placed on m2 now", "its machine is absent"]);

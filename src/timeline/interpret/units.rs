@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::change::{Change, text_of};
 use crate::ids::UnitName;
+use crate::model::unit::describe_exit;
 use crate::timeline::event::{EventKind, State, TimelineEvent};
 
 pub(super) fn record(change: &Change, unit: &str) -> Vec<TimelineEvent> {
@@ -114,10 +115,11 @@ fn reported_state(report: &Value) -> Option<State> {
 }
 
 fn failure_reason(report: &Value) -> String {
-    match (text_of(&report["result"]), report["exit"].as_i64()) {
-        ("exit-code", Some(status)) => format!("exit status {status}"),
-        ("signal", Some(signal)) => format!("killed by signal {signal}"),
-        ("core-dump", Some(signal)) => format!("killed by signal {signal}, core dumped"),
+    let (result, status) = (text_of(&report["result"]), report["exit"].as_i64());
+    if let Some(exit) = status.and_then(|status| describe_exit(result, status)) {
+        return exit;
+    }
+    match (result, status) {
         ("oom-kill", _) => "out of memory".into(),
         ("watchdog", _) => "watchdog timeout".into(),
         ("" | "success", _) => text_of(&report["problem"]).into(),
