@@ -4,8 +4,8 @@
 use std::env::VarError;
 use std::io::IsTerminal;
 
-use tracing::Metadata;
 use tracing::level_filters::LevelFilter;
+use tracing::{Metadata, Subscriber};
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{Targets, filter_fn};
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
@@ -48,41 +48,31 @@ pub(super) fn init_with(level: LevelFilter, output: LogOutput) -> Result<(), Fai
     log_level::install_setter(move |level| {
         handle.reload(self::filter_for_level(level)).map_err(|error| error.to_string())
     });
-    let to_journal = output == LogOutput::Journal && connected_to_journal();
-    let journal = tracing_journald::layer().ok().filter(|_| to_journal);
-    let registry = tracing_subscriber::registry().with(filter);
-    let (audit, rest) = (filter_fn(is_audit_event), filter_fn(|event| !is_audit_event(event)));
-    match (journal, output) {
-        (Some(audit_layer), _) => {
-            let log = layer()
-                .fmt_fields(SanitizingFieldFormatter)
-                .event_format(JournalLogFormat)
-                .with_writer(std::io::stderr)
-                .with_ansi(false);
-            // Audit fields keep their names in the journal, without a prefix.
-            let audit_layer = audit_layer.with_syslog_identifier("muster".into()).with_field_prefix(None);
-            registry.with(log.with_filter(rest)).with(audit_layer.with_filter(audit)).init();
-        }
-        (None, LogOutput::Stdout) => {
-            let lines = layer()
-                .fmt_fields(SanitizingFieldFormatter)
-                .with_ansi(std::io::stdout().is_terminal())
-                .with_filter(rest);
-            registry.with(lines).with(layer().event_format(JsonAuditFormat).with_filter(audit)).init();
-        }
-        (None, LogOutput::Journal | LogOutput::Stderr) => {
-            let colours = std::io::stderr().is_terminal();
-            let lines = layer()
-                .fmt_fields(SanitizingFieldFormatter)
-                .with_writer(std::io::stderr)
-                .with_ansi(colours)
-                .with_filter(rest);
-            let audit_layer =
-                layer().event_format(JsonAuditFormat).with_writer(std::io::stderr).with_filter(audit);
-            registry.with(lines).with(audit_layer).init();
-        }
-    }
+    // The filter must be the outermost layer. Otherwise its level is unknown to the `trace!` macros of the libraries,
+    // and each of them would ask the subscriber.
+    output_subscriber(output).with(filter).init();
     Ok(())
+}
+
+/// Returns a subscriber that writes all events: audit events in their own format, the others as log lines.
+fn output_subscriber(output: LogOutput) -> impl Subscriber + Send + Sync {
+    let to_journal = output == LogOutput::Journal && connected_to_journal();
+    let lines = layer().fmt_fields(SanitizingFieldFormatter);
+    let json = layer().event_format(JsonAuditFormat);
+    let (lines, audit) = match (tracing_journald::layer().ok().filter(|_| to_journal), output) {
+        (Some(journal), _) => (
+            lines.event_format(JournalLogFormat).with_writer(std::io::stderr).with_ansi(false).boxed(),
+            // Audit fields keep their names in the journal, without a prefix.
+            journal.with_syslog_identifier("muster".into()).with_field_prefix(None).boxed(),
+        ),
+        (None, LogOutput::Stdout) => (lines.with_ansi(std::io::stdout().is_terminal()).boxed(), json.boxed()),
+        (None, LogOutput::Journal | LogOutput::Stderr) => (
+            lines.with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal()).boxed(),
+            json.with_writer(std::io::stderr).boxed(),
+        ),
+    };
+    let lines = lines.with_filter(filter_fn(|event| !is_audit_event(event)));
+    tracing_subscriber::registry().with(lines.and_then(audit.with_filter(filter_fn(is_audit_event))))
 }
 
 /// Log field formatter that strips terminal escape sequences. The default formatter of `tracing` lets them through in
@@ -163,6 +153,15 @@ mod tests {
             tracing::warn!(host = %"a\x1b[2Jb", "refused");
         });
         assert_eq!(std::fs::read_to_string(file.path()).unwrap(), "<4>refused host=ab\n");
+    }
+
+    #[test]
+    fn subscriber_reports_the_configured_level_as_its_maximum() {
+        let (filter, _handle) = reload::Layer::new(filter_for_level(LevelFilter::INFO));
+        assert_eq!(
+            output_subscriber(LogOutput::Stderr).with(filter).max_level_hint(),
+            Some(LevelFilter::INFO)
+        );
     }
 
     #[test]
