@@ -108,10 +108,10 @@ fn holds_private_key(value: &[u8]) -> bool {
 impl<'a> StoredNode<'a> {
     /// Converts a key to its journal form. Set `is_stored_earlier` if an earlier entry of the current journal part
     /// already holds the key's value; the value is then not stored again.
-    fn new(view: &'a NodeWithTtl, is_stored_earlier: bool) -> Self {
+    fn new(view: &'a NodeWithTtl, is_token: bool, is_stored_earlier: bool) -> Self {
         let node = &*view.node;
         let content = match &node.kind {
-            NodeKind::File(_) if is_token_key(node.key.as_bytes()) => Content::Withheld,
+            NodeKind::File(_) if is_token => Content::Withheld,
             // A key with a TTL cannot refer to an earlier entry: a refresh changes its index but is not journaled.
             NodeKind::File(_) if is_stored_earlier && node.deadline.is_none() => Content::Earlier,
             NodeKind::File(value) if value.len() > MAX_VALUE_BYTES || holds_private_key(value) => {
@@ -190,11 +190,14 @@ impl<'a> StoredChange<'a> {
     /// Converts an event to its journal form, without secrets. If the key's previous value was written after store
     /// index `stored_after`, the journal already has it, so only a reference is stored.
     pub fn new(event: &'a KeyspaceEvent, removed: &'a [Key], removed_more: bool, stored_after: u64) -> Self {
+        let is_token = is_token_key(event.key().as_bytes());
+        let stored_prev =
+            |prev: &'a NodeWithTtl| StoredNode::new(prev, is_token, prev.node.modified > stored_after);
         Self {
             action: event.action,
             key: masked(event.key()),
-            node: StoredNode::new(&event.node, false),
-            prev: event.prev.as_ref().map(|prev| StoredNode::new(prev, prev.node.modified > stored_after)),
+            node: StoredNode::new(&event.node, is_token, false),
+            prev: event.prev.as_ref().map(stored_prev),
             removed: removed.iter().map(masked).collect(),
             removed_more,
         }

@@ -43,6 +43,8 @@ pub struct JournalParts {
     closed: Vec<(Part, u64)>,
     pub newest: Part,
     newest_number: u64,
+    /// Size of the newest part on disk, as [`Self::enforce_limits`] last measured it.
+    newest_bytes: u64,
 }
 
 /// Fails with `StorageFull` if the journal would take space that the store needs.
@@ -102,7 +104,8 @@ impl JournalParts {
                 Part::create(part_directory(directory, newest_number), owner, start)?
             }
         };
-        Ok(Self { directory: directory.into(), owner, limits, closed, newest, newest_number })
+        let newest_bytes = newest.size_on_disk()?;
+        Ok(Self { directory: directory.into(), owner, limits, closed, newest, newest_number, newest_bytes })
     }
 
     pub fn all(&self) -> Vec<Part> {
@@ -131,9 +134,10 @@ impl JournalParts {
     /// # Errors
     /// `StorageFull` if the disk is too full even without the closed parts.
     pub fn enforce_limits(&mut self, now: i64) -> io::Result<()> {
-        let (max_age, size) = (millis(self.limits.max_age), self.newest.size_on_disk()?);
+        self.newest_bytes = self.newest.size_on_disk()?;
+        let max_age = millis(self.limits.max_age);
         let is_due = |begin: i64| {
-            size >= self.limits.max_bytes / u64::from(TARGET_JOURNAL_PART_COUNT)
+            self.newest_bytes >= self.limits.max_bytes / u64::from(TARGET_JOURNAL_PART_COUNT)
                 || now.saturating_sub(begin) >= max_age / i64::from(TARGET_JOURNAL_PART_COUNT)
         };
         if self.newest.begins_at.is_some_and(is_due) {
@@ -143,6 +147,7 @@ impl JournalParts {
             let next = Part::create(path, self.owner, self.newest.newest)?;
             self.closed.push((std::mem::replace(&mut self.newest, next), sealed_size));
             self.newest_number += 1;
+            self.newest_bytes = self.newest.size_on_disk()?;
         }
         self.delete_oldest_parts(0, now)
     }
@@ -150,8 +155,7 @@ impl JournalParts {
     /// Deletes closed parts until none is too old and the journal can grow by `incoming_bytes`.
     fn delete_oldest_parts(&mut self, incoming_bytes: u64, now: i64) -> io::Result<()> {
         let (max_age, closed) = (millis(self.limits.max_age), self.closed.iter().map(|(_, size)| size));
-        let mut total =
-            closed.sum::<u64>() + self.newest.size_on_disk()? + incoming_bytes + GROWTH_ALLOWANCE_BYTES;
+        let mut total = closed.sum::<u64>() + self.newest_bytes + incoming_bytes + GROWTH_ALLOWANCE_BYTES;
         while let Some((oldest, size)) = self.closed.first()
             && (total > self.limits.max_bytes
                 || now.saturating_sub(oldest.newest.max_time) >= max_age

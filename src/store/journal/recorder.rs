@@ -239,8 +239,8 @@ impl JournalRecorder {
     }
 
     /// Blocks until there is work or `timeout` has passed. Returns `None` if the node has stopped before it loaded its
-    /// keyspace.
-    pub fn take(&self, timeout: Option<Duration>) -> Option<WriterInput> {
+    /// keyspace. The empty `buffer` becomes the new queue, so that Raft's task rarely has to grow it.
+    pub fn take(&self, timeout: Option<Duration>, buffer: Vec<QueuedEntry>) -> Option<WriterInput> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut queue = self.queue();
         while !queue.input.is_closed {
@@ -262,7 +262,7 @@ impl JournalRecorder {
             .map_or((baseline.last_change, baseline.time), |it| (it.index, it.time));
         let baseline = Baseline { index, last_change: last.0, time: last.1 };
         (queue.bytes, queue.due) = (0, None);
-        let next = WriterInput { baseline, index, request, is_closed, ..WriterInput::default() };
+        let next = WriterInput { baseline, entries: buffer, index, request, damage: None, is_closed };
         let input = std::mem::replace(&mut queue.input, next);
         queue.is_loaded.then_some(input)
     }

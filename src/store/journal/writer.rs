@@ -1,5 +1,6 @@
 //! The thread that writes the journal, and that replaces it if it is damaged.
 
+use std::hint::black_box;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -20,6 +21,9 @@ use crate::raft::lower_thread_priority;
 
 /// Requests get the CPU first. With a much higher value, busy processes would starve the writer and cause gaps.
 const WRITER_NICENESS: i32 = 3;
+
+/// Number of queued entries that are loaded into the CPU cache together.
+const PREFETCH_ENTRIES: usize = 64;
 
 /// Delay before the journal is tried again after a temporary error or repeated corruption.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -73,16 +77,21 @@ impl JournalWriter {
 
     pub fn run(mut self) {
         lower_thread_priority(WRITER_NICENESS);
-        let mut timeout = None;
-        while let Some(input) = self.recorder.take(timeout) {
+        let (mut timeout, mut buffer) = (None, Vec::new());
+        while let Some(input) = self.recorder.take(timeout, buffer) {
             let view = self.process(&input);
             let is_written = view.is_ok();
             // Publish before flushing, so that readers do not wait for the disk.
             self.state.send_replace(JournalState { served_request: input.request, view });
-            if is_written && let Err(error) = self.guarded(|writer| writer.flush(&input)) {
+            let (entry_count, is_closed) = (input.entries.len(), input.is_closed);
+            buffer = input.entries;
+            buffer.clear();
+            buffer.shrink_to(2 * entry_count);
+            if is_written && let Err(error) = self.guarded(|writer| writer.flush(entry_count > 0, is_closed))
+            {
                 self.handle_failure(&error);
             }
-            if input.is_closed {
+            if is_closed {
                 return;
             }
             let expiry = self.parts.as_ref().and_then(|parts| parts.next_expiry(now_millis()));
@@ -160,10 +169,10 @@ impl JournalWriter {
         self.failure = Some((problem, Instant::now() + delay));
     }
 
-    fn flush(&mut self, input: &WriterInput) -> io::Result<()> {
+    fn flush(&mut self, has_new_entries: bool, is_closed: bool) -> io::Result<()> {
         match &self.parts {
-            Some(parts) if input.is_closed => parts.seal(),
-            Some(parts) if !input.entries.is_empty() => parts.newest.flush(),
+            Some(parts) if is_closed => parts.seal(),
+            Some(parts) if has_new_entries => parts.newest.flush(),
             _ => Ok(()),
         }
     }
@@ -190,7 +199,8 @@ impl JournalWriter {
             let gap = JournalChange::Gap { after_index, reason: self.gap_reason.clone() };
             push_non_key_entry(&mut segment, JournalPosition::at(baseline.index), time, b"", &gap)?;
         }
-        let mut entries = input.entries.iter().peekable();
+        let mut entries =
+            input.entries.chunks(PREFETCH_ENTRIES).inspect(|run| prefetch(run)).flatten().peekable();
         while entries.peek().is_some() || !segment.is_empty() {
             while !segment.is_full()
                 && let Some(entry) = entries.next()
@@ -215,6 +225,18 @@ impl JournalWriter {
             last_entry_with_topic: self.last_entry_with_topic,
             complete_after,
         })
+    }
+}
+
+/// Loads the events of `entries` into the CPU cache. In this short loop the cache misses overlap; during encoding each
+/// would stall the CPU on its own.
+fn prefetch(entries: &[QueuedEntry]) {
+    for entry in entries {
+        let QueuedBody::Change { event, .. } = &entry.body else { continue };
+        let (node, value) = (&event.node.node, event.node.node.value());
+        let previous = event.prev.as_ref().map(|prev| (prev.node.modified, prev.node.is_dir()));
+        let bytes = [node.key.as_bytes().last(), value.first(), value.last()].map(|byte| byte.copied());
+        black_box((event.index, node.modified, previous, bytes));
     }
 }
 
