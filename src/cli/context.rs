@@ -253,7 +253,7 @@ impl Context {
             }
         }
         if let Some(given) = &self.username {
-            // A client with a user name needs no certificate, so skip a configured key that only root can read.
+            // With `--username` no certificate is needed, so drop the configured one if its key is unreadable.
             if let Some(tls) = &mut fragment.tls
                 && [&self.tls_file_flags[1], &self.tls_file_flags[2]].iter().all(|flag| flag.is_none())
                 && tls.key_file.as_ref().is_some_and(|key| is_permission_denied(key))

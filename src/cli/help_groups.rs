@@ -19,7 +19,7 @@ pub(super) fn with_grouped_help(root: Command) -> Command {
     for (heading, names) in COMMAND_GROUPS {
         commands += &format!("{heading}:\n");
         for name in names {
-            // `help` is not found here, because clap adds that subcommand only when it parses the arguments.
+            // The lookup finds nothing for `help`, because clap adds that subcommand only when it parses the arguments.
             let about = root.find_subcommand(name).and_then(Command::get_about);
             let about =
                 about.map_or("Print a command's help, or a page of the manual".into(), ToString::to_string);

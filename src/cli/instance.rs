@@ -1,7 +1,8 @@
 //! Keeps a service from running twice with the same identity.
 //!
-//! The lock is a listening abstract Unix socket (unix(7)). It needs no writable path, which most of the sandboxed services lack, and
-//! the kernel releases it when the process exits. The store and the DNS server need none: their ports and data directory are exclusive.
+//! The lock is a listening abstract Unix socket (unix(7)), because most of the sandboxed services have no writable path
+//! for a lock file. The kernel releases the lock when the process exits. The store and the DNS server need no such
+//! lock, because a second instance cannot take their ports or data directory.
 
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
@@ -23,8 +24,8 @@ use crate::config::ClientSettings;
 use crate::enrollment::DAEMON_USER;
 use crate::ids::MachineId;
 
-/// Maximum number of attempts to take the lock that prevents a second instance of a service. An attempt is repeated if
-/// the lock is taken but its holder cannot be identified, which happens while the holder is starting or exiting.
+/// Maximum number of attempts to take a service's single-instance lock. Another attempt is made if the lock's holder
+/// cannot be identified, which happens while the holder is starting or exiting.
 const MAX_LOCK_ATTEMPTS: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 

@@ -48,8 +48,8 @@ pub(super) fn init_with(level: LevelFilter, output: LogOutput) -> Result<(), Fai
     log_level::install_setter(move |level| {
         handle.reload(self::filter_for_level(level)).map_err(|error| error.to_string())
     });
-    // The filter must be the outermost layer. Otherwise its level is unknown to the `trace!` macros of the libraries,
-    // and each of them would ask the subscriber.
+    // The filter must be the outermost layer, so that `tracing` knows the maximum enabled level. Otherwise every
+    // `trace!` call in a library would query the subscriber.
     output_subscriber(output).with(filter).init();
     Ok(())
 }

@@ -64,9 +64,8 @@ pub struct Args {
     tls: StoreTlsFlags,
 }
 
-/// Returns the TLS settings for a store node's request to join a cluster. Normally these are the `client` settings. If
-/// this process cannot read their private key, the certificate and key come from `member`, the node's peer TLS
-/// settings.
+/// Returns the TLS settings with which a store node asks to join a cluster. Uses `client` if its private key is
+/// readable. Otherwise replaces the certificate and key with those of `member`, the node's peer TLS settings.
 fn tls_settings_for_join(member: ClientTls, client: ClientTls) -> ClientTls {
     let is_key_readable = client.identity.as_ref().is_none_or(|pair| File::open(&pair.key).is_ok());
     if is_key_readable { client } else { ClientTls { identity: member.identity, ..client } }
@@ -152,12 +151,12 @@ pub(super) fn run_node(settings: StoreSettings) -> Result<(), Failure> {
     let dashboard = create_dashboard(&settings)?;
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
     // Leave one processor for Raft.
-    let clients = thread_pool("clients", processors.saturating_sub(1).max(1))?;
+    let clients = build_runtime("clients", processors.saturating_sub(1).max(1))?;
     let handshakes =
-        low_priority_pool("handshakes", processors.min(MAX_HANDSHAKE_THREADS), HANDSHAKE_THREAD_NICE);
+        build_low_priority_runtime("handshakes", processors.min(MAX_HANDSHAKE_THREADS), HANDSHAKE_THREAD_NICE);
     let handshakes = handshakes?;
-    let watchers = thread_pool("watchers", processors.min(MAX_WATCHER_THREADS))?;
-    let responses = low_priority_pool("answers", processors.min(MAX_RESPONSE_THREADS), RESPONSE_THREAD_NICE)?;
+    let watchers = build_runtime("watchers", processors.min(MAX_WATCHER_THREADS))?;
+    let responses = build_low_priority_runtime("answers", processors.min(MAX_RESPONSE_THREADS), RESPONSE_THREAD_NICE)?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(async {
         let stop = CancellationToken::new();
@@ -194,7 +193,7 @@ pub(super) fn run_node(settings: StoreSettings) -> Result<(), Failure> {
     result
 }
 
-/// Returns `None` if the dashboard is switched off.
+/// Creates the web dashboard's request handler. Returns `None` if the dashboard is disabled.
 fn create_dashboard(settings: &StoreSettings) -> Result<Option<Arc<dyn DashboardHandler>>, Failure> {
     if !settings.dashboard {
         return Ok(None);
@@ -207,12 +206,12 @@ fn create_dashboard(settings: &StoreSettings) -> Result<Option<Arc<dyn Dashboard
     })))
 }
 
-fn thread_pool(name: &str, count: usize) -> std::io::Result<Runtime> {
+fn build_runtime(name: &str, count: usize) -> std::io::Result<Runtime> {
     Builder::new_multi_thread().worker_threads(count).thread_name(name).enable_all().build()
 }
 
 /// Builds a runtime whose threads run with the given nice value.
-fn low_priority_pool(name: &str, count: usize, nice: i32) -> std::io::Result<Runtime> {
+fn build_low_priority_runtime(name: &str, count: usize, nice: i32) -> std::io::Result<Runtime> {
     Builder::new_multi_thread()
         .worker_threads(count)
         .thread_name(name)

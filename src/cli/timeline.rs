@@ -18,7 +18,7 @@ use crate::timeline::{
 };
 
 /// Number of events shown if neither `--since` nor `--lines` is given.
-const DEFAULT_EVENTS: usize = 200;
+const DEFAULT_EVENT_LIMIT: usize = 200;
 
 /// Delay before `--follow` tries an unreachable store again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -83,7 +83,7 @@ impl TimelineArgs {
             return Err(Failure::usage("--since is later than --until"));
         }
         let unit = self.unit.as_deref().map(unit_name).transpose()?.map(|unit| unit.to_string());
-        let limit = self.lines.map(|lines| lines as usize).or(since.is_none().then_some(DEFAULT_EVENTS));
+        let limit = self.lines.map(|lines| lines as usize).or(since.is_none().then_some(DEFAULT_EVENT_LIMIT));
         let client = Client::new(&context.client_settings()?)?;
         block_on(async {
             let machine = match &self.machine {
@@ -109,14 +109,14 @@ impl TimelineArgs {
             }
             print_events(&past.events, context.output)?;
             match self.follow {
-                true => follow(TimelineFeed::after(client, query, past.position), context.output).await,
+                true => follow_events(TimelineFeed::after(client, query, past.position), context.output).await,
                 false => Ok(()),
             }
         })
     }
 }
 
-async fn follow(mut feed: TimelineFeed, format: Format) -> Result<(), Failure> {
+async fn follow_events(mut feed: TimelineFeed, format: Format) -> Result<(), Failure> {
     let mut is_connected = true;
     loop {
         match feed.next().await {
@@ -162,12 +162,13 @@ impl WhyArgs {
         if context.output == Format::Json {
             jsonln!(serde_json::to_string_pretty(&explanation)?);
         } else {
-            out!("{}", describe(&explanation, wall_time(), &TimeZone::system()));
+            out!("{}", format_explanation(&explanation, wall_time(), &TimeZone::system()));
         }
         Ok(())
     }
 
-    /// Tries the name as a machine's exact name, then as a unit, and then as the prefix of a machine's name or id.
+    /// Explains the state of the machine or unit given on the command line. Looks for an exact machine name or ID
+    /// first, then for a unit, and last for a prefix of a machine name or ID.
     async fn explain(&self, client: &Client) -> Result<Explanation, Failure> {
         let machines = MachineLookup::load(client, []).await?;
         let is_machine = machines.names_and_ids().any(|name| name == self.name);
@@ -186,8 +187,8 @@ impl WhyArgs {
     }
 }
 
-/// Formats an explanation: the state, and one line for each cause. Times of today have no date.
-fn describe(explanation: &Explanation, now: Timestamp, zone: &TimeZone) -> String {
+/// Formats the output of `muster why`: the state, then one line per cause. Omits the date from today's timestamps.
+fn format_explanation(explanation: &Explanation, now: Timestamp, zone: &TimeZone) -> String {
     let clock = |time: Timestamp| {
         let time = time.to_zoned(zone.clone());
         let is_today = time.date() == now.to_zoned(zone.clone()).date();

@@ -17,8 +17,7 @@ use crate::model::lookup::{self, KnownMachine};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Number of consecutive polls in which the CA rotation makes no progress before the command prints troubleshooting
-/// advice.
+/// Number of consecutive polls without progress after which `muster cert rotate-ca` prints troubleshooting advice.
 const STALLED_POLLS_BEFORE_HINT: u32 = 20;
 
 /// Replace the cluster's CA without downtime

@@ -7,8 +7,8 @@ use crate::cli::Failure;
 use crate::ids::MachineId;
 use crate::trust::token::TokenAddress;
 
-/// Addresses that are looked up in the routing table to find the default route. They are reserved for documentation (RFC
-/// 5737, RFC 3849).
+/// Destination addresses used to look up this machine's default route. They are reserved for documentation (RFC 5737,
+/// RFC 3849).
 const ROUTE_PROBE_ADDRESSES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 

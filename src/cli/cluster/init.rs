@@ -74,8 +74,8 @@ impl Init {
             wait_for_store(&client).await?;
             enable_access_control(&client, &host).await?;
             record_first_certificates(&client, &directory, &host, &advertised_host, wall_time()).await?;
-            // Update the peer URL only if the address is the configured one. Without --listen, detection may find
-            // another.
+            // Update the peer URL only if `advertised_host` matches the existing configuration. Without --listen, a
+            // repeated `muster init` may detect a different address.
             if require_same_address(&directory, &advertised_host).is_ok() {
                 update_peer_url(&client, &advertised_host).await?;
             }

@@ -29,7 +29,7 @@ const READ_STDIN_ARGUMENT: &str = "-";
 
 /// Time for which a failed join request is retried. It covers a brief cluster outage. It also covers a machine that has
 /// just rebooted, which cannot join until its old registration expires (up to 10 seconds).
-const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+const JOIN_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -173,7 +173,7 @@ fn token_endpoints(token: &ParsedJoinToken) -> Result<Vec<Url>, Failure> {
 /// the store endpoints listed in the token.
 async fn verify_cluster_ca(directory: &EnrollmentDir, token: &ParsedJoinToken) -> Result<Vec<Url>, Failure> {
     let all = token_endpoints(token)?;
-    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let deadline = Instant::now() + JOIN_RETRY_TIMEOUT;
     let mut last_reported = String::new();
     loop {
         let mut errors = Vec::new();
@@ -182,8 +182,8 @@ async fn verify_cluster_ca(directory: &EnrollmentDir, token: &ParsedJoinToken) -
                 .trusted_certificates()
                 .await;
             match response {
-                // The first certificate is the current CA. A token that matches a later one is for a CA that is being
-                // replaced.
+                // The first certificate is the current CA. If the token matches any other certificate, the token
+                // belongs to the old CA of a rotation in progress.
                 Ok(certificates)
                     if Fingerprint::all_in_pem(&certificates)
                         .iter()
@@ -246,7 +246,7 @@ async fn request_certificates(
         root: request(EnrollmentFile::RootKey, &[])?,
     };
     let store = create_client(&directory.client_settings(endpoints.to_vec(), None))?;
-    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let deadline = Instant::now() + JOIN_RETRY_TIMEOUT;
     let mut has_reported = false;
     loop {
         let join_request = JoinRequest {

@@ -77,7 +77,7 @@ impl Leave {
         let is_other = |url: &Url| !store_settings.listen_client_urls.contains(url);
         let mut others: Vec<Url> = endpoints.iter().filter(|url| is_other(url)).cloned().collect();
         let can_contact =
-            !self.must_leave_offline() && is_configured && has_credentials(&directory, has_store)?;
+            !self.must_not_contact_cluster() && is_configured && has_credentials(&directory, has_store)?;
         if !can_contact && !self.force {
             return Err(Failure::new(NO_CREDENTIALS_MESSAGE));
         }
@@ -128,12 +128,11 @@ impl Leave {
         })
     }
 
-    /// Returns whether `muster leave` must not contact the cluster, which is the case if `--force` is set and the
-    /// machine ID has changed.
+    /// Returns whether `--force` is set and the machine ID has changed. `muster leave` then only cleans up locally.
     ///
     /// A changed ID suggests that this machine is a clone. A clone has the original machine's certificates, so the
     /// cluster would remove the original machine by mistake.
-    fn must_leave_offline(&self) -> bool {
+    fn must_not_contact_cluster(&self) -> bool {
         let may_be_clone = self.force && MachineIdChange::detect().is_some();
         if may_be_clone {
             progress!(
@@ -181,7 +180,7 @@ impl Leave {
             std::process::exit(SIGINT_STATUS.into());
         });
         if let Some((node, member)) = node {
-            self.ignore_error_if_forced(leave_store(node, &member).await)?;
+            self.ignore_error_if_forced(remove_local_member(node, &member).await)?;
         }
         Ok(())
     }
@@ -294,7 +293,7 @@ async fn find_local_member(store: &Client, peer_urls: &[String]) -> Result<Optio
     Ok(own.into_iter().next())
 }
 
-async fn leave_store(store: &Client, own: &MemberInfo) -> Result<(), Failure> {
+async fn remove_local_member(store: &Client, own: &MemberInfo) -> Result<(), Failure> {
     store.remove_member(&own.id, Some(false)).await?;
     progress!("removed member {} from the store", own.name);
     Ok(())

@@ -51,15 +51,15 @@ impl LocalServices {
     }
 
     async fn reload(&self) -> Result<(), Failure> {
-        const ACTION: &str = "reload systemd";
+        const RELOAD_ACTION: &str = "reload systemd";
         match self.systemd.reload().await {
             // systemd keeps reloading after the call times out, and a second reload would take just as long. Wait until
             // systemd responds again, which means that the reload has finished.
             Err(error) if is_transient(&error) => {
                 progress!("systemd is busy; waiting for it to finish reloading");
-                retry_while_busy(ACTION, || systemd1::version(&self.bus)).await.map(drop)
+                retry_while_busy(RELOAD_ACTION, || systemd1::version(&self.bus)).await.map(drop)
             }
-            result => result.map_err(|error| bus_failure(ACTION, &error)),
+            result => result.map_err(|error| bus_failure(RELOAD_ACTION, &error)),
         }
     }
 
@@ -171,15 +171,15 @@ fn bus_failure(action: &str, error: &BusError) -> Failure {
 /// start job is not enough, because that job ends as soon as the node listens.
 pub(in crate::cli) async fn wait_until_store_serves() -> bool {
     loop {
-        // systemd does not answer while it reloads.
+        // Keep polling if the query fails: systemd does not answer while it reloads.
         if let Some(properties) = systemctl::read_properties(STORE_UNIT, &["ActiveState", "StatusText"]).await
         {
             let is = |name: &str, value: &str| properties.get(name).is_some_and(|found| found == value);
             if !is("ActiveState", "active") {
                 return false;
             }
-            // An empty status means a node of version 0.1, whose unit becomes active only when the node serves
-            // requests.
+            // A version 0.1 node sets no status text. Its unit becomes active only once the node serves requests, so an
+            // empty text counts as serving.
             if is("StatusText", StoreNodePhase::Serving.systemd_status_line()) || is("StatusText", "") {
                 return true;
             }

@@ -18,8 +18,8 @@ use crate::model::budget::BUDGETS_DIR;
 use crate::model::{self, UNITS_DIR};
 use crate::schedule::budget;
 
-/// Timeout for fetching completion candidates from the store. It is short, because the shell blocks meanwhile. It must
-/// exceed 2 seconds, which a request to a distant store node can take.
+/// Timeout for fetching completion candidates from the store. It is short because the shell blocks meanwhile, but
+/// allows for the 2 seconds that a request to a distant store node can take.
 const COMPLETION_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Commands that accept unit files as well as unit names.

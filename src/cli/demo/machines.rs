@@ -24,7 +24,7 @@ const OUTAGE_DURATION: Duration = Duration::from_secs(12);
 
 /// Stack size of the thread that runs a simulated machine's agent. A real agent runs on the main thread, so this is the
 /// usual size of a main thread's stack.
-const STACK_BYTES: usize = 8 << 20;
+const AGENT_STACK_BYTES: usize = 8 << 20;
 
 /// The simulated machines of `muster demo`. One machine after another suffers a simulated power outage.
 pub(super) struct SimulatedMachines {
@@ -49,19 +49,19 @@ impl SimulatedMachines {
             is_outage_active: false,
             last_power_change: Instant::now(),
         };
-        machines.power_off_tokens = (0..MACHINE_COUNT).map(|number| machines.start(number)).collect();
+        machines.power_off_tokens = (0..MACHINE_COUNT).map(|number| machines.boot_machine(number)).collect();
         machines
     }
 
     /// Starts or ends a power outage if one is due. Returns a status line.
-    pub fn tick(&mut self) -> String {
+    pub fn update_outage(&mut self) -> String {
         let name = machine_name(self.outage_machine_index);
         if self.last_power_change.elapsed()
             > if self.is_outage_active { OUTAGE_DURATION } else { OUTAGE_INTERVAL }
         {
             self.last_power_change = Instant::now();
             if self.is_outage_active {
-                self.power_off_tokens[self.outage_machine_index] = self.start(self.outage_machine_index);
+                self.power_off_tokens[self.outage_machine_index] = self.boot_machine(self.outage_machine_index);
                 self.outage_machine_index = (self.outage_machine_index + 1) % MACHINE_COUNT;
             } else {
                 self.power_off_tokens[self.outage_machine_index].cancel();
@@ -83,7 +83,7 @@ impl SimulatedMachines {
     }
 
     /// Boots a machine on its own thread. Cancelling the returned token simulates a power loss.
-    fn start(&mut self, number: usize) -> CancellationToken {
+    fn boot_machine(&mut self, number: usize) -> CancellationToken {
         self.boot_count += 1;
         let (power, boot) = (CancellationToken::new(), self.boot_count);
         let (directory, endpoints, power_loss) =
@@ -97,7 +97,7 @@ impl SimulatedMachines {
             });
         };
         // If the thread cannot start, the machine simply appears to be off.
-        let _ = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(run_machine);
+        let _ = std::thread::Builder::new().stack_size(AGENT_STACK_BYTES).spawn(run_machine);
         power
     }
 }

@@ -11,7 +11,7 @@ use crate::cli::Context;
 use crate::config::{StoreFragment, StoreSettings};
 
 const DISK_CHECK_NAME: &str = "disk";
-const FLUSH_SAMPLES: usize = 15;
+const FLUSH_SAMPLE_COUNT: usize = 15;
 /// Size of each write used to measure flush latency. It is comparable to a small write to the Raft log.
 const TEST_WRITE_BYTES: usize = 4096;
 /// Longest median flush time that passes the check. With slower flushes, a busy follower may miss Raft heartbeats.
@@ -77,7 +77,7 @@ fn measure_flush_latency(directory: &Path) -> std::io::Result<Duration> {
     let path = directory.join(format!("doctor-{}.tmp", std::process::id()));
     let measured: std::io::Result<Duration> = (|| {
         let mut file = std::fs::File::create(&path)?;
-        let mut times = (0..FLUSH_SAMPLES)
+        let mut times = (0..FLUSH_SAMPLE_COUNT)
             .map(|_| {
                 let started_at = Instant::now();
                 file.write_all(&[0; TEST_WRITE_BYTES])?;
@@ -86,7 +86,7 @@ fn measure_flush_latency(directory: &Path) -> std::io::Result<Duration> {
             })
             .collect::<std::io::Result<Vec<_>>>()?;
         times.sort();
-        Ok(times[FLUSH_SAMPLES / 2])
+        Ok(times[FLUSH_SAMPLE_COUNT / 2])
     })();
     let removed = std::fs::remove_file(&path);
     let time = measured?;

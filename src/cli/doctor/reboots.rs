@@ -1,5 +1,5 @@
-//! Finds machines, in any reboot group, that need a reboot but have no reboot request. An operator must request those
-//! reboots.
+//! Finds machines that need a reboot but have no reboot request, so that an operator can request one. Checks all reboot
+//! groups.
 
 use super::Finding;
 use crate::cli::reboot::reboot_request_command_line;

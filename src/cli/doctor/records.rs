@@ -1,5 +1,5 @@
-//! Finds invalid keys among the cluster's records, written by a user, another program or a compromised machine. Such
-//! keys can block units, budgets and reboots.
+//! Finds invalid keys among the cluster's records. Such keys can block units, budgets and reboots. They may come from a
+//! user, another program or a compromised machine.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ pub(super) async fn check_records(client: &Client) -> Vec<Finding> {
         };
         for (key, file) in &files {
             if let Err(reason) = validate_record(key, &file.value) {
-                invalid.insert(top_level_key(directory, key), reason);
+                invalid.insert(key_to_remove(directory, key), reason);
             }
         }
     }
@@ -75,20 +75,20 @@ fn removal_command(key: &str) -> String {
 
 /// Checks that `value` parses as the record type that belongs at `key`.
 fn validate_record(key: &str, value: &str) -> Result<(), String> {
-    fn read<T: DeserializeOwned>(value: &str) -> Result<(), String> {
+    fn check_parses_as<T: DeserializeOwned>(value: &str) -> Result<(), String> {
         serde_json::from_str::<T>(value).map(drop).map_err(|error| format!("cannot be parsed: {error}"))
     }
     let is_under = |directory: &str| key.starts_with(directory);
     if is_under(UNITS_DIR) && parse_unit_key(key).is_some() {
-        read::<UnitRecord>(value)
+        check_parses_as::<UnitRecord>(value)
     } else if is_under(PLACEMENTS_DIR) && parse_unit_key(key).is_some() {
-        read::<PlacementRecord>(value)
+        check_parses_as::<PlacementRecord>(value)
     } else if parse_machine_settings_key(key).is_some() {
-        read::<MachineSettings>(value)
+        check_parses_as::<MachineSettings>(value)
     } else if adoption::parse_record_key(key).is_some() {
-        read::<AdoptionRecord>(value)
+        check_parses_as::<AdoptionRecord>(value)
     } else if parse_budget_key(key).is_some() {
-        read::<Budget>(value)
+        check_parses_as::<Budget>(value)
     } else if key == REBALANCE_REQUEST_KEY || parse_lease_guard_key(key).is_some() {
         Ok(())
     } else {
@@ -96,9 +96,9 @@ fn validate_record(key: &str, value: &str) -> Result<(), String> {
     }
 }
 
-/// Returns the key to remove in order to get rid of the invalid `key`: the direct child of `directory` that equals or
-/// contains it. Below [`ADOPTIONS_DIR`], returns `key` itself, so that the records of other adopted units are kept.
-fn top_level_key(directory: &str, key: &str) -> String {
+/// Returns the key that an operator should delete to remove the invalid `key`. Normally this is the direct child of
+/// `directory` on the path to `key`. Below [`ADOPTIONS_DIR`] it is `key` itself, which keeps other adoption records.
+fn key_to_remove(directory: &str, key: &str) -> String {
     if key.starts_with(&format!("{ADOPTIONS_DIR}/")) {
         return key.into();
     }
@@ -137,9 +137,9 @@ mod tests {
                 .is_err_and(|reason| reason.contains("cannot be parsed"))
         );
         assert_eq!(
-            top_level_key(BUDGETS_DIR, "/muster/budgets/nm/00000000000000000253"),
+            key_to_remove(BUDGETS_DIR, "/muster/budgets/nm/00000000000000000253"),
             "/muster/budgets/nm"
         );
-        assert_eq!(top_level_key(PLACEMENTS_DIR, "/muster/schedule/a.service"), "/muster/schedule/a.service");
+        assert_eq!(key_to_remove(PLACEMENTS_DIR, "/muster/schedule/a.service"), "/muster/schedule/a.service");
     }
 }

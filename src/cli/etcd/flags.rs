@@ -73,9 +73,9 @@ const AUTO_RETENTION_REASON: &str =
 
 /// Returns all flags, grouped under the headings of the help.
 pub(super) fn flags_by_heading() -> impl Iterator<Item = (&'static str, &'static [EtcdFlag])> {
-    static SETTINGS: LazyLock<Vec<EtcdFlag>> =
+    static STORE_SETTING_FLAGS: LazyLock<Vec<EtcdFlag>> =
         LazyLock::new(|| STORE_SETTINGS.iter().filter_map(flag_for_setting).collect());
-    [("Store settings", SETTINGS.as_slice())].into_iter().chain(FLAG_GROUPS.iter().copied())
+    [("Store settings", STORE_SETTING_FLAGS.as_slice())].into_iter().chain(FLAG_GROUPS.iter().copied())
 }
 
 /// Builds the etcd flag that corresponds to a store setting. Returns `None` if etcd has no such flag, or if [`FLAG_GROUPS`]
@@ -93,8 +93,7 @@ fn flag_for_setting(setting: &SettingDeclaration) -> Option<EtcdFlag> {
     (!is_defined).then(|| flag(name.leak(), kind, Sets(setting.keys), setting.help))
 }
 
-/// Definitions of the etcd flags that have no identical flag in `muster store`, grouped under the headings of `etcd
-/// --help`.
+/// etcd flags that `muster store` lacks or defines differently, grouped under the headings of `etcd --help`.
 const FLAG_GROUPS: &[(&str, &[EtcdFlag])] = &[
     ("Member", MEMBER_FLAGS),
     ("Clustering", CLUSTERING_FLAGS),

@@ -37,8 +37,8 @@ impl EtcdStartError {
         Self { code: 1, message: message.to_string() }
     }
 
-    /// Creates an error with exit status 1 whose message starts with `etcd:`. Used for errors that are specific to
-    /// Muster and imitate no message of etcd.
+    /// Creates an error with exit status 1 and the prefix `etcd:`. Used for Muster's own errors, which have no
+    /// equivalent in etcd.
     fn with_etcd_prefix(message: impl std::fmt::Display) -> Self {
         Self::invalid_flags(format!("etcd: {message}"))
     }
@@ -205,7 +205,7 @@ fn build_store_settings(
     if fragment.name.is_none() && !uses_legacy_flags {
         fragment.name = Some("default".into());
     }
-    // etcd does not require advertised client URLs from a node that may become a proxy.
+    // etcd requires no advertised client URLs if the node may fall back to proxy mode after discovery.
     let may_replicate =
         fragment.discovery.is_some() && fragment.discovery_fallback.as_deref() != Some("exit");
     if has_flag("listen-client-urls")

@@ -5,13 +5,13 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use super::bolt::{BoltFile, Visitor, damaged};
-use super::{EtcdSnapshot, file_failure, main_revision};
+use super::bolt::{BoltFile, EntryVisitor, corruption_error};
+use super::{EtcdSnapshot, file_failure, parse_main_revision};
 use crate::cli::Failure;
 use crate::proto::{KeyValue, Message, Permission, UserAddOptions};
 use crate::store::{V3Import, write_imported_backup};
 
-/// Length of a key in the bbolt bucket `key`: two 8-byte revisions and a separator. An extra byte marks a deletion.
+/// Length of a revision key in etcd's `key` bucket: two 8-byte revisions and a separator. Tombstones are a byte longer.
 const REVISION_KEY_BYTES: usize = 17;
 
 #[derive(Message)]
@@ -42,14 +42,16 @@ struct StoredRole {
     permissions: Vec<Permission>,
 }
 
-/// The path of a Muster backup: the given file, or a temporary conversion that is removed on drop.
+/// Muster backup to restore from: either the user's file, or a temporary file converted from an etcd snapshot. The
+/// temporary file is removed on drop.
 pub(in crate::cli) struct RestoreSource {
     pub path: PathBuf,
     is_temporary: bool,
 }
 
 impl RestoreSource {
-    /// Converts `path` if it is an etcd snapshot. `allows_no_checksum` accepts a copy of etcd's database file.
+    /// Uses `path` as the backup, or converts it to a temporary backup if it is an etcd snapshot. With
+    /// `allows_no_checksum`, also accepts a database file copied from etcd's data directory, which has no checksum.
     pub fn open(path: &Path, allows_no_checksum: bool) -> Result<Self, Failure> {
         let Some(snapshot) = EtcdSnapshot::open(path)? else {
             return Ok(Self { path: path.into(), is_temporary: false });
@@ -57,7 +59,7 @@ impl RestoreSource {
         if !snapshot.has_checksum && !allows_no_checksum {
             return Err(Failure::new("snapshot missing hash but --skip-hash-check=false"));
         }
-        let import = read_import(&snapshot.database).map_err(|error| file_failure(path, &error))?;
+        let import = read_v3_data(&snapshot.database).map_err(|error| file_failure(path, &error))?;
         let temporary = std::env::temp_dir().join(format!("muster-restore-{:x}", crate::random::u64()?));
         let failure = |error: io::Error| {
             Failure::new(format!(
@@ -89,7 +91,7 @@ impl Drop for RestoreSource {
 }
 
 /// Calls `visit` with each entry of the bucket `name`. Returns whether the bucket exists.
-fn read_bucket(database: &BoltFile, name: &str, visit: &mut Visitor<'_>) -> io::Result<bool> {
+fn read_bucket(database: &BoltFile, name: &str, visit: &mut EntryVisitor<'_>) -> io::Result<bool> {
     let mut exists = false;
     database.for_each_bucket(&mut |found, header| {
         exists |= found == name.as_bytes();
@@ -98,44 +100,44 @@ fn read_bucket(database: &BoltFile, name: &str, visit: &mut Visitor<'_>) -> io::
     Ok(exists)
 }
 
-fn read_import(database: &BoltFile) -> io::Result<V3Import> {
-    // An unfinished compaction may already have removed history, so its scheduled revision counts too.
+fn read_v3_data(database: &BoltFile) -> io::Result<V3Import> {
+    // Treat a scheduled compaction as finished, because it may already have removed part of the history.
     let mut compact_revision = 0;
     read_bucket(database, "meta", &mut |key, value| {
         if key == b"scheduledCompactRev" || key == b"finishedCompactRev" {
-            compact_revision = compact_revision.max(main_revision(value)?);
+            compact_revision = compact_revision.max(parse_main_revision(value)?);
         }
         Ok(())
     })?;
     let mut import = V3Import::new(compact_revision);
     read_bucket(database, "lease", &mut |_, value| {
-        let lease = StoredLease::decode(value).map_err(damaged)?;
+        let lease = StoredLease::decode(value).map_err(corruption_error)?;
         import.add_lease(lease.id, lease.ttl);
         Ok(())
     })?;
     let has_keys = read_bucket(database, "key", &mut |key, value| {
-        let mut pair = KeyValue::decode(value).map_err(damaged)?;
+        let mut pair = KeyValue::decode(value).map_err(corruption_error)?;
         if key.len() > REVISION_KEY_BYTES {
-            pair = KeyValue { key: pair.key, mod_revision: main_revision(key)?, ..KeyValue::default() };
-        } else if pair.version <= 0 || pair.mod_revision != main_revision(key)? {
-            return Err(damaged("a key's revision or version is invalid"));
+            pair = KeyValue { key: pair.key, mod_revision: parse_main_revision(key)?, ..KeyValue::default() };
+        } else if pair.version <= 0 || pair.mod_revision != parse_main_revision(key)? {
+            return Err(corruption_error("a key's revision or version is invalid"));
         }
-        import.add_key_value(&pair).map_err(damaged)
+        import.add_key_value(&pair).map_err(corruption_error)
     })?;
     if !has_keys {
         return Err(io::Error::other("it is a bbolt database, but not etcd's"));
     }
-    read_access(database, &mut import)?;
+    import_auth_data(database, &mut import)?;
     Ok(import)
 }
 
-fn read_access(database: &BoltFile, import: &mut V3Import) -> io::Result<()> {
+fn import_auth_data(database: &BoltFile, import: &mut V3Import) -> io::Result<()> {
     read_bucket(database, "authRoles", &mut |_, value| {
-        let role = StoredRole::decode(value).map_err(damaged)?;
+        let role = StoredRole::decode(value).map_err(corruption_error)?;
         import.add_role(&role.name, &role.permissions).map_err(io::Error::other)
     })?;
     read_bucket(database, "authUsers", &mut |_, value| {
-        let user = StoredUser::decode(value).map_err(damaged)?;
+        let user = StoredUser::decode(value).map_err(corruption_error)?;
         let has_password =
             !user.password_hash.is_empty() && !user.options.is_some_and(|options| options.no_password);
         let hash = has_password.then_some(user.password_hash.as_str());

@@ -1,4 +1,4 @@
-//! etcd's snapshot file: a bbolt database, followed by its SHA-256 unless it was copied from a data directory.
+//! Reads etcd snapshots: a bbolt database followed by its SHA-256. A file copied from a data directory has no SHA-256.
 //!
 //! The bucket `key` holds every change since the last compaction, by revision. Other buckets hold leases, users and
 //! roles. Members and alarms are not read, because they belong to the old cluster.
@@ -16,11 +16,11 @@ use sha2::{Digest, Sha256};
 
 use super::Failure;
 use super::backup::open_backup;
-use bolt::{BoltFile, damaged};
+use bolt::{BoltFile, corruption_error};
 
 const SHA256_BYTES: u64 = 32;
-/// A database's size is a multiple of this, so a remainder of 32 bytes shows that a checksum is appended.
-const BLOCK_BYTES: u64 = 512;
+/// A bbolt database's size is a multiple of this value. A file with 32 extra bytes therefore ends in a SHA-256.
+const DATABASE_ALIGNMENT_BYTES: u64 = 512;
 
 /// The values that `snapshot status` prints.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ impl EtcdSnapshot {
             return Ok(None);
         }
         let open = || {
-            let has_checksum = verify_checksum(&file)?;
+            let has_checksum = verify_checksum_if_present(&file)?;
             Ok(Some(Self { database: BoltFile::open(file)?, has_checksum }))
         };
         open().map_err(|error| file_failure(path, &error))
@@ -53,14 +53,14 @@ impl EtcdSnapshot {
     /// Counts and hashes the entries of all buckets, as etcdctl does.
     pub fn status(&self) -> io::Result<SnapshotStatus> {
         let (mut status, mut crc) =
-            (SnapshotStatus { bytes: self.database.size(), ..Default::default() }, !0);
+            (SnapshotStatus { bytes: self.database.size_bytes(), ..Default::default() }, !0);
         self.database.for_each_bucket(&mut |name, header| {
             crc = update_crc32c(crc, name);
             self.database.for_each_entry(header, &mut |key, value| {
                 crc = update_crc32c(update_crc32c(crc, key), value);
                 status.keys += 1;
                 if name == b"key" {
-                    status.revision = main_revision(key)?;
+                    status.revision = parse_main_revision(key)?;
                 }
                 Ok(())
             })
@@ -74,9 +74,9 @@ pub(super) fn file_failure(path: &Path, error: &io::Error) -> Failure {
 }
 
 /// Returns whether a SHA-256 is appended to the database. Fails if the checksum does not match.
-fn verify_checksum(mut file: &File) -> io::Result<bool> {
+fn verify_checksum_if_present(mut file: &File) -> io::Result<bool> {
     let length = file.metadata()?.len();
-    if length % BLOCK_BYTES != SHA256_BYTES {
+    if length % DATABASE_ALIGNMENT_BYTES != SHA256_BYTES {
         return Ok(false);
     }
     let (mut content, mut hash, mut buffer) =
@@ -86,17 +86,17 @@ fn verify_checksum(mut file: &File) -> io::Result<bool> {
     }
     let mut expected = [0; SHA256_BYTES as usize];
     file.read_exact(&mut expected)?;
-    if hash.finalize()[..] == expected { Ok(true) } else { Err(damaged("its SHA-256 does not match")) }
+    if hash.finalize()[..] == expected { Ok(true) } else { Err(corruption_error("its SHA-256 does not match")) }
 }
 
-/// Parses the main revision from the start of a key in the bbolt bucket `key`.
-fn main_revision(key: &[u8]) -> io::Result<i64> {
-    key.first_chunk().copied().map(i64::from_be_bytes).ok_or_else(|| damaged("a revision is too short"))
+/// Parses the first 8 bytes of an etcd revision key, which hold the main revision in big-endian order.
+fn parse_main_revision(key: &[u8]) -> io::Result<i64> {
+    key.first_chunk().copied().map(i64::from_be_bytes).ok_or_else(|| corruption_error("a revision is too short"))
 }
 
-/// Continues a CRC with the Castagnoli polynomial.
+/// Updates the CRC-32C (Castagnoli) value `crc` with `bytes`.
 fn update_crc32c(crc: u32, bytes: &[u8]) -> u32 {
-    static TABLE: [u32; 256] = {
+    static CRC32C_TABLE: [u32; 256] = {
         let (mut table, mut index) = ([0; 256], 0);
         while index < 256 {
             let (mut value, mut bit) = (index as u32, 0);
@@ -108,5 +108,5 @@ fn update_crc32c(crc: u32, bytes: &[u8]) -> u32 {
         }
         table
     };
-    bytes.iter().fold(crc, |crc, byte| TABLE[usize::from(crc as u8 ^ byte)] ^ crc >> 8)
+    bytes.iter().fold(crc, |crc, byte| CRC32C_TABLE[usize::from(crc as u8 ^ byte)] ^ crc >> 8)
 }

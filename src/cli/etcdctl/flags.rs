@@ -1,7 +1,7 @@
 //! Parses arguments like etcdctl, which uses Go's `flag` package through urfave/cli 1.22. Performs no I/O.
 //!
 //! Arguments after the command name are reordered before parsing: each known flag moves to the front together with the
-//! next argument. This also applies to boolean flags, which therefore pull a positional argument forward.
+//! next argument. Even a boolean flag takes the next argument along, which can reorder positional arguments.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -97,8 +97,8 @@ fn read_options_from_flags(args: &EtcdctlArgs) -> GetOptions {
 /// Returns the value of `--ttl` in seconds, or `None` if it is not positive. A huge value wraps around as it does in
 /// etcdctl, which converts the TTL to 64-bit nanoseconds.
 fn ttl_flag(args: &EtcdctlArgs) -> Option<u64> {
-    const SECOND: i64 = 1_000_000_000;
-    u64::try_from(args.int_flag("ttl").wrapping_mul(SECOND) / SECOND).ok().filter(|ttl| *ttl > 0)
+    const NANOS_PER_SECOND: i64 = 1_000_000_000;
+    u64::try_from(args.int_flag("ttl").wrapping_mul(NANOS_PER_SECOND) / NANOS_PER_SECOND).ok().filter(|ttl| *ttl > 0)
 }
 
 /// Returns an index flag's value, or `None` for 0. Negative values wrap around, as in etcdctl.
@@ -136,8 +136,8 @@ async fn exec_watch(args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<(), 
     if words.len() < 2 {
         return Err(report_invalid_argument("key and command to exec required"));
     }
-    // Accept `KEY -- COMMAND` in all cases; etcdctl accepts it only after a boolean flag. Without `--`, the last
-    // argument is the key.
+    // Always accept the form `KEY -- COMMAND`, although the real etcdctl accepts it only after a boolean flag. Without
+    // `--`, the form is `COMMAND KEY`.
     let (key, command) = if words.iter().skip(1).any(|word| word == "--") {
         (&words[0], words.get(2..).unwrap_or_default())
     } else if args.args_before_separator == Some(1) {

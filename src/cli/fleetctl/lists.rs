@@ -37,7 +37,7 @@ fn format_hash(hash: &str, full: bool) -> String {
     hash.chars().take(if full { usize::MAX } else { SHORT_HASH_LEN }).collect()
 }
 
-/// Prints the columns selected by `--fields`. `default_fields` is the default selection.
+/// Prints `rows` as a table with the columns named in `--fields`, or in `default_fields` if that flag is absent.
 fn print_table(
     args: &FleetctlArgs,
     default_fields: &str,

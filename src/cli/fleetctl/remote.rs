@@ -10,7 +10,7 @@ use super::args::FleetctlArgs;
 use super::fleet::{FleetClient, ListedMachine};
 use crate::cli::Failure;
 use crate::cli::failure::propagate_exit_status;
-use crate::cli::ssh::is_host;
+use crate::cli::ssh::is_plain_host;
 use crate::cli::terminal::say::strip_controls;
 use crate::cli::terminal::this_machine;
 use crate::cli::unit::unit_name;
@@ -85,7 +85,7 @@ fn is_local(machine: &ListedMachine) -> bool {
 }
 
 fn ssh_command(machine: &ListedMachine, words: &[String], args: &FleetctlArgs) -> Result<Command, Failure> {
-    if !is_host(&machine.address) {
+    if !is_plain_host(&machine.address) {
         return Err(Failure::new(format!("machine {} has no address", machine.id)));
     }
     let user = args.flag("ssh-username").unwrap_or_else(|| "core".into());

@@ -37,8 +37,8 @@ fn read_unit_file_options(path: &Path) -> Result<Option<Vec<UnitOption>>, Failur
     Ok(Some(entity::parse_options(&text)))
 }
 
-/// Creates those of the named units that do not exist in the cluster. A unit's text comes from its local file. An
-/// instance without a file uses its template, taken from the cluster or from a local file.
+/// Creates each named unit that does not yet exist in the cluster, from its local unit file. A template instance
+/// without its own file is created from the template, which may be in the cluster or in a local file.
 async fn create_missing_units(
     fleet: &FleetClient,
     arguments: &[String],
@@ -50,7 +50,7 @@ async fn create_missing_units(
     for (index, (argument, name)) in arguments.iter().zip(&units).enumerate() {
         create_or_replace_unit(fleet, argument, name, args.is_flag_set("replace"))
             .await
-            .map_err(remaining_units_error_mapper(&units, index))
+            .map_err(append_remaining_units(&units, index))
             .map_err(add_context)?;
     }
     Ok(units)
@@ -58,7 +58,7 @@ async fn create_missing_units(
 
 /// Returns a `map_err` closure that appends `Not completed:` and the names in `units[index..]` to an error message. The
 /// message stays unchanged if `units` has only one element.
-fn remaining_units_error_mapper(units: &[UnitName], index: usize) -> impl Fn(Failure) -> Failure {
+fn append_remaining_units(units: &[UnitName], index: usize) -> impl Fn(Failure) -> Failure {
     move |failure| {
         if units.len() < 2 {
             return failure;
@@ -141,7 +141,7 @@ async fn set_desired_state(
 ) -> Result<Vec<UnitName>, Failure> {
     let mut pending = Vec::new();
     for (index, name) in units.iter().enumerate() {
-        let Some(unit) = fleet.fetch_unit(name).await.map_err(remaining_units_error_mapper(units, index))?
+        let Some(unit) = fleet.fetch_unit(name).await.map_err(append_remaining_units(units, index))?
         else {
             return Err(Failure::new(format!("unit {name} no longer exists")));
         };
@@ -153,7 +153,7 @@ async fn set_desired_state(
             fleet
                 .put_unit(name, &json!({ "name": name, "desiredState": desired }))
                 .await
-                .map_err(remaining_units_error_mapper(units, index))?;
+                .map_err(append_remaining_units(units, index))?;
         } else if unit.current_state.as_deref() == Some(desired) {
             continue;
         }
@@ -266,7 +266,7 @@ pub(super) async fn destroy_units(fleet: &FleetClient, arguments: &[String]) -> 
         fleet
             .request(hyper::Method::DELETE, &path, None)
             .await
-            .map_err(remaining_units_error_mapper(&units, index))
+            .map_err(append_remaining_units(&units, index))
             .map_err(|error| Failure::new(format!("Error destroying units: {}", error.message)))?;
         outln!("Destroyed {name}");
     }

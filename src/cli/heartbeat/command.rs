@@ -27,7 +27,7 @@ const FORWARDED_SIGNALS: [Signal; 6] =
     [Signal::SIGTERM, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2];
 
 /// Returns the default heartbeat name: the program's file name.
-pub(super) fn default_name(program: &OsStr) -> Result<HeartbeatName, Failure> {
+pub(super) fn default_heartbeat_name(program: &OsStr) -> Result<HeartbeatName, Failure> {
     let file = Path::new(program).file_name().unwrap_or(program).to_string_lossy();
     file.parse().map_err(|e| Failure::usage(format!("{e}; use --name NAME")))
 }
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn default_name_is_the_program_name() {
-        assert_eq!(default_name(OsStr::new("/usr/bin/backup")).unwrap().as_str(), "backup");
-        assert!(default_name(OsStr::new("/opt/my\ntool")).unwrap_err().message.contains("--name"));
+        assert_eq!(default_heartbeat_name(OsStr::new("/usr/bin/backup")).unwrap().as_str(), "backup");
+        assert!(default_heartbeat_name(OsStr::new("/opt/my\ntool")).unwrap_err().message.contains("--name"));
     }
 }

@@ -186,7 +186,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             logging::init()?;
             let service = format!("muster-heartbeat@{unit}");
             instance::ensure_single_instance(&service, &machine, &context.machine_client_settings()?)?;
-            block_on(supervise_unit(unit, sender, args.checking))
+            block_on(send_unit_heartbeats(unit, sender, args.checking))
         }
         (None, None) => {
             if args.command.is_empty() {
@@ -196,7 +196,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
             let name = match args.name {
                 Some(name) => name,
-                None => command::default_name(&args.command[0])?,
+                None => command::default_heartbeat_name(&args.command[0])?,
             };
             let sender = args.beat.into_sender(&name, HeartbeatSource::Command, context)?;
             logging::init()?;
@@ -206,7 +206,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 /// Sends heartbeats for `unit` until a termination signal arrives.
-async fn supervise_unit(
+async fn send_unit_heartbeats(
     unit: UnitName,
     sender: HeartbeatSender,
     check_args: HealthCheckArgs,

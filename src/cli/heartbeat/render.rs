@@ -18,8 +18,7 @@ use crate::heartbeat::render::{check_template, render_template};
 
 /// How long `--once` waits for the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest time to wait for heartbeats to stop changing, as a multiple of the `--quiet` duration. After this time, the
-/// output file is updated even if they are still changing.
+/// Maximum delay of an update to the output file while heartbeats keep changing, as a multiple of `--quiet`.
 const MAX_DEBOUNCE_PERIODS: u32 = 10;
 /// Delay before retrying a failed update of the output file.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -96,7 +95,8 @@ impl Args {
         target: &Path,
         shutdown: &mut ShutdownSignals,
     ) {
-        // Always run the command once: a previous process may have written the file and died before running it.
+        // Run the `--exec` command at startup even if the file is current: a previous process may have died between
+        // writing the file and running the command.
         let mut is_first = true;
         loop {
             let is_loaded = mirror.statuses().is_some();

@@ -31,7 +31,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         let on_change = |change: HeartbeatChange| async move {
             say::print_formatted(output, &(format_change(&change, output) + "\n"))?;
             if let Some(command) = command {
-                run_hook(command, &change).await;
+                run_exec_command(command, &change).await;
             }
             Ok::<_, Failure>(())
         };
@@ -54,7 +54,7 @@ fn format_change(change: &HeartbeatChange, output: Format) -> String {
 }
 
 /// Runs the `--exec` command and waits for it. A failure is printed but not retried.
-async fn run_hook(command: &str, change: &HeartbeatChange) {
+async fn run_exec_command(command: &str, change: &HeartbeatChange) {
     let status = Command::new("/bin/sh")
         .args(["-c", command])
         .env("MUSTER_HEARTBEAT_NAME", change.name.as_str())

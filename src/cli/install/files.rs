@@ -63,8 +63,8 @@ pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, Failure> {
                 path.display()
             )));
         }
-        // Replace the file even if its content matches, if it is a symlink or its permissions would lock out the
-        // services.
+        // Also replace a file with identical content if it is a symlink, or if its permissions would deny the services
+        // access.
         if !is_identical
             || existing.is_none_or(|found| !found.is_file() || found.permissions().mode() & mode != mode)
         {
@@ -81,7 +81,7 @@ pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, Failure> {
 }
 
 /// Returns the links that `systemctl enable` has created to any of the `installed` files.
-fn enablement_links(root: &Path, installed: &BTreeSet<String>) -> Vec<PathBuf> {
+fn find_wants_symlinks(root: &Path, installed: &BTreeSet<String>) -> Vec<PathBuf> {
     let entries = |directory: PathBuf| {
         fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
     };
@@ -103,7 +103,7 @@ pub(super) fn remove(root: &Path) -> Result<(), Failure> {
     let manifest = root.join(MANIFEST_PATH);
     let names = read_manifest(root)?;
     let files = names.iter().map(|name| root.join(name));
-    for path in enablement_links(root, &names).into_iter().chain(files).chain([manifest.clone()]) {
+    for path in find_wants_symlinks(root, &names).into_iter().chain(files).chain([manifest.clone()]) {
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 return Err(io_failure("remove", &path, &error));
@@ -111,7 +111,7 @@ pub(super) fn remove(root: &Path) -> Result<(), Failure> {
             _ => {}
         }
     }
-    // The directory stays if it holds a vendor's configuration.
+    // Removing the manifest's directory fails harmlessly if it still holds a vendor's configuration files.
     let _ = manifest.parent().map(fs::remove_dir);
     Ok(())
 }

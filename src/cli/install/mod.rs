@@ -1,4 +1,4 @@
-//! `muster install`: sets a machine up from the binary alone, with the files and maintainer scripts of the packages.
+//! `muster install`: installs Muster without a package, using the same files and maintainer scripts as the packages.
 
 mod files;
 
@@ -44,8 +44,8 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Checks that Muster's units are installed. If they are missing, offers to install them when on a terminal, and
-/// otherwise fails with the command to run.
+/// Checks that Muster's systemd units are installed. If they are missing, asks an interactive user whether to install
+/// them. Fails with the install command as a hint if the user declines or there is no terminal.
 pub(super) fn offer_install_if_missing() -> Result<(), Failure> {
     let has_units = |prefix| Path::new(prefix).join("systemd/system/muster-agent.service").exists();
     if ["/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib"].into_iter().any(has_units) {
@@ -82,12 +82,12 @@ fn install() -> Result<(), Failure> {
     }
     let binary = std::fs::read("/proc/self/exe")
         .map_err(|error| Failure::new(format!("cannot read the running binary: {error}")))?;
-    // The services' user must be able to enter new directories.
+    // Set the umask so that the `muster` user can enter the directories that are created.
     let previous = umask(Mode::from_bits_truncate(0o022));
     let changed = files::install(Path::new("/"), &binary);
     umask(previous);
-    // If files have changed, pass a second argument. The script then treats the call as an upgrade and restarts running
-    // services.
+    // If files have changed, pass a placeholder for the previous version. The postinst script then treats the call as
+    // an upgrade and restarts running services.
     run_maintainer_script(POSTINST, &["configure", if changed? { "earlier" } else { "" }])?;
     errln!(
         "installed /{} {}, its units and the user muster (undo: muster install --remove)",

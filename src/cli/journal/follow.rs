@@ -15,8 +15,8 @@ use crate::ids::MachineId;
 /// Maximum number of journal entries waiting to be printed. Reading from the agents pauses while the buffer is full.
 const CHANNEL_CAPACITY: usize = 256;
 
-/// Time for which a machine's journal is still read after the machine was removed from the set to follow. This catches
-/// the last log lines of a unit that has moved to another machine.
+/// Time for which a machine's journal is still read after `set_machines` drops the machine. This catches the last log
+/// lines of a unit that has moved to another machine.
 const UNFOLLOW_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Initial delay before reconnecting to an agent. The delay doubles up to `MAX_RETRY_DELAY`.
@@ -26,7 +26,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Merges the live journal streams of several machines.
 pub(in crate::cli) struct JournalFollowers {
     query: LogQuery,
-    shared: Arc<FollowState>,
+    shared: Arc<SharedFollowState>,
     tasks_by_machine: BTreeMap<MachineId, FollowTask>,
     sender: mpsc::Sender<FollowEvent>,
     receiver: mpsc::Receiver<FollowEvent>,
@@ -42,12 +42,12 @@ pub(in crate::cli) enum FollowEvent {
 }
 
 struct FollowTask {
-    /// Time at which to stop reading the machine's journal. `None` while the machine is in the set to follow.
+    /// Time at which to stop reading the machine's journal. `None` until `set_machines` drops the machine.
     stop_at: Option<Instant>,
     _task: AbortOnDropHandle<()>,
 }
 
-struct FollowState {
+struct SharedFollowState {
     agents: Mutex<AgentClient>,
     /// Journal cursor of the last entry received from each machine.
     cursors: Mutex<BTreeMap<MachineId, Option<String>>>,
@@ -69,7 +69,7 @@ impl JournalFollowers {
         let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
         // Drop the line and time limits. They apply only to past entries, which are read separately.
         let query = LogQuery { lines: None, since: None, until: None, ..query };
-        let shared = Arc::new(FollowState {
+        let shared = Arc::new(SharedFollowState {
             agents: Mutex::new(agents),
             cursors: Mutex::new(positions),
             current_boot_only: this_boot,
@@ -105,8 +105,8 @@ impl JournalFollowers {
         }
     }
 
-    /// Stops following the journal of `machine`. Returns the events already buffered from all machines, then the journal
-    /// entries of `machine` that had not been fetched yet.
+    /// Stops following the journal of `machine`. Returns the buffered events of all machines, followed by the remaining
+    /// entries of `machine`, which are fetched in one last request.
     pub async fn stop_and_drain_events(&mut self, machine: &MachineId) -> Vec<FollowEvent> {
         self.tasks_by_machine.remove(machine);
         let mut rest = Vec::new();
@@ -148,7 +148,7 @@ impl JournalFollowers {
 
 /// Follows one machine, reconnecting until the receiver is dropped or the agent rejects the query.
 async fn follow_machine(
-    shared: Arc<FollowState>,
+    shared: Arc<SharedFollowState>,
     machine: MachineId,
     query: LogQuery,
     sender: mpsc::Sender<FollowEvent>,
@@ -180,7 +180,7 @@ async fn follow_machine(
 /// Connects to a machine's agent and forwards its journal entries to `sender` until the connection ends. Sets
 /// `has_entries` if any entry arrives.
 async fn stream_entries(
-    shared: &FollowState,
+    shared: &SharedFollowState,
     machine: &MachineId,
     query: &LogQuery,
     sender: &mpsc::Sender<FollowEvent>,

@@ -53,7 +53,7 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
             last_reported = names;
         }
     };
-    let timeout_failure = || to_failure(LockSessionError::Timeout);
+    let timeout_failure = || lock_failure(LockSessionError::Timeout);
     // `--wait` also limits the wait for the store, but not below `MIN_STORE_TIMEOUT`.
     let started_at = Instant::now();
     let deadline = request.options.wait.map(|wait| started_at + wait);
@@ -75,7 +75,7 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
         }
         return Err(timeout_failure());
     };
-    let mut session = joined.map_err(to_failure)?;
+    let mut session = joined.map_err(lock_failure)?;
     let acquired = tokio::select! {
         acquired = session.acquire(deadline, report_holders) => acquired,
         () = wait_for_deadline() => Err(LockSessionError::Timeout),
@@ -85,7 +85,7 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
         Ok(token) => token,
         Err(error) => {
             let _ = timeout(RELEASE_TIMEOUT, session.release()).await;
-            return Err(to_failure(error));
+            return Err(lock_failure(error));
         }
     };
     notify::ready();
@@ -122,7 +122,7 @@ pub(in crate::cli) fn new_lock_ticket(slots: u32, value: Option<String>) -> Resu
     })
 }
 
-fn to_failure(error: LockSessionError) -> Failure {
+fn lock_failure(error: LockSessionError) -> Failure {
     Failure::with_code(
         if matches!(error, LockSessionError::Timeout) { LOCK_NOT_HELD_EXIT_STATUS } else { 1 },
         error.to_string(),
@@ -140,7 +140,7 @@ async fn run_command_under_lock(
     let mut command = Command::new(&argv[0]);
     command.args(&argv[1..]).process_group(0).kill_on_drop(true);
     command.env("MUSTER_LOCK", &request.name).env("MUSTER_FENCING_TOKEN", token.to_string());
-    // Only this process may notify systemd.
+    // Hide systemd's notification variables from the command: only this process may notify systemd.
     for variable in ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"] {
         command.env_remove(variable);
     }
@@ -184,8 +184,8 @@ async fn run_command_under_lock(
     notify::stopping();
     errln!("muster: the lock may be lost; terminating the command");
     group.signal(Signal::SIGTERM);
-    // Send SIGKILL immediately if the lock is already lost. Otherwise send it one third of the TTL before the lock can
-    // expire.
+    // Send SIGKILL immediately if the lock is already lost. Otherwise wait until only a third of the lock's TTL
+    // remains.
     let kill_at = match loss {
         LockLoss::MayExpire => session.earliest_expiry() - request.options.ttl / 3,
         LockLoss::Lost => Instant::now(),
