@@ -30,7 +30,7 @@ pub struct UnitRow {
 }
 
 impl UnitRow {
-    /// Returns the note, with the exit status or signal in place of systemd's result if the machine has reported it.
+    /// Returns the note, with systemd's result (such as `exit-code`) replaced by the exit status or signal if known.
     pub fn note_with_exit_status(&self) -> String {
         let replace_result = |state: &UnitState| {
             let rest = self.note.strip_prefix(&result_note(state))?;
@@ -85,8 +85,8 @@ pub fn unit_rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
         let is_reported =
             placed.is_some_and(|id| rows[before..].iter().any(|row| row.machine.as_ref() == Some(id)));
         let wanted = record.desired > DesiredUnitState::Inactive && !unit.is_template();
-        // Check whether the unit still lacks a row. An unplaced unit may have one from the report of its previous
-        // machine.
+        // Check whether the unit still lacks a row. An unplaced unit already has a row if its previous machine still
+        // reports it.
         let unreported = match record.options.global || placed.is_none() {
             true => rows.len() == before,
             false => !is_reported,

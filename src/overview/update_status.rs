@@ -31,7 +31,7 @@ impl fmt::Display for UpdateState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct UpdateStatus {
     pub unit: UnitName,
-    /// See [`UpdateRequest::id`](crate::model::unit::UpdateRequest::id).
+    /// Identifies the update; equal to [`UpdateRequest::id`](crate::model::unit::UpdateRequest::id).
     #[serde(skip)]
     pub id: u64,
     pub state: UpdateState,
@@ -142,7 +142,7 @@ pub fn replica_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     })
 }
 
-/// Returns the revision that a rollback returns to by default: the last healthy one if the latest update has not
+/// Returns the default target revision of a rollback: the last healthy one if the latest update has not
 /// succeeded, otherwise the one before `current`.
 pub fn rollback_revision(view: &ClusterView, unit: &UnitName, current: u64) -> u64 {
     let unfinished = UpdateStatus::of(view, unit).filter(|status| status.state != UpdateState::Done);

@@ -1,4 +1,4 @@
-//! The events of the timeline, and the causes that `why` derives from them.
+//! The events of the timeline, and the causes that `muster why` derives from them.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -27,16 +27,16 @@ pub struct TimelineEvent {
     /// Id of the machine that a moved, preempted or pending unit has left.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from_machine: Option<String>,
-    /// User who made the change; absent for changes that Muster's services make, and without access control.
+    /// User who made the change. `None` if one of Muster's services made it or access control is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// State from this event on: that of `unit` on `machine` if the event names a unit, else that of `machine`.
+    /// New state of `unit` on `machine`, or of `machine` itself if the event names no unit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<State>,
-    /// The reason that a user or the scheduler gave, or how a unit failed. `text` includes it.
+    /// Reason given by a user or the scheduler, or the cause of a unit's failure. It is also part of `text`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// One line for people, without the time and the user.
+    /// Human-readable one-line description, without the time and the user.
     pub text: String,
 }
 
@@ -88,7 +88,7 @@ pub enum EventKind {
     LeaderElected,
     MemberChanged,
     AccessChanged,
-    /// A change of another record below `/muster`, such as a budget.
+    /// A change of a record below `/muster` that has no event kind of its own, such as a budget.
     RecordChanged,
     /// The journal lacks the changes at this point.
     Gap,
@@ -150,13 +150,13 @@ pub struct Timeline {
     pub journal_since: Option<Timestamp>,
     /// Store index up to which the journal was read. Pass it to `TimelineFeed::new` to continue.
     pub index: u64,
-    /// Journal position up to which the journal was read. Unlike `index`, it also orders elections, which have no
-    /// index.
+    /// Position up to which the journal was read. It is more precise than `index`, because leader elections do not
+    /// advance the store index.
     #[serde(skip)]
     pub position: JournalPosition,
 }
 
-/// The unit or machine that `why` explains.
+/// The unit or machine that `muster why` explains.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Subject {
@@ -178,7 +178,7 @@ pub struct Explanation {
     pub summary: String,
     /// The direct cause first, then the cause of that, and so on.
     pub causes: Vec<Cause>,
-    /// Limits of the answer, such as a gap in the journal.
+    /// Caveats to show with the explanation, such as a gap in the journal.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
@@ -191,6 +191,6 @@ pub struct Cause {
     pub kind: EventKind,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// A clause in plain words, without the time, that names the user if there is one.
+    /// Human-readable description of the cause, with the requesting user if known and without the time.
     pub text: String,
 }

@@ -10,7 +10,7 @@ use crate::model::journal::split_instance;
 const MAX_CAUSES: usize = 8;
 
 /// Events by which a user or an update makes a unit start.
-const START_REQUESTS: [EventKind; 6] =
+const START_REQUEST_EVENTS: [EventKind; 6] =
     [UnitSubmitted, UnitChanged, StartRequested, RestartRequested, UpdateFailed, UpdateRolledBack];
 
 const PLACEMENT_EVENTS: [EventKind; 4] = [UnitPlaced, UnitMoved, UnitPending, UnitPreempted];
@@ -18,26 +18,27 @@ const PLACEMENT_EVENTS: [EventKind; 4] = [UnitPlaced, UnitMoved, UnitPending, Un
 const UNIT_STATE_EVENTS: [EventKind; 6] =
     [UnitStarting, UnitStarted, UnitStopped, UnitFinished, UnitFailed, UnitLost];
 
-const REBOOT_STEPS: [EventKind; 6] =
+const REBOOT_EVENTS: [EventKind; 6] =
     [RebootRequested, RebootProgress, RebootStarted, RebootStuck, RebootDone, RebootCancelled];
 
 const CORDON_AND_DRAIN_EVENTS: [EventKind; 3] = [MachineCordoned, MachineDrained, MachineUncordoned];
 
-/// A subject's state, with the position of the event that began it.
+/// The current state of a unit or machine, with the position of the event that led to that state.
 struct PresentState {
     at: usize,
     state: State,
     summary: String,
-    /// Positions of the first causes; the chain continues from the last one.
+    /// Positions of the events that directly caused the state. Earlier causes are traced back from the last of them.
     causes: Vec<usize>,
 }
 
-/// Explains `subject`, which people know as `name`. `events` are those of the subject and its machines, oldest first.
+/// Explains the current state of a unit or machine, whose display name is `name`. `events` holds the events of
+/// `subject` and of the machines related to it, oldest first.
 pub(super) fn explain(subject: &Subject, name: &str, events: &[TimelineEvent]) -> Explanation {
     let mut history = EventHistory { events, unit: "" };
     let present = match subject {
         Subject::Unit(unit) => {
-            let instances = history.instances_of(unit);
+            let instances = history.instance_states(unit);
             let worst = instances.iter().max_by_key(|(_, present)| (urgency(present.state), present.at));
             history.unit = worst.map_or(unit, |(instance, _)| instance);
             history.unit_state().map(|present| with_instance_counts(present, &instances))
@@ -65,7 +66,7 @@ pub(super) fn explain(subject: &Subject, name: &str, events: &[TimelineEvent]) -
             (Some(state), Some(events[at].time), summary);
         explanation.causes = causes.iter().map(|at| cause_from(&events[*at])).collect();
         explanation.notes.extend(history.describe_pending_request(at));
-        // A unit with a broken file fails again after each move, so the chain may omit the file change. Add it.
+        // Mention the last change of a failed unit's file. Repeated failures and moves can hide it from the causes.
         if state == State::Failed
             && let Some(change) = history.last_of_unit(at, &[UnitChanged])
             && !causes.contains(&change)
@@ -84,7 +85,7 @@ fn cause_from(event: &TimelineEvent) -> Cause {
     Cause { index, time, kind, user: event.user.clone(), text: format!("{}{by}", event.text) }
 }
 
-/// Ranks the states of a unit on several machines or of a template's instances. The highest rank is explained.
+/// Ranks unit states by how much attention they need. Of several instances or machines, the top-ranked is explained.
 fn urgency(state: State) -> u8 {
     match state {
         State::Failed => 5,
@@ -108,12 +109,12 @@ fn with_instance_counts(mut present: PresentState, instances: &[(&str, PresentSt
 #[derive(Clone, Copy)]
 struct EventHistory<'a> {
     events: &'a [TimelineEvent],
-    /// Empty if a machine is explained.
+    /// Name of the unit to explain; empty if the subject is a machine.
     unit: &'a str,
 }
 
 impl<'a> EventHistory<'a> {
-    fn last(&self, before: usize, matches: impl Fn(&TimelineEvent) -> bool) -> Option<usize> {
+    fn last_matching(&self, before: usize, matches: impl Fn(&TimelineEvent) -> bool) -> Option<usize> {
         self.events[..before].iter().rposition(matches)
     }
 
@@ -123,27 +124,27 @@ impl<'a> EventHistory<'a> {
     }
 
     fn last_of_unit(&self, before: usize, kinds: &[EventKind]) -> Option<usize> {
-        self.last(before, |event| kinds.contains(&event.kind) && self.concerns_unit(event))
+        self.last_matching(before, |event| kinds.contains(&event.kind) && self.concerns_unit(event))
     }
 
     fn last_of_unit_on(&self, before: usize, machine: Option<&str>, kinds: &[EventKind]) -> Option<usize> {
-        self.last(before, |event| {
+        self.last_matching(before, |event| {
             kinds.contains(&event.kind) && self.concerns_unit(event) && event.machine.as_deref() == machine
         })
     }
 
     fn last_of_machine(&self, before: usize, id: Option<&str>, kinds: &[EventKind]) -> Option<usize> {
-        self.last(before, |event| {
+        self.last_matching(before, |event| {
             kinds.contains(&event.kind) && id.is_some() && event.machine.as_deref() == id
         })
     }
 
-    fn is(&self, at: usize, kinds: &[EventKind]) -> bool {
+    fn has_kind(&self, at: usize, kinds: &[EventKind]) -> bool {
         kinds.contains(&self.events[at].kind)
     }
 
     /// Returns the states of a template's instances, without those that a scale-down or an update has stopped.
-    fn instances_of(&self, template: &str) -> Vec<(&'a str, PresentState)> {
+    fn instance_states(&self, template: &str) -> Vec<(&'a str, PresentState)> {
         let units = self.events.iter().filter_map(|event| event.unit.as_deref());
         let mut names: Vec<&str> = units.filter(|unit| is_template_of(template, unit)).collect();
         names.sort_unstable();
@@ -156,12 +157,12 @@ impl<'a> EventHistory<'a> {
         instances
     }
 
-    /// Returns the state report that determines the unit's state: the latest from the unit's machine or, for a global
-    /// unit, the most urgent of each machine's latest.
-    fn deciding_report(&self, placement: Option<usize>) -> Option<usize> {
+    /// Returns the position of the latest state report from the unit's machine. For a unit without one machine, such as
+    /// a global unit, takes the latest report of each machine and picks the most urgent.
+    fn current_state_report(&self, placement: Option<usize>) -> Option<usize> {
         if let Some(machine) = placement.and_then(|at| self.events[at].machine.as_deref()) {
             // Ignore a stop or loss that precedes the current placement on this machine.
-            let is_current = |at: &usize| Some(*at) > placement || !self.is(*at, &[UnitStopped, UnitLost]);
+            let is_current = |at: &usize| Some(*at) > placement || !self.has_kind(*at, &[UnitStopped, UnitLost]);
             return self
                 .last_of_unit_on(self.events.len(), Some(machine), &UNIT_STATE_EVENTS)
                 .filter(is_current);
@@ -179,22 +180,22 @@ impl<'a> EventHistory<'a> {
             Some(PresentState { at, state, summary: format!("{unit} {what}"), causes: vec![at] })
         };
         let request = self.last_of_unit(end, &[UnitSubmitted, StartRequested, StopRequested, UnitRemoved]);
-        if let Some(at) = request.filter(|at| self.is(*at, &[UnitRemoved])) {
+        if let Some(at) = request.filter(|at| self.has_kind(*at, &[UnitRemoved])) {
             return own_cause(at, State::Removed, "does not exist");
         }
         let placement = self.last_of_unit(end, &PLACEMENT_EVENTS);
-        let report = self.deciding_report(placement);
-        if let Some(at) = placement.filter(|at| self.is(*at, &[UnitPending, UnitPreempted])) {
-            if let Some(stop) = request.filter(|stop| *stop > at && self.is(*stop, &[StopRequested])) {
+        let report = self.current_state_report(placement);
+        if let Some(at) = placement.filter(|at| self.has_kind(*at, &[UnitPending, UnitPreempted])) {
+            if let Some(stop) = request.filter(|stop| *stop > at && self.has_kind(*stop, &[StopRequested])) {
                 return own_cause(stop, State::Stopped, "is stopped");
             }
-            // A global unit that has found a machine starts without a new placement.
-            if !report.is_some_and(|report| report > at && self.is(report, &[UnitStarted, UnitFinished])) {
+            // A later start ends the pending state, because a global unit starts without a new placement event.
+            if !report.is_some_and(|report| report > at && self.has_kind(report, &[UnitStarted, UnitFinished])) {
                 return own_cause(at, State::Pending, "is pending");
             }
         }
         let Some(at) = report else {
-            let is_wanted = request.is_some_and(|at| self.is(at, &[StartRequested]));
+            let is_wanted = request.is_some_and(|at| self.has_kind(at, &[StartRequested]));
             return match is_wanted {
                 true => own_cause(placement.max(request)?, State::Pending, "is waiting to start"),
                 false => own_cause(request.or(placement)?, State::Stopped, "is not started"),
@@ -204,7 +205,7 @@ impl<'a> EventHistory<'a> {
         let (state, host) = (event.state?, host_of(event));
         let heartbeat = self.last_of_unit_on(end, event.machine.as_deref(), &[HeartbeatUp, HeartbeatLost]);
         if let Some(lost) =
-            heartbeat.filter(|it| *it > at && self.is(*it, &[HeartbeatLost]) && state == State::Running)
+            heartbeat.filter(|it| *it > at && self.has_kind(*it, &[HeartbeatLost]) && state == State::Running)
         {
             return own_cause(lost, state, &format!("runs on {host} without a heartbeat"));
         }
@@ -218,7 +219,7 @@ impl<'a> EventHistory<'a> {
         };
         let mut causes = self.causes_of(at);
         // The rollback event comes after the replicas have restarted, so look for it among later events.
-        if causes.first().is_some_and(|cause| self.is(*cause, &[UpdateFailed]))
+        if causes.first().is_some_and(|cause| self.has_kind(*cause, &[UpdateFailed]))
             && let Some(rollback) = self.last_of_unit(end, &[UpdateRolledBack]).filter(|it| *it > at)
         {
             causes.insert(0, rollback);
@@ -226,21 +227,21 @@ impl<'a> EventHistory<'a> {
         Some(PresentState { at, state, summary, causes })
     }
 
-    /// Describes a later start or stop request that the state at position `at` does not reflect yet.
+    /// Describes a start or stop request that came after the event at position `at` and has not taken effect yet.
     fn describe_pending_request(&self, at: usize) -> Option<String> {
         let request =
             self.last_of_unit(self.events.len(), &[StartRequested, StopRequested]).filter(|it| *it > at)?;
         let is_running = self.events[at].state == Some(State::Running);
-        (is_running == self.is(request, &[StopRequested]))
+        (is_running == self.has_kind(request, &[StopRequested]))
             .then(|| format!("since then, {}", cause_from(&self.events[request]).text))
     }
 
     fn machine_state(&self, id: &str, name: &str) -> Option<PresentState> {
         let last = |kinds: &[EventKind]| self.last_of_machine(self.events.len(), Some(id), kinds);
         let presence = last(&[MachineUp, MachineLost, AgentStopped]);
-        let reboot = last(&REBOOT_STEPS);
-        let ongoing_reboot = reboot.filter(|at| !self.is(*at, &[RebootDone, RebootCancelled]));
-        let restriction = last(&CORDON_AND_DRAIN_EVENTS).filter(|at| !self.is(*at, &[MachineUncordoned]));
+        let reboot = last(&REBOOT_EVENTS);
+        let ongoing_reboot = reboot.filter(|at| !self.has_kind(*at, &[RebootDone, RebootCancelled]));
+        let restriction = last(&CORDON_AND_DRAIN_EVENTS).filter(|at| !self.has_kind(*at, &[MachineUncordoned]));
         let kind = |at: Option<usize>| at.map(|at| self.events[at].kind);
         let has_shut_down = last(&[RebootStarted]) > last(&[RebootDone, RebootCancelled]);
         let (at, state, what) = match (kind(presence), kind(ongoing_reboot), kind(restriction)) {
@@ -256,7 +257,8 @@ impl<'a> EventHistory<'a> {
         Some(PresentState { at, state, summary: format!("{name} {what}"), causes: vec![at] })
     }
 
-    /// Returns the direct causes of the event at `at`. All precede it, and the chain continues from the last one.
+    /// Returns the positions of the earlier events that directly caused the event at position `at`. The caller traces
+    /// further causes from the last position returned.
     fn causes_of(&self, at: usize) -> Vec<usize> {
         let event = &self.events[at];
         let machine = event.machine.as_deref();
@@ -296,28 +298,28 @@ impl<'a> EventHistory<'a> {
             RebootStuck | RebootDone => self.last_of_machine(at, machine, &[RebootStarted]),
             RebootStarted | RebootProgress => self
                 .last_of_machine(at, machine, &[RebootRequested, RebootDone, RebootCancelled])
-                .filter(|it| self.is(*it, &[RebootRequested])),
+                .filter(|it| self.has_kind(*it, &[RebootRequested])),
             _ => None,
         };
         cause.into_iter().collect()
     }
 
-    /// Returns the event that caused the unit to start, for the state report at position `at`.
+    /// Returns the position of the event that caused the unit start reported at position `at`.
     fn cause_of_start(&self, at: usize) -> Option<usize> {
         let machine = self.events[at].machine.as_deref();
         let placed = self.last_of_unit_on(at, machine, &[UnitPlaced, UnitMoved]);
-        let requested = self.last_of_unit(at, &START_REQUESTS);
+        let requested = self.last_of_unit(at, &START_REQUEST_EVENTS);
         let booted = self.last_of_machine(at, machine, &[MachineUp]);
         let broke = self.last_of_unit_on(at, machine, &[UnitFailed, HeartbeatLost]);
-        let broke = broke.filter(|_| !self.is(at, &[UnitFailed]));
+        let broke = broke.filter(|_| !self.has_kind(at, &[UnitFailed]));
         let cause = placed.max(requested).max(booted).max(broke)?;
         // If the unit has already started once since the cause, that cause does not explain this restart.
         let is_answered =
-            self.is(at, &[UnitStarted]) && self.last_of_unit_on(at, machine, &[UnitStarted]) > Some(cause);
+            self.has_kind(at, &[UnitStarted]) && self.last_of_unit_on(at, machine, &[UnitStarted]) > Some(cause);
         (!is_answered).then_some(cause)
     }
 
-    /// Follows the reason that the scheduler stored with a placement.
+    /// Returns the events that caused the placement event at position `at`, based on the scheduler's stated reason.
     fn causes_of_placement(&self, at: usize) -> Vec<usize> {
         let event = &self.events[at];
         let reason = event.reason.as_deref().unwrap_or_default();
@@ -336,9 +338,9 @@ impl<'a> EventHistory<'a> {
         };
         let mut causes = Vec::new();
         let earlier = self.last_of_unit(at, &[UnitPending, UnitPreempted, UnitPlaced, UnitMoved]);
-        let waited = earlier.filter(|it| self.is(*it, &[UnitPending, UnitPreempted]));
+        let waited = earlier.filter(|it| self.has_kind(*it, &[UnitPending, UnitPreempted]));
         if event.kind == UnitPending && says(&["cordoned", "drained"]) {
-            causes = self.restrictions_named_in(at, reason);
+            causes = self.cordons_and_drains_named_in(at, reason);
             causes.retain(|cause| Some(*cause) != evicted);
         } else if waited.is_some() {
             let freed = self.last_of_machine(
@@ -348,13 +350,13 @@ impl<'a> EventHistory<'a> {
             );
             causes.extend(freed.filter(|it| Some(*it) > waited));
         }
-        let requested = self.last_of_unit(at, &START_REQUESTS).filter(|it| Some(*it) > earlier);
+        let requested = self.last_of_unit(at, &START_REQUEST_EVENTS).filter(|it| Some(*it) > earlier);
         causes.extend(evicted.or(requested.max(waited)));
         causes
     }
 
-    /// Returns the cordons and drains that were in force at `at` on the machines that `reason` names.
-    fn restrictions_named_in(&self, at: usize, reason: &str) -> Vec<usize> {
+    /// Returns the cordon and drain events still in effect at position `at`, for the machines mentioned in `reason`.
+    fn cordons_and_drains_named_in(&self, at: usize, reason: &str) -> Vec<usize> {
         let is_named =
             |event: &TimelineEvent| reason.split([' ', ',', ';', '(']).any(|word| word == host_of(event));
         let changes = self.events[..at].iter().enumerate();
@@ -362,7 +364,7 @@ impl<'a> EventHistory<'a> {
             changes.filter(|(_, event)| CORDON_AND_DRAIN_EVENTS.contains(&event.kind) && is_named(event));
         let newest: BTreeMap<_, _> = changes.map(|(at, event)| (&event.machine, at)).collect();
         let mut causes: Vec<usize> =
-            newest.into_values().filter(|it| !self.is(*it, &[MachineUncordoned])).collect();
+            newest.into_values().filter(|it| !self.has_kind(*it, &[MachineUncordoned])).collect();
         causes.sort_unstable_by(|a, b| b.cmp(a));
         causes
     }

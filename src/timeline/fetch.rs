@@ -19,23 +19,23 @@ use crate::model::tree::DirectoryTree;
 use crate::model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR};
 
 /// Maximum number of journal entries that one timeline is made from.
-const MAX_ENTRIES: usize = 5 * MAX_EVENTS;
+const MAX_JOURNAL_ENTRIES: usize = 5 * MAX_EVENTS;
 
-/// Number of newest entries that `why` reads about a unit, and about machines.
-const MAX_ENTRIES_FOR_WHY: usize = 5000;
+/// Maximum number of journal entries per query when `muster why` explains a unit or machine.
+const MAX_EXPLANATION_ENTRIES: usize = 5000;
 
-/// Maximum number of machines whose events `why` reads for one unit.
-const MAX_MACHINES_FOR_WHY: usize = 32;
+/// Maximum number of machines whose events `muster why` reads for one unit.
+const MAX_EXPLANATION_MACHINES: usize = 32;
 
 /// Maximum number of host names to look up one by one. For more, all machines are listed in one request.
 const MAX_HOSTNAME_LOOKUPS: usize = 32;
 
-/// Directories of the present records that `why` compares with the journal.
+/// Store directories whose current records `muster why` reads to fill in what the journal lacks.
 const RECORD_DIRS: [&str; 4] = [UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR];
 
 const LONG_POLL_SECONDS: u64 = 30;
 
-/// Delay before the next long poll after one that returned no entry, which happens while a node shuts down.
+/// Delay after a long poll that returned no entries. It prevents a busy loop while a store node shuts down.
 const EMPTY_POLL_DELAY: Duration = Duration::from_millis(100);
 
 impl TimelineQuery {
@@ -74,7 +74,7 @@ impl TimelineQuery {
 /// Returns the newest events that `query` selects.
 pub async fn fetch(client: &Client, query: &TimelineQuery) -> Result<Timeline, JournalError> {
     let limit = query.limit.unwrap_or(MAX_EVENTS).min(MAX_EVENTS);
-    // Many entries yield no event.
+    // Request more entries than `limit`, because many journal entries yield no event.
     let page_limit = (limit * 4 + 16).min(MAX_PAGE_ENTRIES);
     let mut request = JournalQuery { newest_first: true, limit: page_limit, ..query.to_journal_query() };
     let mut page = client.read_journal(&request).await?;
@@ -84,7 +84,7 @@ pub async fn fetch(client: &Client, query: &TimelineQuery) -> Result<Timeline, J
         found += query.events_of(&mut Interpreter::default(), &page.entries).len();
         entries.append(&mut page.entries);
         match page.next {
-            Some(next) if found <= limit && entries.len() < MAX_ENTRIES => request.continue_from(next),
+            Some(next) if found <= limit && entries.len() < MAX_JOURNAL_ENTRIES => request.continue_from(next),
             next => break next.is_some(),
         }
         page = client.read_journal(&request).await?;
@@ -104,7 +104,7 @@ pub async fn fetch(client: &Client, query: &TimelineQuery) -> Result<Timeline, J
     })
 }
 
-/// Follows the timeline.
+/// Delivers new timeline events by long-polling the store's journal.
 #[derive(Debug)]
 pub struct TimelineFeed {
     client: Client,
@@ -119,12 +119,12 @@ impl TimelineFeed {
         Self::after(client, query, JournalPosition { index: after_index, term: u64::MAX })
     }
 
-    /// Like [`Self::new`], from [`Timeline::position`].
+    /// Like [`Self::new`], but starts after a journal position, such as [`Timeline::position`].
     pub fn after(client: Client, query: TimelineQuery, position: JournalPosition) -> Self {
         Self { client, query, position, interpreter: Interpreter::default() }
     }
 
-    /// Waits for at least one event. After an error or a cancellation, the next call continues without a loss.
+    /// Waits for at least one event. No event is lost if the call fails or its future is dropped.
     pub async fn next(&mut self) -> Result<Vec<TimelineEvent>, JournalError> {
         loop {
             let (after, wait_seconds) = (Some(self.position), LONG_POLL_SECONDS);
@@ -147,11 +147,11 @@ fn machines_in(events: &[TimelineEvent]) -> impl DoubleEndedIterator<Item = &Str
     events.iter().flat_map(|event| event.machine.iter().chain(&event.from_machine))
 }
 
-fn hostname_in(info: &str) -> Option<String> {
+fn parse_hostname(info: &str) -> Option<String> {
     serde_json::from_str::<Value>(info).ok()?["hostname"].as_str().map(String::from)
 }
 
-/// Reads a directory; empty if the user may not read it, as the journal then hides its changes too.
+/// Reads a store directory. Returns an empty tree if access is denied, just as the journal hides denied keys.
 async fn read_if_allowed(client: &Client, directory: &str) -> Result<DirectoryTree, ClientError> {
     match client.read_tree(directory).await {
         Err(error) if error.is_denied() => Ok(DirectoryTree::default()),
@@ -173,7 +173,7 @@ async fn look_up_hostnames(
     if unknown.len() > MAX_HOSTNAME_LOOKUPS {
         for (key, file) in read_if_allowed(client, MACHINES_DIR).await?.files {
             if let Some(ClusterKey::MachineInfo(id)) = ClusterKey::parse(&key) {
-                names.extend(hostname_in(&file.value).map(|name| (id.to_string(), name)));
+                names.extend(parse_hostname(&file.value).map(|name| (id.to_string(), name)));
             }
         }
         unknown.retain(|id| !names.contains_key(*id));
@@ -184,19 +184,19 @@ async fn look_up_hostnames(
     Ok(())
 }
 
-/// Returns a machine's host name from its presence key or, if it is absent, from the journal.
+/// Returns a machine's host name from its info record or, if the machine is offline, from the journal.
 async fn read_hostname(client: &Client, id: &str) -> Result<Option<String>, JournalError> {
     let key = format!("{MACHINES_DIR}/{id}/info");
-    // A local read, so that the timeline also works during an outage.
+    // Read without a quorum, so that the timeline also works while the store has no leader.
     match client.get(&key, &GetOptions { quorum: Some(false), ..GetOptions::default() }).await {
-        Ok(response) => return Ok(response.node.value.as_deref().and_then(hostname_in)),
+        Ok(response) => return Ok(response.node.value.as_deref().and_then(parse_hostname)),
         Err(error) if error.is_denied() => return Ok(None),
         Err(ClientError::Api(_)) => {}
         Err(error) => return Err(error.into()),
     }
     let query = JournalQuery { newest_first: true, limit: 3, ..JournalQuery::for_key(&key, false) };
     Ok(client.read_journal(&query).await?.entries.iter().find_map(|entry| match &entry.change {
-        JournalChange::Key(change) => hostname_in(change.value.as_ref()?),
+        JournalChange::Key(change) => parse_hostname(change.value.as_ref()?),
         _ => None,
     }))
 }
@@ -206,7 +206,7 @@ pub async fn why(client: &Client, subject: &Subject) -> Result<Explanation, Jour
     let read = |topics: Vec<String>| async move {
         let selector = JournalSelector::Topics(topics);
         let query =
-            JournalQuery { newest_first: true, limit: MAX_ENTRIES_FOR_WHY, ..JournalQuery::new(selector) };
+            JournalQuery { newest_first: true, limit: MAX_EXPLANATION_ENTRIES, ..JournalQuery::new(selector) };
         client.read_journal_pages(&query).await
     };
     let mut topics = match subject {
@@ -247,7 +247,7 @@ pub async fn why(client: &Client, subject: &Subject) -> Result<Explanation, Jour
     Ok(explanation)
 }
 
-/// Returns the machines that a unit was on most recently, and those that the reasons of its placements name.
+/// Returns the machines that recently hosted a unit, and those that the scheduler mentioned when it could not place it.
 fn related_machines(known: &Interpreter, entries: &[JournalEntry]) -> BTreeSet<String> {
     let mut trial = Interpreter::default();
     let events: Vec<_> = entries.iter().flat_map(|entry| trial.events_of(entry)).collect();
@@ -256,7 +256,7 @@ fn related_machines(known: &Interpreter, entries: &[JournalEntry]) -> BTreeSet<S
     let named = known.hostnames.iter().filter(|(_, name)| words.contains(name.as_str())).map(|(id, _)| id);
     let mut machines = BTreeSet::new();
     for id in named.chain(machines_in(&events).rev()) {
-        if machines.len() < MAX_MACHINES_FOR_WHY {
+        if machines.len() < MAX_EXPLANATION_MACHINES {
             machines.insert(id.clone());
         }
     }
@@ -277,26 +277,26 @@ async fn read_present_records(client: &Client) -> Result<Vec<JournalEntry>, Jour
     Ok(entries.collect())
 }
 
-fn change_of(entry: &JournalEntry) -> Option<&JournalKeyChange> {
+fn key_change_of(entry: &JournalEntry) -> Option<&JournalKeyChange> {
     if let JournalChange::Key(change) = &entry.change { Some(change) } else { None }
 }
 
-/// Adds the present records of `topics` whose keys do not occur in `entries`, because they have not changed since the
-/// journal began. Then sorts `entries`.
+/// Adds to `entries` those `records` that belong to `topics` but have no journal entry, then sorts `entries`. A record
+/// has no entry if it has not changed since the journal began.
 fn add_records_missing_from_journal(
     entries: &mut Vec<JournalEntry>,
     records: &[JournalEntry],
     topics: &[String],
     journal_since: Option<Timestamp>,
 ) {
-    let recorded: BTreeSet<&str> = entries.iter().filter_map(change_of).map(|it| it.key.as_str()).collect();
+    let recorded: BTreeSet<&str> = entries.iter().filter_map(key_change_of).map(|it| it.key.as_str()).collect();
     let is_missing = |change: &JournalKeyChange| {
         !recorded.contains(change.key.as_str())
             && topics_of_key(&change.key, [b"", b""]).iter().any(|topic| topics.contains(topic))
     };
     let mut missing: Vec<JournalEntry> =
-        records.iter().filter(|record| change_of(record).is_some_and(is_missing)).cloned().collect();
-    // A record without a timestamp gets that of the next newer record, which is an upper bound.
+        records.iter().filter(|record| key_change_of(record).is_some_and(is_missing)).cloned().collect();
+    // A record without a timestamp takes the timestamp of the next newer record, as an upper bound.
     missing.sort_by_key(|record| record.index);
     let mut later = journal_since.unwrap_or_else(crate::clock::wall_time);
     for record in missing.iter_mut().rev() {
@@ -309,13 +309,13 @@ fn add_records_missing_from_journal(
 }
 
 /// Inserts synthetic entries for changes that were lost in the journal's last gap, found by comparing `records` with
-/// the entries before the gap. Otherwise `why` would report an outdated state. `entries` must be sorted, oldest first.
+/// the entries before the gap. Without them, an explanation could be outdated. `entries` must be sorted, oldest first.
 pub(super) fn add_changes_missed_in_gaps(entries: &mut Vec<JournalEntry>, records: &[JournalEntry]) {
     let is_gap = |entry: &JournalEntry| matches!(entry.change, JournalChange::Gap { .. });
     let Some(gap) = entries.iter().rposition(is_gap) else { return };
     let mut last_values: BTreeMap<&str, Option<&String>> = BTreeMap::new();
     for (position, entry) in entries.iter().enumerate() {
-        let Some(change) = change_of(entry) else { continue };
+        let Some(change) = key_change_of(entry) else { continue };
         let removed = change.removed.iter().map(|key| (key, None));
         for (key, value) in removed.chain([(&change.key, change.value.as_ref())]) {
             if position < gap && !change.withheld {
@@ -326,18 +326,18 @@ pub(super) fn add_changes_missed_in_gaps(entries: &mut Vec<JournalEntry>, record
         }
     }
     let present: BTreeMap<&str, &JournalEntry> =
-        records.iter().filter_map(|record| Some((change_of(record)?.key.as_str(), record))).collect();
+        records.iter().filter_map(|record| Some((key_change_of(record)?.key.as_str(), record))).collect();
     // Skip directories without records: they may only look empty because the user cannot read them.
     let listed: Vec<&str> =
         RECORD_DIRS.into_iter().filter(|dir| present.keys().any(|key| key.starts_with(*dir))).collect();
     let mut missed = Vec::new();
     for (key, old) in last_values {
         let record = present.get(key).copied();
-        let new = record.and_then(change_of).and_then(|change| change.value.as_ref());
+        let new = record.and_then(key_change_of).and_then(|change| change.value.as_ref());
         if new == old || !listed.iter().any(|dir| key.starts_with(*dir)) {
             continue;
         }
-        // A machine's info disappears with its presence directory.
+        // Report a missing info record as the deletion of the machine's directory, which is how machines go offline.
         let (key, dir) = match ClusterKey::parse(key) {
             Some(ClusterKey::MachineInfo(id)) if new.is_none() => (format!("{MACHINES_DIR}/{id}"), true),
             _ => (key.to_string(), false),

@@ -3,7 +3,7 @@
 //! - `event` defines the events, queries and explanations.
 //! - `interpret` turns changes of Muster's keys into events. It is pure.
 //! - `explain` follows events back from a present state to its causes. It is pure.
-//! - `fetch` reads and follows the journal with a client's own rights.
+//! - `fetch` reads and follows the journal, limited to the keys that the client may read.
 //! - `past_value` finds the value that a key had at an earlier time.
 
 mod event;

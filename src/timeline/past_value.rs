@@ -19,7 +19,7 @@ pub enum PointInTime {
 pub enum PastValue {
     Missing,
     Directory,
-    /// `created_index` is 0 if it is unknown.
+    /// The key held a value. `created_index` is 0 if it is unknown.
     Value {
         value: String,
         created_index: u64,
@@ -30,7 +30,7 @@ pub enum PastValue {
 /// Returns what `key` held at `point`.
 ///
 /// # Errors
-/// `NoJournal` if the journal cannot tell exactly.
+/// Fails with `NoJournal` if the journal lacks the entries needed to determine the value.
 pub async fn read_past_value(
     client: &Client,
     key: &str,
@@ -49,7 +49,7 @@ pub async fn read_past_value(
         }
         Err(error) => return Err(error.into()),
     };
-    // Include keys below `key`: writing one creates its parent directories without journal entries for them.
+    // Also query the keys below `key`. Writing such a key can create `key` as a directory without a journal entry.
     let mut later = JournalQuery { limit: 1, ..JournalQuery::for_key(key, true) };
     let mut earlier = JournalQuery { newest_first: true, ..later.clone() };
     match point {
@@ -71,11 +71,12 @@ pub async fn read_past_value(
         }
         _ => point,
     };
-    decide(key, point, earlier.entries.first(), &later, present).map_err(JournalError::NoJournal)
+    value_from_adjacent_entries(key, point, earlier.entries.first(), &later, present).map_err(JournalError::NoJournal)
 }
 
 /// Returns the store index of the first change of any key since `time`; `None` if a journal gap comes first or access
-/// is denied. Gaps have no start time, so only such a change proves that `time` is not inside a later gap.
+/// is denied. The journal does not record when a gap began, so `time` is known to precede a gap only if a recorded
+/// change lies between the two.
 async fn first_change_since(client: &Client, time: Timestamp) -> Result<Option<u64>, JournalError> {
     let query = JournalQuery { since: Some(time), limit: 1, ..JournalQuery::for_key("/", true) };
     let page = match client.read_journal_pages(&query).await {
@@ -85,13 +86,14 @@ async fn first_change_since(client: &Client, time: Timestamp) -> Result<Option<u
     Ok(page.entries.first().filter(|it| matches!(it.change, JournalChange::Key(_))).map(|it| it.index))
 }
 
-fn depth(key: &str) -> usize {
+fn key_depth(key: &str) -> usize {
     key.split('/').filter(|name| !name.is_empty()).count()
 }
 
-/// Determines the value of `key` at `point` from the last entry up to `point`, the first entry after it (in `later`),
-/// and the present value. The entries concern `key`, a key below it, or the removal of a directory above it.
-fn decide(
+/// Determines the value that `key` had at `point`. `earlier` is the last journal entry up to `point`, `later` starts
+/// with the first entry after it, and `present` is the current value. Each entry changes `key` or a key below it, or
+/// removes a parent directory.
+fn value_from_adjacent_entries(
     key: &str,
     point: PointInTime,
     earlier: Option<&JournalEntry>,
@@ -110,7 +112,7 @@ fn decide(
             return Err(format!("the journal reaches back only to {begin:.0}"));
         }
         (PointInTime::Time(_), None) if begins_after > 0 => return Err("the journal is still empty".into()),
-        _ if depth(key) == 0 => return Ok(PastValue::Directory),
+        _ if key_depth(key) == 0 => return Ok(PastValue::Directory),
         _ => {}
     }
     let next = later.entries.first().map(|entry| &entry.change);
@@ -123,8 +125,8 @@ fn decide(
     let withheld = || Err("the journal left this value out, because it is secret or too large".into());
     if let Some(JournalEntry { index, change: JournalChange::Key(change), .. }) = earlier {
         match &change.value {
-            _ if depth(&change.key) > depth(key) => return Ok(PastValue::Directory),
-            // The query skips hidden keys, and one of them may have created the directory again.
+            _ if key_depth(&change.key) > key_depth(key) => return Ok(PastValue::Directory),
+            // The directory was removed but exists now. A hidden key, which the query skips, may have recreated it.
             _ if change.is_removal() && next.is_none() && present == PastValue::Directory => {}
             _ if change.is_removal() => return Ok(PastValue::Missing),
             _ if change.dir => return Ok(PastValue::Directory),
@@ -137,12 +139,12 @@ fn decide(
     }
     match next {
         None => Ok(present),
-        Some(JournalChange::Key(change)) if depth(&change.key) > depth(key) => match change.prev_index {
+        Some(JournalChange::Key(change)) if key_depth(&change.key) > key_depth(key) => match change.prev_index {
             Some(_) => Ok(PastValue::Directory),
             None if earlier.is_none() && begins_after == 0 => Ok(PastValue::Missing),
             None => Err("the journal cannot tell whether this directory existed then".into()),
         },
-        Some(JournalChange::Key(change)) if depth(&change.key) < depth(key) => {
+        Some(JournalChange::Key(change)) if key_depth(&change.key) < key_depth(key) => {
             Err("the key was written before the journal began, and removed with its directory".into())
         }
         Some(JournalChange::Key(change)) => match (change.prev_index, &change.prev_value) {

@@ -12,10 +12,10 @@ use crate::clock::wall_time;
 use crate::model::journal::{JournalChange, JournalEntry, JournalQuery};
 use crate::timeline::{PastValue, PointInTime, read_past_value};
 
-const MAX_CHANGES: u64 = 100_000;
+const MAX_LISTED_CHANGES: u64 = 100_000;
 
 /// etcd's error code for a missing key.
-const KEY_NOT_FOUND: u32 = 100;
+const KEY_NOT_FOUND_ERROR_CODE: u32 = 100;
 
 /// List the past changes of a key, with time, user and value
 #[derive(clap::Args, Debug)]
@@ -33,11 +33,11 @@ pub(super) struct KeyHistoryArgs {
 
     /// Show the last N changes
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1000)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_CHANGES))]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_LISTED_CHANGES))]
     lines: u64,
 }
 
-fn report(output: &KvOutput, error: JournalError) -> Failure {
+fn report_journal_error(output: &KvOutput, error: JournalError) -> Failure {
     match error {
         JournalError::Client(error) => output.report_store_error(error),
         JournalError::NoJournal(problem) => Failure::with_code(STORE_ERROR_STATUS, problem),
@@ -50,7 +50,7 @@ impl KeyHistoryArgs {
         let (since, limit) = (since.transpose().map_err(Failure::usage)?, self.lines as usize);
         let query = JournalQuery::for_key(&self.key, self.recursive);
         let query = JournalQuery { since, newest_first: true, limit: limit + 1, ..query };
-        let mut page = client.read_journal_pages(&query).await.map_err(|error| report(output, error))?;
+        let mut page = client.read_journal_pages(&query).await.map_err(|error| report_journal_error(output, error))?;
         if page.entries.len() > limit {
             errln!("muster: showing the last {limit} changes; use --lines for more");
             page.entries.truncate(limit);
@@ -63,13 +63,13 @@ impl KeyHistoryArgs {
             errln!("muster: no change of {} is in the journal{}", self.key, begin.unwrap_or_default());
         } else {
             let header = ["INDEX", "TIME", "USER", "ACTION", "KEY", "VALUE"];
-            out!("{}", table::render(&header, &page.entries.iter().map(row).collect::<Vec<_>>()));
+            out!("{}", table::render(&header, &page.entries.iter().map(history_row).collect::<Vec<_>>()));
         }
         Ok(())
     }
 }
 
-fn row(entry: &JournalEntry) -> Vec<String> {
+fn history_row(entry: &JournalEntry) -> Vec<String> {
     let (action, key, value) = match &entry.change {
         JournalChange::Key(change) => {
             let value = match &change.value {
@@ -97,7 +97,7 @@ pub(super) fn parse_point(text: &str) -> Result<PointInTime, String> {
     }
 }
 
-/// Prints a key's value at `point`, and fails as `get` would have failed then.
+/// Prints the value that a key had at `point`. If the key was missing or a directory then, fails as `get` does.
 pub(super) async fn print_past_value(
     key: &str,
     point: PointInTime,
@@ -106,9 +106,9 @@ pub(super) async fn print_past_value(
 ) -> Result<(), Failure> {
     let key = format!("/{}", key.trim_matches('/'));
     let index = if let PointInTime::Index(index) = point { index } else { 0 };
-    match read_past_value(client, &key, point).await.map_err(|error| report(output, error))? {
+    match read_past_value(client, &key, point).await.map_err(|error| report_journal_error(output, error))? {
         PastValue::Missing => {
-            let error = EtcdError { code: KEY_NOT_FOUND, message: "Key not found".into(), cause: key, index };
+            let error = EtcdError { code: KEY_NOT_FOUND_ERROR_CODE, message: "Key not found".into(), cause: key, index };
             Err(output.report_store_error(ClientError::Api(error)))
         }
         PastValue::Directory => {

@@ -72,16 +72,16 @@ pub(in crate::cli) fn event_heading(event: &WatchEvent) -> String {
 
 /// Lists the keys in the directory `node` depth first, one per line. If `node` is a plain key, lists only that key.
 pub(in crate::cli) fn format_listing(node: &KeyNode, mark_directories: bool) -> String {
-    fn add(node: &KeyNode, mark_directories: bool, output: &mut String) {
+    fn append_subtree(node: &KeyNode, mark_directories: bool, output: &mut String) {
         let mark = if node.dir && mark_directories { "/" } else { "" };
         output.push_str(&format!("{}{mark}\n", node.key));
-        node.nodes.iter().for_each(|child| add(child, mark_directories, output));
+        node.nodes.iter().for_each(|child| append_subtree(child, mark_directories, output));
     }
     let mut text = String::new();
     if !node.dir {
-        add(node, mark_directories, &mut text);
+        append_subtree(node, mark_directories, &mut text);
     }
-    node.nodes.iter().for_each(|child| add(child, mark_directories, &mut text));
+    node.nodes.iter().for_each(|child| append_subtree(child, mark_directories, &mut text));
     text
 }
 

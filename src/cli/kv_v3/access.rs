@@ -2,11 +2,11 @@
 
 use std::io::{BufRead, Read};
 
-use super::arguments::{Arguments, lossy};
+use super::arguments::{Arguments, lossy_text};
 use super::context::V3Context;
 use super::go_text::quote;
 use super::keys::{ZERO_BYTE, prefix_range};
-use super::output::{Lines, OutputFormat, bad_arguments};
+use super::output::{OutputBuffer, OutputFormat, bad_arguments};
 use crate::cli::Failure;
 use crate::cli::terminal::password;
 use crate::proto::{self, Bytes, Permission, PermissionType, V3Error, prefix_range_end};
@@ -14,16 +14,16 @@ use crate::proto::{self, Bytes, Permission, PermissionType, V3Error, prefix_rang
 const MAX_PASSWORD_BYTES: u64 = 1 << 16;
 
 /// Sends a request whose response has only a header. In the `simple` output format, prints the given message.
-macro_rules! confirm {
+macro_rules! call_and_print {
     ($context:expr, $request:expr, $($text:tt)+) => {{
         let response = $context.call($request).await?;
-        let simple = |lines: &mut Lines| lines.line(format!($($text)+));
-        $context.printer.print(&response, simple, |lines| lines.header_fields(&response.header))
+        let simple = |lines: &mut OutputBuffer| lines.line(format!($($text)+));
+        $context.printer.print(&response, simple, |lines| lines.write_header_fields(&response.header))
     }};
 }
 
-pub(super) async fn auth(command: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    args.require(0..=0, &format!("auth {command} command does not accept any arguments"))?;
+pub(super) async fn run_auth_command(command: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    args.require_operands(0..=0, &format!("auth {command} command does not accept any arguments"))?;
     if command == "disable" {
         return context.print_confirmation(
             &context.call(proto::AuthDisableRequest {}).await?,
@@ -33,7 +33,7 @@ pub(super) async fn auth(command: &str, args: &Arguments, context: &V3Context) -
     let response = match context.client.call(proto::AuthEnableRequest {}).await {
         Err(error) if error.is(&V3Error::RootRoleMissing) => {
             match context.client.call(proto::AuthRoleAddRequest { name: "root".into() }).await {
-                Err(error) if !error.is(&V3Error::RoleExists) => return Err(context.failure(&error)),
+                Err(error) if !error.is(&V3Error::RoleExists) => return Err(context.to_failure(&error)),
                 _ => {}
             }
             context
@@ -41,25 +41,25 @@ pub(super) async fn auth(command: &str, args: &Arguments, context: &V3Context) -
                 .await?;
             context.call(proto::AuthEnableRequest {}).await?
         }
-        outcome => outcome.map_err(|error| context.failure(&error))?,
+        outcome => outcome.map_err(|error| context.to_failure(&error))?,
     };
     context.print_confirmation(&response, "Authentication Enabled")
 }
 
-pub(super) async fn user(command: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn run_user_command(command: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let (count, message) = match command {
         "list" => (0, "list command requires no arguments".into()),
         "grant-role" => (2, "grant command requires user name and role name as its argument".into()),
         "revoke-role" => (2, "revoke-role requires user name and role name as its argument".into()),
         _ => (1, format!("{command} command requires user name as its argument")),
     };
-    args.require(count..=count, &format!("user {message}"))?;
-    let (user, role) = (args.word(0), args.word(1));
+    args.require_operands(count..=count, &format!("user {message}"))?;
+    let (user, role) = (args.operand_text(0), args.operand_text(1));
     let name = user.clone();
     match command {
         "add" => {
-            let request = new_user(args, context)?;
-            confirm!(context, request.clone(), "User {} created", request.name)
+            let request = user_add_request(args, context)?;
+            call_and_print!(context, request.clone(), "User {} created", request.name)
         }
         "get" => print_user(name, args.is_on("detail"), context).await,
         "list" => {
@@ -72,22 +72,22 @@ pub(super) async fn user(command: &str, args: &Arguments, context: &V3Context) -
         "passwd" => {
             let password = read_password(&name, args, context)?;
             let request = proto::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-            confirm!(context, request, "Password updated")
+            call_and_print!(context, request, "Password updated")
         }
         "grant-role" => {
             let request = proto::AuthUserGrantRoleRequest { user: name, role: role.clone() };
-            confirm!(context, request, "Role {role} is granted to user {user}")
+            call_and_print!(context, request, "Role {role} is granted to user {user}")
         }
         "revoke-role" => {
             let request = proto::AuthUserRevokeRoleRequest { name, role: role.clone() };
-            confirm!(context, request, "Role {role} is revoked from user {user}")
+            call_and_print!(context, request, "Role {role} is revoked from user {user}")
         }
-        _ => confirm!(context, proto::AuthUserDeleteRequest { name }, "User {user} deleted"),
+        _ => call_and_print!(context, proto::AuthUserDeleteRequest { name }, "User {user} deleted"),
     }
 }
 
-fn new_user(args: &Arguments, context: &V3Context) -> Result<proto::AuthUserAddRequest, Failure> {
-    let (operand, no_password) = (args.word(0), args.is_on("no-password"));
+fn user_add_request(args: &Arguments, context: &V3Context) -> Result<proto::AuthUserAddRequest, Failure> {
+    let (operand, no_password) = (args.operand_text(0), args.is_on("no-password"));
     let (name, password) = match (args.text("new-user-password"), operand.split_once(':')) {
         _ if no_password => (&*operand, String::new()),
         ("", Some(("", _))) => return Err(bad_arguments("empty user name is not allowed")),
@@ -121,7 +121,7 @@ async fn print_user(name: String, with_permissions: bool, context: &V3Context) -
         let roles: String = response.roles.iter().map(|role| format!(" {role}")).collect();
         return context.printer.print_text(&response, &format!("User: {name}\nRoles:{roles}\n"));
     }
-    let has_headings = context.is_link() || context.printer.is(OutputFormat::Simple);
+    let has_headings = context.is_etcdctl() || context.printer.has_format(OutputFormat::Simple);
     if has_headings {
         outln!("User: {name}");
     }
@@ -134,7 +134,7 @@ async fn print_user(name: String, with_permissions: bool, context: &V3Context) -
     Ok(())
 }
 
-pub(super) async fn role(command: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn run_role_command(command: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let (count, message) = match command {
         "list" => (0..=0, "list command requires no arguments".into()),
         "grant-permission" => (
@@ -146,29 +146,29 @@ pub(super) async fn role(command: &str, args: &Arguments, context: &V3Context) -
         }
         _ => (1..=1, format!("{command} command requires role name as its argument")),
     };
-    args.require(count, &format!("role {message}"))?;
-    let name = args.word(0);
+    args.require_operands(count, &format!("role {message}"))?;
+    let name = args.operand_text(0);
     let role = name.clone();
     match command {
-        "add" => confirm!(context, proto::AuthRoleAddRequest { name: role }, "Role {name} created"),
+        "add" => call_and_print!(context, proto::AuthRoleAddRequest { name: role }, "Role {name} created"),
         "get" => print_role(role, context).await,
         "list" => {
             let response = context.call(proto::AuthRoleListRequest {}).await?;
-            let simple = |lines: &mut Lines| response.roles.iter().for_each(|role| lines.line(role));
+            let simple = |lines: &mut OutputBuffer| response.roles.iter().for_each(|role| lines.line(role));
             context.printer.print(&response, simple, |lines| {
-                lines.header_fields(&response.header);
+                lines.write_header_fields(&response.header);
                 let roles: String = response.roles.iter().map(|role| format!(" {}", quote(role))).collect();
                 lines.line(format!("\"Roles\" :{roles}"));
             })
         }
         "grant-permission" => {
             let kind =
-                (0..).zip(PermissionType::NAMES).find(|(_, known)| known.eq_ignore_ascii_case(&args.word(1)));
+                (0..).zip(PermissionType::NAMES).find(|(_, known)| known.eq_ignore_ascii_case(&args.operand_text(1)));
             let (perm_type, _) =
-                kind.ok_or_else(|| bad_arguments(format!("invalid permission type: {}", args.word(1))))?;
+                kind.ok_or_else(|| bad_arguments(format!("invalid permission type: {}", args.operand_text(1))))?;
             let (key, range_end) = permission_range(args, 2)?;
             let perm = Some(Permission { perm_type, key, range_end });
-            confirm!(
+            call_and_print!(
                 context,
                 proto::AuthRoleGrantPermissionRequest { name: role, perm },
                 "Role {name} updated"
@@ -177,14 +177,14 @@ pub(super) async fn role(command: &str, args: &Arguments, context: &V3Context) -
         "revoke-permission" => {
             let (key, range_end) = permission_range(args, 1)?;
             let range = match &range_end[..] {
-                b"" => format!("key {}", args.word(1)),
-                b"\0" => format!("range [{}, <open ended>", args.word(1)),
-                end => format!("range [{}, {})", args.word(1), lossy(end)),
+                b"" => format!("key {}", args.operand_text(1)),
+                b"\0" => format!("range [{}, <open ended>", args.operand_text(1)),
+                end => format!("range [{}, {})", args.operand_text(1), lossy_text(end)),
             };
             let request = proto::AuthRoleRevokePermissionRequest { role, key, range_end };
-            confirm!(context, request, "Permission of {range} is revoked from role {name}")
+            call_and_print!(context, request, "Permission of {range} is revoked from role {name}")
         }
-        _ => confirm!(context, proto::AuthRoleDeleteRequest { role }, "Role {name} deleted"),
+        _ => call_and_print!(context, proto::AuthRoleDeleteRequest { role }, "Role {name} deleted"),
     }
 }
 
@@ -205,7 +205,7 @@ fn permission_range(args: &Arguments, position: usize) -> Result<(Bytes, Bytes),
 
 async fn print_role(role: String, context: &V3Context) -> Result<(), Failure> {
     let response = context.call(proto::AuthRoleGetRequest { role: role.clone() }).await?;
-    let simple = |lines: &mut Lines| {
+    let simple = |lines: &mut OutputBuffer| {
         lines.line(format!("Role {role}"));
         for (heading, excluded) in [("KV Read:", PermissionType::Write), ("KV Write:", PermissionType::Read)]
         {
@@ -216,7 +216,7 @@ async fn print_role(role: String, context: &V3Context) -> Result<(), Failure> {
         }
     };
     context.printer.print(&response, simple, |lines| {
-        lines.header_fields(&response.header);
+        lines.write_header_fields(&response.header);
         for permission in &response.perm {
             lines.field("PermType", format!(" {}", permission.perm_type().name()));
             lines.field("Key", quote(&permission.key));
@@ -226,11 +226,11 @@ async fn print_role(role: String, context: &V3Context) -> Result<(), Failure> {
 }
 
 fn describe_range(permission: &Permission) -> String {
-    let key = lossy(&permission.key);
+    let key = lossy_text(&permission.key);
     match &permission.range_end[..] {
         b"" => key,
         b"\0" => format!("[{key}, <open ended>"),
-        end if prefix_range_end(&permission.key) == end => format!("[{key}, {}) (prefix {key})", lossy(end)),
-        end => format!("[{key}, {})", lossy(end)),
+        end if prefix_range_end(&permission.key) == end => format!("[{key}, {}) (prefix {key})", lossy_text(end)),
+        end => format!("[{key}, {})", lossy_text(end)),
     }
 }

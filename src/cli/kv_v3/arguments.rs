@@ -32,7 +32,7 @@ impl Arguments {
         let mut parsed = Self::new(known);
         let mut words = words.iter();
         while let Some(word) = words.next() {
-            let text = lossy(word);
+            let text = lossy_text(word);
             if parsed.separator.is_some() || text == "-" || !text.starts_with('-') {
                 parsed.operands.push(word.clone());
             } else if text == "--" {
@@ -44,7 +44,7 @@ impl Arguments {
                 let value = match attached {
                     Some(value) => value.into(),
                     None if flag.kind == FlagType::Boolean => "true".into(),
-                    None => lossy(words.next().ok_or_else(|| format!("flag needs an argument: {text}"))?),
+                    None => lossy_text(words.next().ok_or_else(|| format!("flag needs an argument: {text}"))?),
                 };
                 parsed.set(flag, &value)?;
             }
@@ -110,13 +110,13 @@ impl Arguments {
     }
 
     /// Fails with `message` unless the number of operands is in `count`.
-    pub fn require(&self, count: impl RangeBounds<usize>, message: &str) -> Result<(), Failure> {
+    pub fn require_operands(&self, count: impl RangeBounds<usize>, message: &str) -> Result<(), Failure> {
         if count.contains(&self.operands.len()) { Ok(()) } else { Err(bad_arguments(message)) }
     }
 
     /// Returns the only operand, or fails with `message`.
-    pub fn single(&self, message: &str) -> Result<String, Failure> {
-        self.require(1..=1, message).map(|()| self.word(0))
+    pub fn single_operand(&self, message: &str) -> Result<String, Failure> {
+        self.require_operands(1..=1, message).map(|()| self.operand_text(0))
     }
 
     /// Returns an operand; empty if it is missing.
@@ -124,20 +124,20 @@ impl Arguments {
         self.operands.get(position).cloned().unwrap_or_default()
     }
 
-    pub fn word(&self, position: usize) -> String {
-        lossy(&self.operand(position))
+    pub fn operand_text(&self, position: usize) -> String {
+        lossy_text(&self.operand(position))
     }
 }
 
-pub(super) fn lossy(bytes: &[u8]) -> String {
+pub(super) fn lossy_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-pub(super) fn from_os(word: OsString) -> Bytes {
+pub(super) fn os_string_to_bytes(word: OsString) -> Bytes {
     word.into_vec().into()
 }
 
-pub(super) fn to_os(bytes: &[u8]) -> OsString {
+pub(super) fn bytes_to_os_string(bytes: &[u8]) -> OsString {
     OsString::from_vec(bytes.to_vec())
 }
 

@@ -7,7 +7,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep_until};
 
 use super::arguments::Arguments;
-use super::context::{V3Context, revision};
+use super::context::{V3Context, header_revision};
 use super::keys::prefix_range;
 use super::output::{invalid_input, print_json, unsupported};
 use crate::cli::Failure;
@@ -17,14 +17,14 @@ use crate::proto::{
     Bytes, CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 
-const PERF_SECONDS: u32 = 60;
+const PERF_TEST_SECONDS: u32 = 60;
 const MIN_THROUGHPUT_SHARE: f64 = 0.9;
 const MAX_LATENCY_SECONDS: f64 = 0.5;
-const MAX_DEVIATION_SECONDS: f64 = 0.1;
+const MAX_LATENCY_STDDEV_SECONDS: f64 = 0.1;
 /// Timeout for deleting the written keys, and for compacting and defragmenting.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
 
-struct Load {
+struct Workload {
     clients: usize,
     writes: u32,
     /// Time between the starts of two writes.
@@ -34,16 +34,16 @@ struct Load {
 }
 
 #[derive(Default)]
-struct Measurement {
+struct WriteMeasurements {
     /// Latency of each successful write, in seconds.
     latencies: Vec<f64>,
     errors: BTreeMap<String, usize>,
     elapsed: Duration,
 }
 
-/// Returns, for `--load`: the number of clients, the write rate for `check perf`, and the key count for `check
-/// datascale`.
-fn load_size(args: &Arguments) -> Result<(usize, u32, u32), Failure> {
+/// Returns the workload that `--load` selects: the number of clients, the writes per second for `check perf`, and the
+/// number of keys for `check datascale`.
+fn workload_parameters(args: &Arguments) -> Result<(usize, u32, u32), Failure> {
     match args.text("load") {
         "s" | "small" => Ok((50, 150, 10_000)),
         "m" | "medium" => Ok((200, 1000, 100_000)),
@@ -53,14 +53,14 @@ fn load_size(args: &Arguments) -> Result<(usize, u32, u32), Failure> {
     }
 }
 
-pub(super) async fn performance(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    let (clients, rate, _) = load_size(args)?;
+pub(super) async fn check_performance(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    let (clients, rate, _) = workload_parameters(args)?;
     let interval = Duration::from_secs(1) / rate;
-    let load = Load { clients, writes: rate * PERF_SECONDS, interval, key_bytes: 256, value_bytes: 1024 };
+    let load = Workload { clients, writes: rate * PERF_TEST_SECONDS, interval, key_bytes: 256, value_bytes: 1024 };
     require_unused_prefix(args, context).await?;
     let measured = write_keys(args.text("prefix"), &load, context).await;
-    clean_up(args, context).await?;
-    let Measurement { latencies, errors, elapsed } = measured?;
+    clean_up_after_test(args, context).await?;
+    let WriteMeasurements { latencies, errors, elapsed } = measured?;
     let count = latencies.len().max(1) as f64;
     let (throughput, mean) =
         (latencies.len() as f64 / elapsed.as_secs_f64(), latencies.iter().sum::<f64>() / count);
@@ -69,7 +69,7 @@ pub(super) async fn performance(args: &Arguments, context: &V3Context) -> Result
     let checks = [
         (throughput > f64::from(rate) * MIN_THROUGHPUT_SHARE, "Throughput is", "FAIL: Throughput too low:"),
         (slowest <= MAX_LATENCY_SECONDS, "Slowest request took", "Slowest request took too long:"),
-        (deviation <= MAX_DEVIATION_SECONDS, "Stddev is", "Stddev too high:"),
+        (deviation <= MAX_LATENCY_STDDEV_SECONDS, "Stddev is", "Stddev too high:"),
     ];
     let has_passed = errors.is_empty() && checks.iter().all(|(has_passed, ..)| *has_passed);
     if context.needs_json() {
@@ -90,9 +90,9 @@ pub(super) async fn performance(args: &Arguments, context: &V3Context) -> Result
     if has_passed { Ok(()) } else { Err(Failure::new("")) }
 }
 
-pub(super) async fn data_scale(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    let (clients, _, writes) = load_size(args)?;
-    let load = Load { clients, writes, interval: Duration::ZERO, key_bytes: 512, value_bytes: 512 };
+pub(super) async fn check_data_scale(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    let (clients, _, writes) = workload_parameters(args)?;
+    let load = Workload { clients, writes, interval: Duration::ZERO, key_bytes: 512, value_bytes: 512 };
     require_unused_prefix(args, context).await?;
     let before = resident_bytes(context).await?;
     if !context.needs_json() {
@@ -103,7 +103,7 @@ pub(super) async fn data_scale(args: &Arguments, context: &V3Context) -> Result<
     }
     let measured = write_keys(args.text("prefix"), &load, context).await;
     let after = resident_bytes(context).await;
-    clean_up(args, context).await?;
+    clean_up_after_test(args, context).await?;
     let (errors, used) = (measured?.errors, after? - before);
     if context.needs_json() {
         let document =
@@ -150,7 +150,7 @@ async fn require_unused_prefix(args: &Arguments, context: &V3Context) -> Result<
     }
 }
 
-async fn write_keys(prefix: &str, load: &Load, context: &V3Context) -> Result<Measurement, Failure> {
+async fn write_keys(prefix: &str, load: &Workload, context: &V3Context) -> Result<WriteMeasurements, Failure> {
     let (start, value) = (Instant::now(), &Bytes::from(vec![0; load.value_bytes]));
     let write = |number: u32| async move {
         sleep_until(start + load.interval * number).await;
@@ -164,7 +164,7 @@ async fn write_keys(prefix: &str, load: &Load, context: &V3Context) -> Result<Me
     let is_due = |_: &u32| {
         std::future::ready(load.interval.is_zero() || start.elapsed() < load.interval * load.writes)
     };
-    let (mut signals, mut measured) = (ShutdownSignals::listen()?, Measurement::default());
+    let (mut signals, mut measured) = (ShutdownSignals::listen()?, WriteMeasurements::default());
     let mut writes =
         Box::pin(stream::iter(0..load.writes).take_while(is_due).map(write).buffer_unordered(load.clients));
     loop {
@@ -172,15 +172,15 @@ async fn write_keys(prefix: &str, load: &Load, context: &V3Context) -> Result<Me
             outcome = writes.next() => match outcome {
                 Some(Ok(latency)) => measured.latencies.push(latency),
                 Some(Err(error)) => *measured.errors.entry(error.to_string()).or_default() += 1,
-                None => return Ok(Measurement { elapsed: start.elapsed(), ..measured }),
+                None => return Ok(WriteMeasurements { elapsed: start.elapsed(), ..measured }),
             },
             _ = signals.recv() => return Err(Failure::new("the check was interrupted")),
         }
     }
 }
 
-async fn clean_up(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    let (client, failure) = (context.client.with_timeout(CLEANUP_TIMEOUT), |error| context.failure(&error));
+async fn clean_up_after_test(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    let (client, failure) = (context.client.with_timeout(CLEANUP_TIMEOUT), |error| context.to_failure(&error));
     let report = |text: String| -> Result<(), Failure> {
         if !context.needs_json() {
             outln!("{text}");
@@ -191,7 +191,7 @@ async fn clean_up(args: &Arguments, context: &V3Context) -> Result<(), Failure> 
     let deleted =
         client.call(DeleteRangeRequest { key, range_end, prev_kv: false }).await.map_err(failure)?;
     if args.is_on("auto-compact") {
-        let revision = revision(&deleted.header);
+        let revision = header_revision(&deleted.header);
         report(format!("Compacting with revision {revision}"))?;
         client.call(CompactionRequest { revision, physical: true }).await.map_err(failure)?;
         report(format!("Compacted with revision {revision}"))?;

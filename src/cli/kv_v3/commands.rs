@@ -39,7 +39,7 @@ const fn duration(name: Text, default: Text, help: Text) -> Flag {
 }
 
 impl Flag {
-    const fn or(self, default: Text) -> Self {
+    const fn with_default(self, default: Text) -> Self {
         Self { default, ..self }
     }
 
@@ -67,7 +67,7 @@ impl Flag {
 
 #[derive(Debug)]
 pub(super) struct CommandSpec {
-    /// One word, or a group and a word, such as `lease grant`.
+    /// Full name of the command, such as `put` or `lease grant`.
     pub path: Text,
     operands: Text,
     about: Text,
@@ -81,13 +81,13 @@ const fn command(path: Text, operands: Text, about: Text, flags: &'static [Flag]
 pub(super) const OUTPUT_FLAGS: &[Flag] = &[
     text("write-out", "FORMAT", "Output format: simple, json, fields, table or protobuf")
         .short('w')
-        .or("simple"),
+        .with_default("simple"),
     switch("hex", "Print keys and values in hexadecimal"),
 ];
 
 /// Global flags when Muster runs as `etcdctl`. `muster kv` has Muster's global flags instead.
 pub(super) const CONNECTION_FLAGS: &[Flag] = &[
-    text("endpoints", "URLS", "Client URLs of the members").or("127.0.0.1:2379"),
+    text("endpoints", "URLS", "Client URLs of the members").with_default("127.0.0.1:2379"),
     text("cacert", "FILE", "CA certificate for verifying servers"),
     text("cert", "FILE", "Client certificate"),
     text("key", "FILE", "Private key of the client certificate"),
@@ -99,8 +99,8 @@ pub(super) const CONNECTION_FLAGS: &[Flag] = &[
     duration("keepalive-timeout", "6s", "Time to wait for the reply to a ping"),
     text("discovery-srv", "DOMAIN", "Find the endpoints in this domain's SRV records").short('d'),
     text("discovery-srv-name", "NAME", "Suffix of the SRV service name"),
-    switch("insecure-discovery", "Accept SRV records of endpoints without TLS").or("true"),
-    switch("insecure-transport", "Use no TLS unless a certificate or an https URL is given").or("true"),
+    switch("insecure-discovery", "Accept SRV records of endpoints without TLS").with_default("true"),
+    switch("insecure-transport", "Use no TLS unless a certificate or an https URL is given").with_default("true"),
     switch("insecure-skip-tls-verify", "Accept any server certificate"),
     switch("debug", "Print the endpoints in use"),
 ];
@@ -108,11 +108,11 @@ pub(super) const CONNECTION_FLAGS: &[Flag] = &[
 const PREFIX: Flag = switch("prefix", "Select all keys that start with the key");
 const FROM_KEY: Flag = switch("from-key", "Select the key and all keys that sort after it");
 const PREV_KV: Flag = switch("prev-kv", "Also print the previous keys and values");
-const CLUSTER: Flag = switch("cluster", "Use the endpoints of all members");
+const CLUSTER_FLAG: Flag = switch("cluster", "Use the endpoints of all members");
 const PEER_URLS: Flag = text("peer-urls", "URLS", "Peer URLs of the member");
-const PROMPT: Flag =
-    switch("interactive", "Prompt twice; false reads one line from standard input").or("true");
-const LOAD: Flag = text("load", "SIZE", "Size of the load: s, m, l or xl").or("s");
+const PASSWORD_PROMPT_FLAG: Flag =
+    switch("interactive", "Prompt twice; false reads one line from standard input").with_default("true");
+const LOAD_FLAG: Flag = text("load", "SIZE", "Size of the load: s, m, l or xl").with_default("s");
 const AUTO_COMPACT: Flag = switch("auto-compact", "Compact the whole history afterwards");
 const AUTO_DEFRAG: Flag = switch("auto-defrag", "Defragment the endpoints afterwards");
 const CHECK_PREFIX: Flag = text("prefix", "PREFIX", "Prefix of the keys to write and delete");
@@ -130,7 +130,7 @@ const GET_FLAGS: &[Flag] = &[
     integer("limit", "Maximum number of keys"),
     text("sort-by", "FIELD", "Sort by CREATE, KEY, MODIFY, VALUE or VERSION"),
     text("order", "ORDER", "ASCEND or DESCEND"),
-    text("consistency", "l|s", "Linearizable (l), or from the member's own copy (s)").or("l"),
+    text("consistency", "l|s", "Linearizable (l), or from the member's own copy (s)").with_default("l"),
     switch("keys-only", "Read no values"),
     switch("count-only", "Read only the number of keys"),
     switch("print-value-only", "Print no keys"),
@@ -144,15 +144,15 @@ const WATCH_FLAGS: &[Flag] = &[
 ];
 const RESTORE_FLAGS: &[Flag] = &[
     text("data-dir", "DIR", "Data directory to create [default: NAME.etcd]"),
-    text("name", "NAME", "Name of the member").or("default"),
+    text("name", "NAME", "Name of the member").with_default("default"),
     text("initial-cluster", "NAME=URL,...", "Members of the new cluster [default: this member]"),
-    text("initial-advertise-peer-urls", "URLS", "Peer URLs of the member").or("http://localhost:2380"),
-    text("initial-cluster-token", "TOKEN", "Token that distinguishes clusters").or("etcd-cluster"),
+    text("initial-advertise-peer-urls", "URLS", "Peer URLs of the member").with_default("http://localhost:2380"),
+    text("initial-cluster-token", "TOKEN", "Token that distinguishes clusters").with_default("etcd-cluster"),
     switch("skip-hash-check", "Accept a database that was copied from etcd's data directory"),
     text("wal-dir", "DIR", "Not supported: the log is in the data directory"),
 ];
 const USER_ADD_FLAGS: &[Flag] = &[
-    PROMPT,
+    PASSWORD_PROMPT_FLAG,
     text("new-user-password", "PASSWORD", "Password of the user; visible in the process list"),
     switch("no-password", "Let the user authenticate only with a certificate"),
 ];
@@ -164,7 +164,7 @@ const MIRROR_FLAGS: &[Flag] = &[
     text("dest-cert", "FILE", "Client certificate for the destination"),
     text("dest-key", "FILE", "Private key of --dest-cert"),
     text("dest-user", "NAME[:PASSWORD]", "User at the destination; prompts if there is no password"),
-    switch("dest-insecure-transport", "Use no TLS unless a certificate or an https URL is given").or("true"),
+    switch("dest-insecure-transport", "Use no TLS unless a certificate or an https URL is given").with_default("true"),
 ];
 const COPY_FLAGS: &[Flag] = &[
     text("from", "URLS", "Client URLs of the source store"),
@@ -196,7 +196,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     command("lease keep-alive", "ID", "Renew a lease until interrupted", &[switch("once", "Renew it once and exit")]),
     command("lease list", "", "List the leases", &[]),
     command("lock", "NAME [COMMAND...]", "Hold a lock while COMMAND runs, or until interrupted",
-        &[integer("ttl", "Seconds after which the lock of a dead client is released").or("10")]),
+        &[integer("ttl", "Seconds after which the lock of a dead client is released").with_default("10")]),
     command("elect", "NAME [PROPOSAL]", "Campaign in an election, or observe it",
         &[switch("listen", "Print each leader").short('l')]),
     command("member list", "", "List the members", &[]),
@@ -204,13 +204,13 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     command("member update", "ID", "Change a member's peer URLs", &[PEER_URLS]),
     command("member promote", "ID", "Make a learner a voter", &[]),
     command("member remove", "ID", "Remove a member", &[]),
-    command("endpoint health", "", "Check that each endpoint serves a linearizable read", &[CLUSTER]),
-    command("endpoint status", "", "Print the version, size and Raft state of each endpoint", &[CLUSTER]),
+    command("endpoint health", "", "Check that each endpoint serves a linearizable read", &[CLUSTER_FLAG]),
+    command("endpoint status", "", "Print the version, size and Raft state of each endpoint", &[CLUSTER_FLAG]),
     command("endpoint hashkv", "", "Print a hash of each endpoint's keys",
-        &[CLUSTER, integer("rev", "Hash up to this revision")]),
+        &[CLUSTER_FLAG, integer("rev", "Hash up to this revision")]),
     command("alarm list", "", "List the alarms", &[]),
     command("alarm disarm", "", "Clear all alarms", &[]),
-    command("defrag", "", "Defragment each endpoint", &[CLUSTER, text("data-dir", "DIR", "Not supported")]),
+    command("defrag", "", "Defragment each endpoint", &[CLUSTER_FLAG, text("data-dir", "DIR", "Not supported")]),
     command("move-leader", "ID", "Transfer leadership to a member", &[]),
     command("snapshot save", "FILE", "Save a snapshot of one endpoint", &[]),
     command("snapshot status", "FILE", "Verify a snapshot of Muster or etcd, and print its summary", &[]),
@@ -220,7 +220,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     command("user add", "NAME[:PASSWORD]", "Create a user", USER_ADD_FLAGS),
     command("user get", "NAME", "Print a user's roles", &[switch("detail", "Also print their permissions")]),
     command("user list", "", "List the users", &[]),
-    command("user passwd", "NAME", "Change a user's password", &[PROMPT]),
+    command("user passwd", "NAME", "Change a user's password", &[PASSWORD_PROMPT_FLAG]),
     command("user grant-role", "NAME ROLE", "Give a role to a user", &[]),
     command("user revoke-role", "NAME ROLE", "Take a role from a user", &[]),
     command("user delete", "NAME", "Delete a user", &[]),
@@ -234,14 +234,14 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     command("copy", "--from URLS [PREFIX]", "Copy keys and their leases from another store, once", COPY_FLAGS),
     command("make-mirror", "DESTINATION", "Copy keys to another store, and keep copying changes", MIRROR_FLAGS),
     command("check perf", "", "Write for a minute and judge throughput and latency",
-        &[LOAD, CHECK_PREFIX.or("/etcdctl-check-perf/"), AUTO_COMPACT, AUTO_DEFRAG]),
+        &[LOAD_FLAG, CHECK_PREFIX.with_default("/etcdctl-check-perf/"), AUTO_COMPACT, AUTO_DEFRAG]),
     command("check datascale", "", "Measure the memory that a number of keys takes",
-        &[LOAD, CHECK_PREFIX.or("/etcdctl-check-datascale/"), AUTO_COMPACT, AUTO_DEFRAG]),
+        &[LOAD_FLAG, CHECK_PREFIX.with_default("/etcdctl-check-datascale/"), AUTO_COMPACT, AUTO_DEFRAG]),
     command("migrate", "", "Not supported: Muster serves v2 keys as they are", MIGRATE_FLAGS),
     command("version", "", "Print the version of etcdctl that these commands follow", &[]),
 ];
 
-const GROUPS: [(Text, Text); 9] = [
+const COMMAND_GROUPS: [(Text, Text); 9] = [
     ("lease", "Manage leases, which delete their keys when they expire"),
     ("member", "List and change the members"),
     ("endpoint", "Check each endpoint"),
@@ -265,10 +265,10 @@ pub(super) fn find_command(path: &str) -> Option<&'static CommandSpec> {
 }
 
 pub(super) fn is_group(name: &str) -> bool {
-    GROUPS.iter().any(|(group, _)| *group == name)
+    COMMAND_GROUPS.iter().any(|(group, _)| *group == name)
 }
 
-/// Adds all commands to `root`. `program` starts their usage lines.
+/// Adds all v3 commands to `root` as subcommands. `program` is the program name shown in their usage lines.
 pub(super) fn add_to_clap(mut root: Command, program: &str) -> Command {
     for spec in COMMANDS {
         let (group, name) = spec.path.split_once(' ').unwrap_or(("", spec.path));
@@ -282,7 +282,7 @@ pub(super) fn add_to_clap(mut root: Command, program: &str) -> Command {
             .args(spec.flags.iter().map(Flag::to_clap))
             .args(operands);
         let leaf = if name == "txn" { leaf.after_help(TXN_HELP) } else { leaf };
-        let Some((group, about)) = GROUPS.into_iter().find(|(known, _)| *known == group) else {
+        let Some((group, about)) = COMMAND_GROUPS.into_iter().find(|(known, _)| *known == group) else {
             root = root.subcommand(leaf);
             continue;
         };

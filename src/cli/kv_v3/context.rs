@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use url::Url;
 
 use super::arguments::Arguments;
-use super::output::{CONNECTION_STATUS, OutputFormat, Printer, bad_arguments, json, json_string, print_json};
+use super::output::{CONNECTION_ERROR_STATUS, OutputFormat, Printer, bad_arguments, json, json_string, print_json};
 use crate::cli::Failure;
 use crate::cli::terminal::password;
 use crate::cli::terminal::say::MessageStyle;
@@ -24,24 +24,24 @@ pub(super) struct V3Context {
 
 impl V3Context {
     pub async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, Failure> {
-        self.client.call(request).await.map_err(|error| self.failure(&error))
+        self.client.call(request).await.map_err(|error| self.to_failure(&error))
     }
 
-    pub fn is_link(&self) -> bool {
+    pub fn is_etcdctl(&self) -> bool {
         self.style == MessageStyle::Etcdctl
     }
 
-    pub fn failure(&self, error: &V3ClientError) -> Failure {
-        let cannot_log_in = error.is_unavailable() && self.settings.credentials.is_some() && self.is_link();
-        let status = if error.is(&V3Error::AuthFailed) || cannot_log_in { CONNECTION_STATUS } else { 1 };
-        Failure::with_code(status, self.describe(error))
+    pub fn to_failure(&self, error: &V3ClientError) -> Failure {
+        let cannot_log_in = error.is_unavailable() && self.settings.credentials.is_some() && self.is_etcdctl();
+        let status = if error.is(&V3Error::AuthFailed) || cannot_log_in { CONNECTION_ERROR_STATUS } else { 1 };
+        Failure::with_code(status, self.error_text(error))
     }
 
-    /// Returns the message for `error`. When running as `etcdctl`, a request without a response gets etcdctl's message,
-    /// and the cause is logged as a warning.
-    pub fn describe(&self, error: &V3ClientError) -> String {
+    /// Returns the message for `error`. If the store did not respond and Muster runs as `etcdctl`, returns etcdctl's
+    /// generic message and prints the real cause as a warning.
+    pub fn error_text(&self, error: &V3ClientError) -> String {
         match error {
-            V3ClientError::Unavailable { .. } | V3ClientError::UnknownOutcome { .. } if self.is_link() => {
+            V3ClientError::Unavailable { .. } | V3ClientError::UnknownOutcome { .. } if self.is_etcdctl() => {
                 self.warn(&error.to_string());
                 match error {
                     V3ClientError::UnknownOutcome { attempt }
@@ -52,7 +52,7 @@ impl V3Context {
                     _ => "context deadline exceeded".into(),
                 }
             }
-            V3ClientError::Server(V3Error::UserEmpty | V3Error::PermissionDenied) if !self.is_link() => {
+            V3ClientError::Server(V3Error::UserEmpty | V3Error::PermissionDenied) if !self.is_etcdctl() => {
                 format!("{error}; pass -u USER or --cert and --key of a user with this permission")
             }
             _ => error.to_string(),
@@ -62,10 +62,10 @@ impl V3Context {
     /// Returns whether `muster kv` was asked for JSON. Always false when running as `etcdctl`, which prints some
     /// results as text in every format.
     pub fn needs_json(&self) -> bool {
-        !self.is_link() && self.printer.is(OutputFormat::Json)
+        !self.is_etcdctl() && self.printer.has_format(OutputFormat::Json)
     }
 
-    /// Prints `text`, as etcdctl does in every output format. Only `muster kv` with JSON output prints `response`.
+    /// Prints `response` as JSON for `muster kv -o json`. Otherwise prints `text` in every format, as etcdctl does.
     pub fn print_confirmation(&self, response: &impl JsonMessage, text: &str) -> Result<(), Failure> {
         if self.needs_json() {
             return print_json(&json(response));
@@ -82,7 +82,7 @@ impl V3Context {
     }
 }
 
-pub(super) fn revision(header: &Option<ResponseHeader>) -> i64 {
+pub(super) fn header_revision(header: &Option<ResponseHeader>) -> i64 {
     header.as_ref().map_or(0, |header| header.revision)
 }
 
@@ -90,8 +90,8 @@ pub(super) fn endpoint_name(url: &Url) -> String {
     url.origin().ascii_serialization()
 }
 
-/// Builds the settings for `endpoints` from the flags `cacert`, `cert`, `key`, `user`, `password` and
-/// `insecure-transport`, each with `prefix` before its name.
+/// Builds the client settings for `endpoints` from the TLS and login flags. `prefix` is prepended to each flag name;
+/// for example, `dest-` selects `--dest-cacert`.
 pub(super) fn settings_from_flags(
     endpoints: &str,
     args: &Arguments,
@@ -134,7 +134,7 @@ pub(super) fn settings_from_flags(
     Ok(settings)
 }
 
-/// Formats an I/O error as Go does: in lower case and without its number.
+/// Formats an I/O error as Go does: in lower case and without the "(os error N)" suffix.
 pub(super) fn os_error_text(error: &std::io::Error) -> String {
     error.to_string().split(" (os error").next().unwrap_or_default().to_lowercase()
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::arguments::{Arguments, lossy};
-use super::context::{V3Context, revision, settings_from_flags};
+use super::arguments::{Arguments, lossy_text};
+use super::context::{V3Context, header_revision, settings_from_flags};
 use super::keys::prefix_range;
 use super::output::{bad_arguments, print_json};
 use crate::cli::Failure;
@@ -46,9 +46,9 @@ impl<'a> PagedRead<'a> {
         if !self.has_more {
             return Ok(None);
         }
-        let page = self.client.call(self.request.clone()).await.map_err(source_failure)?;
+        let page = self.client.call(self.request.clone()).await.map_err(source_read_failure)?;
         if self.request.revision == 0 {
-            self.request.revision = revision(&page.header);
+            self.request.revision = header_revision(&page.header);
         }
         self.has_more = page.more && !page.kvs.is_empty();
         if let Some(last) = page.kvs.last() {
@@ -58,7 +58,7 @@ impl<'a> PagedRead<'a> {
     }
 }
 
-fn source_failure(error: V3ClientError) -> Failure {
+fn source_read_failure(error: V3ClientError) -> Failure {
     Failure::new(format!("cannot read the source store: {error}"))
 }
 
@@ -70,14 +70,14 @@ async fn put_all(client: &V3Client, requests: Vec<PutRequest>) -> Result<(), Fai
             Err(error) if has_lease && error.is(&V3Error::LeaseNotFound) => Ok(()),
             outcome => outcome
                 .map(drop)
-                .map_err(|error| Failure::new(format!("cannot write {}: {error}", lossy(&key)))),
+                .map_err(|error| Failure::new(format!("cannot write {}: {error}", lossy_text(&key)))),
         }
     };
     stream::iter(requests).map(Ok).try_for_each_concurrent(MAX_CONCURRENT_WRITES, put).await
 }
 
 pub(super) async fn copy(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    args.require(0..=1, "copy takes at most one prefix")?;
+    args.require_operands(0..=1, "copy takes at most one prefix")?;
     if args.text("from").is_empty() {
         return Err(bad_arguments("copy needs --from URLS"));
     }
@@ -122,10 +122,10 @@ pub(in crate::cli) async fn copy_keys(
     Ok(())
 }
 
-/// Grants a lease with the same id and its full TTL, so that its holder can go on renewing it. Returns `false` if the
-/// lease has expired at the source.
+/// Recreates a source lease at the destination with the same id and its full TTL, so that its holder can renew it
+/// there. Returns `false` if the lease has expired at the source.
 async fn copy_lease(source: &V3Client, destination: &V3Client, id: i64) -> Result<bool, Failure> {
-    let lease = source.call(LeaseTimeToLiveRequest { id, keys: false }).await.map_err(source_failure)?;
+    let lease = source.call(LeaseTimeToLiveRequest { id, keys: false }).await.map_err(source_read_failure)?;
     if lease.ttl < 0 {
         return Ok(false);
     }
@@ -139,8 +139,8 @@ async fn copy_lease(source: &V3Client, destination: &V3Client, id: i64) -> Resul
     outcome.map(|()| true).map_err(|error| Failure::new(format!("cannot grant lease {id:x}: {error}")))
 }
 
-pub(super) async fn mirror(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    let destination = args.single("make-mirror takes one destination argument")?;
+pub(super) async fn make_mirror(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    let destination = args.single_operand("make-mirror takes one destination argument")?;
     let (prefix, new_prefix) = match (args.text("dest-prefix"), args.is_on("no-dest-prefix")) {
         ("", false) => (args.text("prefix"), args.text("prefix")),
         (new_prefix @ "", true) | (new_prefix, false) => (args.text("prefix"), new_prefix),
@@ -166,8 +166,8 @@ pub(super) async fn mirror(args: &Arguments, context: &V3Context) -> Result<(), 
     }
 }
 
-/// Copies the keys, then applies each later revision as one transaction, split only if it is too large. Leases are not
-/// copied: the deletion of an expired key is mirrored like any other.
+/// Copies the keys, then replays each later revision at the destination as one transaction (several if it is too
+/// large). Leases are not copied; when a key expires at the source, its deletion is mirrored.
 async fn mirror_keys(
     context: &V3Context,
     destination: &V3Client,
@@ -191,7 +191,7 @@ async fn mirror_keys(
     loop {
         let response = match watch.next().await {
             Err(error) if error.is_unavailable() => continue,
-            outcome => outcome.map_err(|error| context.failure(&error))?,
+            outcome => outcome.map_err(|error| context.to_failure(&error))?,
         };
         let changes: Vec<_> =
             response.events.iter().filter_map(|event| Some((event.kind(), event.kv.as_ref()?))).collect();
@@ -206,7 +206,7 @@ async fn mirror_keys(
             });
             let success = operations.map(|operation| RequestOp { request: Some(operation) }).collect();
             let request = TxnRequest { success, ..TxnRequest::default() };
-            destination.call(request).await.map_err(|error| context.failure(&error))?;
+            destination.call(request).await.map_err(|error| context.to_failure(&error))?;
             total.set(total.get() + batch.len());
         }
     }

@@ -20,13 +20,13 @@ pub(super) fn run_offline(
     store: StoreFragment,
 ) -> Result<(), Failure> {
     match path {
-        "snapshot status" => snapshot::status(args, printer),
+        "snapshot status" => snapshot::print_status(args, printer),
         "snapshot restore" => snapshot::restore(args, printer, store),
         "migrate" => Err(unsupported(
             "migrate is not supported: Muster serves v2 and v3 keys side by side, so v2 keys need no conversion; \
              copy them from etcd with `muster kv --api 2 copy`",
         )),
-        _ if printer.is(OutputFormat::Json) => print_json(r#"{"etcdctl":"3.4.23","api":"3.4"}"#),
+        _ if printer.has_format(OutputFormat::Json) => print_json(r#"{"etcdctl":"3.4.23","api":"3.4"}"#),
         _ => {
             outln!("etcdctl version: 3.4.23\nAPI version: 3.4");
             Ok(())
@@ -45,28 +45,28 @@ pub(super) async fn run(path: &str, args: &Arguments, context: &V3Context) -> Re
         ("watch", _) => watch::run(args, context).boxed_local(),
         ("lease", "grant") => leases::grant(args, context).boxed_local(),
         ("lease", "revoke") => leases::revoke(args, context).boxed_local(),
-        ("lease", "timetolive") => leases::time_to_live(args, context).boxed_local(),
+        ("lease", "timetolive") => leases::print_time_to_live(args, context).boxed_local(),
         ("lease", "keep-alive") => leases::keep_alive(args, context).boxed_local(),
         ("lease", _) => leases::list(context).boxed_local(),
         ("lock", _) => locks::lock(args, context).boxed_local(),
         ("elect", _) => locks::elect(args, context).boxed_local(),
         ("member", "list") => members::list(context).boxed_local(),
         ("member", "add") => members::add(args, context).boxed_local(),
-        ("member", _) => members::change(name, args, context).boxed_local(),
+        ("member", _) => members::change_member(name, args, context).boxed_local(),
         ("move-leader", _) => members::move_leader(args, context).boxed_local(),
-        ("endpoint", "health") => endpoints::health(args, context).boxed_local(),
-        ("endpoint", "status") => endpoints::status(args, context).boxed_local(),
-        ("endpoint", _) => endpoints::hash(args, context).boxed_local(),
-        ("alarm", _) => endpoints::alarms(name, args, context).boxed_local(),
+        ("endpoint", "health") => endpoints::check_health(args, context).boxed_local(),
+        ("endpoint", "status") => endpoints::print_status(args, context).boxed_local(),
+        ("endpoint", _) => endpoints::print_kv_hashes(args, context).boxed_local(),
+        ("alarm", _) => endpoints::run_alarm_command(name, args, context).boxed_local(),
         ("defrag", _) => endpoints::defragment(args, context).boxed_local(),
         ("snapshot", _) => snapshot::save(args, context).boxed_local(),
-        ("auth", _) => access::auth(name, args, context).boxed_local(),
-        ("user", _) => access::user(name, args, context).boxed_local(),
-        ("role", _) => access::role(name, args, context).boxed_local(),
+        ("auth", _) => access::run_auth_command(name, args, context).boxed_local(),
+        ("user", _) => access::run_user_command(name, args, context).boxed_local(),
+        ("role", _) => access::run_role_command(name, args, context).boxed_local(),
         ("copy", _) => copy::copy(args, context).boxed_local(),
-        ("make-mirror", _) => copy::mirror(args, context).boxed_local(),
-        ("check", "perf") => check::performance(args, context).boxed_local(),
-        ("check", _) => check::data_scale(args, context).boxed_local(),
+        ("make-mirror", _) => copy::make_mirror(args, context).boxed_local(),
+        ("check", "perf") => check::check_performance(args, context).boxed_local(),
+        ("check", _) => check::check_data_scale(args, context).boxed_local(),
         _ => return Err(Failure::new(format!("unknown command {path:?}"))),
     };
     command.await

@@ -7,7 +7,7 @@ use url::Url;
 use super::arguments::Arguments;
 use super::context::V3Context;
 use super::go_text::{self, quote};
-use super::output::{Lines, OutputFormat, Printer, json, json_list, json_string, print_json, unsupported};
+use super::output::{OutputBuffer, OutputFormat, Printer, json, json_list, json_string, print_json, unsupported};
 use crate::cli::Failure;
 use crate::proto::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, HashKvRequest,
@@ -26,11 +26,11 @@ async fn selected_endpoints(args: &Arguments, context: &V3Context) -> Result<Vec
     names.map(|name| Ok((name.clone(), Url::parse(&name)?))).collect()
 }
 
-/// One endpoint's part of the output, in each format.
+/// The result of one endpoint, rendered for each output format.
 struct EndpointReport {
     row: Vec<String>,
     json: String,
-    fields: Lines,
+    fields: OutputBuffer,
 }
 
 fn print_reports(printer: Printer, headings: &[&str], reports: Vec<EndpointReport>) -> Result<(), Failure> {
@@ -48,7 +48,7 @@ fn print_reports(printer: Printer, headings: &[&str], reports: Vec<EndpointRepor
     }
 }
 
-pub(super) async fn health(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn check_health(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let probes = selected_endpoints(args, context).await?.into_iter().map(|(name, url)| async move {
         let (start, request) =
             (Instant::now(), RangeRequest { key: "health".into(), ..RangeRequest::default() });
@@ -58,19 +58,19 @@ pub(super) async fn health(args: &Arguments, context: &V3Context) -> Result<(), 
         (
             name,
             format!("{:?}", start.elapsed()),
-            error.map(|error| context.describe(&error)).unwrap_or_default(),
+            error.map(|error| context.error_text(&error)).unwrap_or_default(),
         )
     });
     let (mut reports, mut is_healthy) = (Vec::new(), true);
     for (name, took, error) in join_all(probes).await {
         let is_up = error.is_empty();
         is_healthy &= is_up;
-        if context.printer.is(OutputFormat::Simple) {
+        if context.printer.has_format(OutputFormat::Simple) {
             let verdict = match is_up {
                 true => format!("healthy: successfully committed proposal: took = {took}"),
                 false => format!("unhealthy: failed to commit proposal: {error}"),
             };
-            if context.is_link() {
+            if context.is_etcdctl() {
                 errln!("{name} is {verdict}")
             } else {
                 outln!("{name} is {verdict}")
@@ -107,7 +107,7 @@ async fn call_each_endpoint<R: Rpc>(
         match outcome {
             Ok(response) => responses.push((name, response)),
             Err(error) => {
-                let error = last_error.insert(context.describe(&error));
+                let error = last_error.insert(context.error_text(&error));
                 errln!("Failed to get the {subject} of endpoint {name} ({error})");
             }
         }
@@ -115,7 +115,7 @@ async fn call_each_endpoint<R: Rpc>(
     Ok((responses, last_error))
 }
 
-pub(super) async fn status(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn print_status(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     const HEADINGS: &str =
         "ENDPOINT,ID,VERSION,DB SIZE,IS LEADER,IS LEARNER,RAFT TERM,RAFT INDEX,RAFT APPLIED INDEX,ERRORS";
     let (responses, error) = call_each_endpoint(args, context, "status", StatusRequest {}).await?;
@@ -126,7 +126,7 @@ pub(super) async fn status(args: &Arguments, context: &V3Context) -> Result<(), 
 
 fn status_report(printer: Printer, name: String, status: &StatusResponse) -> EndpointReport {
     let mut fields = printer.lines();
-    fields.header_fields(&status.header);
+    fields.write_header_fields(&status.header);
     fields.field("Version", quote(&status.version));
     fields.field("DBSize", status.db_size);
     fields.field("Leader", status.leader);
@@ -139,7 +139,7 @@ fn status_report(printer: Printer, name: String, status: &StatusResponse) -> End
     let json = format!(r#"{{"Endpoint":{},"Status":{}}}"#, json_string(&name), json(status));
     let id = status.header.as_ref().map_or(0, |header| header.member_id);
     let mut row =
-        vec![name, format!("{id:x}"), status.version.clone(), go_text::size(status.db_size.unsigned_abs())];
+        vec![name, format!("{id:x}"), status.version.clone(), go_text::format_size(status.db_size.unsigned_abs())];
     row.extend([status.leader == id, status.is_learner].map(|flag| flag.to_string()));
     row.extend(
         [status.raft_term, status.raft_index, status.raft_applied_index].map(|number| number.to_string()),
@@ -148,12 +148,12 @@ fn status_report(printer: Printer, name: String, status: &StatusResponse) -> End
     EndpointReport { row, json, fields }
 }
 
-pub(super) async fn hash(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn print_kv_hashes(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let (responses, error) =
         call_each_endpoint(args, context, "hash", HashKvRequest { revision: args.integer("rev") }).await?;
     let reports = responses.into_iter().map(|(name, response)| {
         let mut fields = context.printer.lines();
-        fields.header_fields(&response.header);
+        fields.write_header_fields(&response.header);
         fields.field("Endpoint", quote(&name));
         fields.field("Hash", response.hash);
         let json = format!(r#"{{"Endpoint":{},"HashKV":{}}}"#, json_string(&name), json(&response));
@@ -177,7 +177,7 @@ pub(super) async fn defragment(args: &Arguments, context: &V3Context) -> Result<
             }
             Ok(_) => outln!("Finished defragmenting etcd member[{name}]"),
             Err(error) => {
-                errln!("Failed to defragment etcd member[{name}] ({})", context.describe(&error));
+                errln!("Failed to defragment etcd member[{name}] ({})", context.error_text(&error));
                 outcome = Err(Failure::new(""));
             }
         }
@@ -186,10 +186,10 @@ pub(super) async fn defragment(args: &Arguments, context: &V3Context) -> Result<
 }
 
 /// Runs `alarm list` or `alarm disarm`.
-pub(super) async fn alarms(name: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    args.require(0..=0, &format!("alarm {name} command accepts no arguments"))?;
+pub(super) async fn run_alarm_command(name: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    args.require_operands(0..=0, &format!("alarm {name} command accepts no arguments"))?;
     let listed = context.client.call_idempotent(AlarmRequest::default()).await;
-    let mut response = listed.map_err(|error| context.failure(&error))?;
+    let mut response = listed.map_err(|error| context.to_failure(&error))?;
     if name == "disarm" {
         let mut cleared = AlarmResponse::default();
         for AlarmMember { member_id, alarm } in response.alarms {
@@ -198,13 +198,13 @@ pub(super) async fn alarms(name: &str, args: &Arguments, context: &V3Context) ->
         }
         response = cleared;
     }
-    let simple = |lines: &mut Lines| {
+    let simple = |lines: &mut OutputBuffer| {
         for alarm in &response.alarms {
             lines.line(format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().name()));
         }
     };
     context.printer.print(&response, simple, |lines| {
-        lines.header_fields(&response.header);
+        lines.write_header_fields(&response.header);
         for alarm in &response.alarms {
             lines.field("MemberID", alarm.member_id);
             lines.field("AlarmType", alarm.alarm().name());

@@ -26,14 +26,14 @@ pub(super) fn parse_bool(text: &str) -> Result<bool, String> {
 }
 
 pub(super) fn parse_int(text: &str, radix: u32) -> Result<i64, String> {
-    i64::from_str_radix(text, radix).map_err(|error| number_error("ParseInt", text, &error))
+    i64::from_str_radix(text, radix).map_err(|error| strconv_error_text("ParseInt", text, &error))
 }
 
 pub(super) fn parse_hex_id(text: &str) -> Result<u64, String> {
-    u64::from_str_radix(text, 16).map_err(|error| number_error("ParseUint", text, &error))
+    u64::from_str_radix(text, 16).map_err(|error| strconv_error_text("ParseUint", text, &error))
 }
 
-fn number_error(function: &str, text: &str, error: &ParseIntError) -> String {
+fn strconv_error_text(function: &str, text: &str, error: &ParseIntError) -> String {
     let overflows = matches!(error.kind(), IntErrorKind::PosOverflow | IntErrorKind::NegOverflow);
     format!(
         "strconv.{function}: parsing {text:?}: {}",
@@ -113,7 +113,7 @@ pub(super) fn split_words(line: &[u8]) -> Option<Vec<Bytes>> {
 }
 
 /// Formats a size with decimal units, such as `25 kB` or `1.2 MB`.
-pub(super) fn size(bytes: u64) -> String {
+pub(super) fn format_size(bytes: u64) -> String {
     if bytes < 10 {
         return format!("{bytes} B");
     }
@@ -124,7 +124,7 @@ pub(super) fn size(bytes: u64) -> String {
 }
 
 /// Draws a table with centered headings and right-aligned cells.
-pub(super) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
+pub(super) fn format_table(headings: &[&str], rows: &[Vec<String>]) -> String {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> =
         (0..).zip(headings).map(|(column, name)| width(column).max(name.len())).collect();
@@ -160,6 +160,6 @@ mod tests {
 
     #[test]
     fn sizes_have_two_or_three_digits() {
-        assert_eq!([0, 999, 24576, 1_250_000].map(size), ["0 B", "999 B", "25 kB", "1.3 MB"]);
+        assert_eq!([0, 999, 24576, 1_250_000].map(format_size), ["0 B", "999 B", "25 kB", "1.3 MB"]);
     }
 }

@@ -5,7 +5,7 @@ use std::io::Read;
 use super::arguments::Arguments;
 use super::context::V3Context;
 use super::go_text;
-use super::output::{Lines, OutputFormat, Printer, bad_arguments, unsupported};
+use super::output::{OutputBuffer, OutputFormat, Printer, bad_arguments, unsupported};
 use crate::cli::Failure;
 use crate::proto::{
     Bytes, CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
@@ -24,7 +24,7 @@ pub(super) fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
 
 /// Returns the range that the operands, `--prefix` and `--from-key` select.
 fn selected_range(args: &Arguments, command: &str) -> Result<(Bytes, Bytes), Failure> {
-    args.require(
+    args.require_operands(
         1..,
         &format!("{command} command needs one argument as key and an optional argument as range_end"),
     )?;
@@ -44,10 +44,10 @@ fn selected_range(args: &Arguments, command: &str) -> Result<(Bytes, Bytes), Fai
 
 pub(super) fn put_request(args: &Arguments, input: impl Read) -> Result<PutRequest, Failure> {
     const MISSING_VALUE: &str = "put command needs 1 argument and input from stdin or 2 arguments";
-    args.require(1.., MISSING_VALUE)?;
+    args.require_operands(1.., MISSING_VALUE)?;
     let (ignore_value, mut value) = (args.is_on("ignore-value"), args.operand(1));
     if ignore_value {
-        args.require(1..=1, "put command needs only 1 argument when 'ignore-value' is set")?;
+        args.require_operands(1..=1, "put command needs only 1 argument when 'ignore-value' is set")?;
     } else if args.operands.len() == 1 {
         let mut bytes = Vec::new();
         match input.take(MAX_INPUT_BYTES).read_to_end(&mut bytes)? as u64 {
@@ -83,7 +83,7 @@ pub(super) fn range_request(args: &Arguments) -> Result<RangeRequest, Failure> {
         "VERSION" => SortTarget::Version,
         _ => return Err(unsupported(format!("bad sort target {}", args.text("sort-by")))),
     };
-    // Ascending key order is the default. Without a sort order, the server can stop reading at the limit.
+    // Send no sort order for ascending keys, which is the default. The server can then stop reading at the limit.
     let order = if (target, order) == (SortTarget::Key, SortOrder::Ascend) { SortOrder::None } else { order };
     Ok(RangeRequest {
         key,
@@ -104,12 +104,12 @@ pub(super) fn delete_request(args: &Arguments) -> Result<DeleteRangeRequest, Fai
     Ok(DeleteRangeRequest { key, range_end, prev_kv: args.is_on("prev-kv") })
 }
 
-/// etcdctl ignores surplus operands, which usually come from missing quotes. `muster kv` rejects them.
+/// Rejects surplus operands, which usually come from missing quotes. When running as `etcdctl`, ignores them.
 fn reject_surplus_operands(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    if context.is_link() {
+    if context.is_etcdctl() {
         Ok(())
     } else {
-        args.require(..=2, "too many arguments; quote a key or value with spaces")
+        args.require_operands(..=2, "too many arguments; quote a key or value with spaces")
     }
 }
 
@@ -118,14 +118,14 @@ pub(super) async fn put(args: &Arguments, context: &V3Context) -> Result<(), Fai
     let response = context.call(put_request(args, std::io::stdin())?).await?;
     context.printer.print(
         &response,
-        |lines| simple_put(lines, &response),
-        |lines| put_fields(lines, &response),
+        |lines| write_put_simple(lines, &response),
+        |lines| write_put_fields(lines, &response),
     )
 }
 
 pub(super) async fn get(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     reject_surplus_operands(args, context)?;
-    let (request, is_simple) = (range_request(args)?, context.printer.is(OutputFormat::Simple));
+    let (request, is_simple) = (range_request(args)?, context.printer.has_format(OutputFormat::Simple));
     if args.is_on("print-value-only") && !is_simple {
         return Err(bad_arguments("print-value-only is only for `--write-out=simple`"));
     }
@@ -134,7 +134,7 @@ pub(super) async fn get(args: &Arguments, context: &V3Context) -> Result<(), Fai
     if args.is_on("count-only") && is_simple {
         lines.line(response.count);
     } else if args.is_on("print-value-only") {
-        response.kvs.iter().for_each(|pair| lines.data(&pair.value));
+        response.kvs.iter().for_each(|pair| lines.write_data(&pair.value));
     } else {
         return print_range(context.printer, &response);
     }
@@ -146,45 +146,45 @@ pub(super) async fn delete(args: &Arguments, context: &V3Context) -> Result<(), 
     let response = context.call(delete_request(args)?).await?;
     context.printer.print(
         &response,
-        |lines| simple_delete(lines, &response),
-        |lines| delete_fields(lines, &response),
+        |lines| write_delete_simple(lines, &response),
+        |lines| write_delete_fields(lines, &response),
     )
 }
 
 pub(super) async fn compact(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    let revision = go_text::parse_int(&args.single("compaction command needs 1 argument")?, 10)?;
+    let revision = go_text::parse_int(&args.single_operand("compaction command needs 1 argument")?, 10)?;
     let response = context.call(CompactionRequest { revision, physical: args.is_on("physical") }).await?;
     context.print_confirmation(&response, &format!("compacted revision {revision}"))
 }
 
 pub(super) fn print_range(printer: Printer, response: &RangeResponse) -> Result<(), Failure> {
-    printer.print(response, |lines| lines.pairs(&response.kvs), |lines| range_fields(lines, response))
+    printer.print(response, |lines| lines.write_key_values(&response.kvs), |lines| write_range_fields(lines, response))
 }
 
-pub(super) fn simple_put(lines: &mut Lines, response: &PutResponse) {
+pub(super) fn write_put_simple(lines: &mut OutputBuffer, response: &PutResponse) {
     lines.line("OK");
-    lines.pairs(&response.prev_kv);
+    lines.write_key_values(&response.prev_kv);
 }
 
-pub(super) fn simple_delete(lines: &mut Lines, response: &DeleteRangeResponse) {
+pub(super) fn write_delete_simple(lines: &mut OutputBuffer, response: &DeleteRangeResponse) {
     lines.line(response.deleted);
-    lines.pairs(&response.prev_kvs);
+    lines.write_key_values(&response.prev_kvs);
 }
 
-pub(super) fn put_fields(lines: &mut Lines, response: &PutResponse) {
-    lines.header_fields(&response.header);
-    lines.pair_fields("Prev", &response.prev_kv);
+pub(super) fn write_put_fields(lines: &mut OutputBuffer, response: &PutResponse) {
+    lines.write_header_fields(&response.header);
+    lines.write_key_value_fields("Prev", &response.prev_kv);
 }
 
-pub(super) fn range_fields(lines: &mut Lines, response: &RangeResponse) {
-    lines.header_fields(&response.header);
-    lines.pair_fields("", &response.kvs);
+pub(super) fn write_range_fields(lines: &mut OutputBuffer, response: &RangeResponse) {
+    lines.write_header_fields(&response.header);
+    lines.write_key_value_fields("", &response.kvs);
     lines.field("More", response.more);
     lines.field("Count", response.count);
 }
 
-pub(super) fn delete_fields(lines: &mut Lines, response: &DeleteRangeResponse) {
-    lines.header_fields(&response.header);
+pub(super) fn write_delete_fields(lines: &mut OutputBuffer, response: &DeleteRangeResponse) {
+    lines.write_header_fields(&response.header);
     lines.field("Deleted", response.deleted);
-    lines.pair_fields("Prev", &response.prev_kvs);
+    lines.write_key_value_fields("Prev", &response.prev_kvs);
 }

@@ -6,11 +6,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::arguments::{Arguments, lossy};
+use super::arguments::{Arguments, lossy_text};
 use super::context::V3Context;
 use super::go_text::{self, lease_id, quote};
 use super::output::{
-    CONNECTION_STATUS, Lines, OutputFormat, bad_arguments, json, json_list, json_string, print_json,
+    CONNECTION_ERROR_STATUS, OutputBuffer, OutputFormat, bad_arguments, json, json_list, json_string, print_json,
 };
 use crate::cli::Failure;
 use crate::client::v3::NO_TIMEOUT;
@@ -22,76 +22,76 @@ use crate::proto::{
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 fn parse_id(args: &Arguments, missing: &str) -> Result<i64, Failure> {
-    go_text::parse_int(&args.single(missing)?, 16)
+    go_text::parse_int(&args.single_operand(missing)?, 16)
         .map_err(|error| bad_arguments(format!("bad lease ID arg ({error}), expecting ID in Hex")))
 }
 
-/// Prints the header's fields and `rest` in one object, as etcdctl does for leases.
+/// Prints one JSON object with the fields of `header` and the JSON fields in `rest`, as etcdctl does for leases.
 fn print_flat_json(header: &Option<ResponseHeader>, rest: &str) -> Result<(), Failure> {
     let header = json(&header.clone().unwrap_or_default());
     let separator = if header == "{}" { "" } else { "," };
     print_json(&format!("{}{separator}{rest}}}", header.trim_end_matches('}')))
 }
 
-fn lease_fields(lines: &mut Lines, header: &Option<ResponseHeader>, id: i64, ttl: i64) {
-    lines.header_fields(header);
+fn write_lease_fields(lines: &mut OutputBuffer, header: &Option<ResponseHeader>, id: i64, ttl: i64) {
+    lines.write_header_fields(header);
     lines.field("ID", id);
     lines.field("TTL", ttl);
 }
 
 pub(super) async fn grant(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    let ttl = go_text::parse_int(&args.single("lease grant command needs TTL argument")?, 10)
+    let ttl = go_text::parse_int(&args.single_operand("lease grant command needs TTL argument")?, 10)
         .map_err(|error| bad_arguments(format!("bad TTL ({error})")))?;
     let response =
-        context.call(LeaseGrantRequest { ttl, id: 0 }).await.map_err(|error| failed_to("grant", error))?;
+        context.call(LeaseGrantRequest { ttl, id: 0 }).await.map_err(|error| lease_action_failure("grant", error))?;
     let (id, ttl) = (response.id, response.ttl);
-    if context.printer.is(OutputFormat::Json) {
+    if context.printer.has_format(OutputFormat::Json) {
         let error = json_string(&response.error);
         return print_flat_json(&response.header, &format!(r#""ID":{id},"TTL":{ttl},"Error":{error}"#));
     }
     context.printer.print(
         &response,
         |lines| lines.line(format!("lease {} granted with TTL({ttl}s)", lease_id(id))),
-        |lines| lease_fields(lines, &response.header, id, ttl),
+        |lines| write_lease_fields(lines, &response.header, id, ttl),
     )
 }
 
-fn failed_to(verb: &str, failure: Failure) -> Failure {
+fn lease_action_failure(verb: &str, failure: Failure) -> Failure {
     Failure::with_code(failure.code, format!("failed to {verb} lease ({})", failure.message))
 }
 
 pub(super) async fn revoke(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let id = parse_id(args, "lease revoke command needs 1 argument")?;
     let response =
-        context.call(LeaseRevokeRequest { id }).await.map_err(|error| failed_to("revoke", error))?;
+        context.call(LeaseRevokeRequest { id }).await.map_err(|error| lease_action_failure("revoke", error))?;
     context.printer.print(
         &response,
         |lines| lines.line(format!("lease {} revoked", lease_id(id))),
-        |lines| lines.header_fields(&response.header),
+        |lines| lines.write_header_fields(&response.header),
     )
 }
 
-pub(super) async fn time_to_live(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn print_time_to_live(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let (id, keys) =
         (parse_id(args, "lease timetolive command needs lease ID as argument")?, args.is_on("keys"));
     let response = context.call(LeaseTimeToLiveRequest { id, keys }).await.map_err(as_connection_failure)?;
     let (ttl, granted) = (response.ttl, response.granted_ttl);
-    if context.printer.is(OutputFormat::Json) {
+    if context.printer.has_format(OutputFormat::Json) {
         let list = json_list(response.keys.iter().map(|key| json_string(&STANDARD.encode(key))));
         let list = if response.keys.is_empty() { "null" } else { &list };
         let rest = format!(r#""id":{id},"ttl":{ttl},"granted-ttl":{granted},"keys":{list}"#);
         return print_flat_json(&response.header, &rest);
     }
-    let simple = |lines: &mut Lines| {
-        let names: Vec<String> = response.keys.iter().map(|key| lossy(key)).collect();
+    let simple = |lines: &mut OutputBuffer| {
+        let names: Vec<String> = response.keys.iter().map(|key| lossy_text(key)).collect();
         let names = if keys { format!(", attached keys([{}])", names.join(" ")) } else { String::new() };
         lines.line(match (granted, ttl) {
             (0, -1) => format!("lease {} already expired", lease_id(id)),
             _ => format!("lease {} granted with TTL({granted}s), remaining({ttl}s){names}", lease_id(id)),
         });
     };
-    let fields = |lines: &mut Lines| {
-        lease_fields(lines, &response.header, id, ttl);
+    let fields = |lines: &mut OutputBuffer| {
+        write_lease_fields(lines, &response.header, id, ttl);
         lines.field("GrantedTTL", granted);
         response.keys.iter().for_each(|key| lines.field("Key", quote(key)));
     };
@@ -99,22 +99,22 @@ pub(super) async fn time_to_live(args: &Arguments, context: &V3Context) -> Resul
 }
 
 fn as_connection_failure(failure: Failure) -> Failure {
-    Failure { code: CONNECTION_STATUS, ..failure }
+    Failure { code: CONNECTION_ERROR_STATUS, ..failure }
 }
 
 pub(super) async fn list(context: &V3Context) -> Result<(), Failure> {
     let response = context.call(LeaseLeasesRequest {}).await.map_err(as_connection_failure)?;
     let ids = || response.leases.iter().map(|lease| lease.id);
-    if context.printer.is(OutputFormat::Json) {
+    if context.printer.has_format(OutputFormat::Json) {
         let list = json_list(ids().map(|id| format!(r#"{{"id":{id}}}"#)));
         return print_flat_json(&response.header, &format!(r#""leases":{list}"#));
     }
-    let simple = |lines: &mut Lines| {
+    let simple = |lines: &mut OutputBuffer| {
         lines.line(format!("found {} leases", response.leases.len()));
         ids().for_each(|id| lines.line(lease_id(id)));
     };
     context.printer.print(&response, simple, |lines| {
-        lines.header_fields(&response.header);
+        lines.write_header_fields(&response.header);
         ids().for_each(|id| lines.field("ID", id));
     })
 }
@@ -123,13 +123,13 @@ pub(super) async fn keep_alive(args: &Arguments, context: &V3Context) -> Result<
     let id = parse_id(args, "lease keep-alive command needs lease ID as argument")?;
     let print = |response: &LeaseKeepAliveResponse| {
         let ttl = response.ttl;
-        if context.printer.is(OutputFormat::Json) {
+        if context.printer.has_format(OutputFormat::Json) {
             return print_flat_json(&response.header, &format!(r#""ID":{id},"TTL":{ttl}"#));
         }
         context.printer.print(
             response,
             |lines| lines.line(format!("lease {} keepalived with TTL({ttl})", lease_id(id))),
-            |lines| lease_fields(lines, &response.header, id, ttl),
+            |lines| write_lease_fields(lines, &response.header, id, ttl),
         )
     };
     let sent_at = Instant::now();
@@ -139,11 +139,11 @@ pub(super) async fn keep_alive(args: &Arguments, context: &V3Context) -> Result<
     }
     match (args.is_on("once"), response.ttl > 0) {
         (true, true) => return Ok(()),
-        (true, false) => return Err(Failure::with_code(CONNECTION_STATUS, V3Error::LeaseNotFound)),
+        (true, false) => return Err(Failure::with_code(CONNECTION_ERROR_STATUS, V3Error::LeaseNotFound)),
         (false, true) => renew_until_lost(context, id, sent_at, response.ttl, print).await?,
         (false, false) => {}
     }
-    if context.printer.is(OutputFormat::Simple) {
+    if context.printer.has_format(OutputFormat::Simple) {
         outln!("lease {} expired or revoked.", lease_id(id));
     }
     Ok(())
@@ -171,7 +171,7 @@ pub(super) async fn renew_until_lost(
             }
         };
         let Ok(outcome) = timeout_at(sent_at + lifetime, renewal).await else { return Ok(()) };
-        let (now, response) = outcome.map_err(|error| context.failure(&error))?;
+        let (now, response) = outcome.map_err(|error| context.to_failure(&error))?;
         if response.ttl <= 0 {
             return Ok(());
         }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use clap::Command;
 
-use super::arguments::{Arguments, from_os, lossy};
+use super::arguments::{Arguments, os_string_to_bytes, lossy_text};
 use super::commands::{self, CONNECTION_FLAGS, FlagType, OUTPUT_FLAGS};
 use super::context::{V3Context, endpoint_name, settings_from_flags};
 use super::dispatch;
-use super::output::{CONNECTION_STATUS, OutputFormat, Printer, bad_arguments};
+use super::output::{CONNECTION_ERROR_STATUS, OutputFormat, Printer, bad_arguments};
 use crate::cli::terminal::say::MessageStyle;
 use crate::cli::{Failure, block_on};
 use crate::client::v3::ConnectionOptions;
@@ -25,7 +25,7 @@ pub(in crate::cli) fn is_selected() -> bool {
 }
 
 pub(in crate::cli) fn main() -> ExitCode {
-    let Err(failure) = run(std::env::args_os().skip(1).map(from_os).collect()) else {
+    let Err(failure) = run(std::env::args_os().skip(1).map(os_string_to_bytes).collect()) else {
         return ExitCode::SUCCESS;
     };
     if !failure.message.is_empty() {
@@ -61,7 +61,7 @@ fn run(mut words: Vec<Bytes>) -> Result<(), Failure> {
     }
     let is_offline = dispatch::OFFLINE_COMMANDS.contains(&path.as_str());
     if !is_offline {
-        apply_variables(&mut args)?;
+        apply_environment_variables(&mut args)?;
     }
     let printer = Printer { format: OutputFormat::parse(args.text("write-out"))?, is_hex: args.is_on("hex") };
     if is_offline {
@@ -76,7 +76,7 @@ fn take_command_word(words: &mut Vec<Bytes>) -> Option<String> {
     let known = Arguments::new(&[OUTPUT_FLAGS, CONNECTION_FLAGS, cluster_flag]);
     let mut position = 0;
     loop {
-        let word = lossy(words.get(position).filter(|word| *word != "--")?);
+        let word = lossy_text(words.get(position).filter(|word| *word != "--")?);
         if !word.starts_with('-') {
             words.remove(position);
             return Some(word);
@@ -87,7 +87,7 @@ fn take_command_word(words: &mut Vec<Bytes>) -> Option<String> {
 }
 
 /// Sets global flags from their `ETCDCTL_*` variables. As in etcdctl, a flag must not be given in both ways.
-fn apply_variables(args: &mut Arguments) -> Result<(), Failure> {
+fn apply_environment_variables(args: &mut Arguments) -> Result<(), Failure> {
     for flag in OUTPUT_FLAGS.iter().chain(CONNECTION_FLAGS) {
         let name = format!("ETCDCTL_{}", flag.name.to_uppercase().replace('-', "_"));
         let Some(value) = std::env::var(&name).ok().filter(|value| !value.is_empty()) else { continue };
@@ -114,7 +114,7 @@ async fn connect(args: &Arguments, printer: Printer) -> Result<V3Context, Failur
     let mut settings = settings_from_flags(&names.join(","), args, "", style)?;
     settings.request_timeout = args.duration("command-timeout");
     if !domain.is_empty() && !args.is_on("insecure-discovery") {
-        // Forged SRV records must not choose the name that the certificate is checked against.
+        // Verify certificates against the discovery domain, because host names in SRV records can be forged.
         settings.tls.server_name = Some(domain.into());
     }
     let options = ConnectionOptions {
@@ -123,7 +123,7 @@ async fn connect(args: &Arguments, printer: Printer) -> Result<V3Context, Failur
         ping_timeout: args.duration("keepalive-timeout").max(Duration::from_secs(1)),
     };
     let client = V3Client::with_options(&settings, options)
-        .map_err(|error| Failure::with_code(CONNECTION_STATUS, error))?
+        .map_err(|error| Failure::with_code(CONNECTION_ERROR_STATUS, error))?
         .with_retry_until_timeout();
     let endpoints = names.into_iter().zip(settings.endpoints.clone()).collect();
     Ok(V3Context { client, settings, endpoints, printer, style })
@@ -167,7 +167,7 @@ fn print_completion(shell: &str) -> Result<(), Failure> {
         shell.parse().map_err(|_| bad_arguments("completion needs bash, fish, powershell or zsh"))?;
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut clap_command(), "etcdctl", &mut script);
-    out!("{}", lossy(&script));
+    out!("{}", lossy_text(&script));
     Ok(())
 }
 

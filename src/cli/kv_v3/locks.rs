@@ -1,4 +1,4 @@
-//! `lock` and `elect`, with the keys of etcd's client library, so that both kinds of client exclude each other.
+//! `lock` and `elect`. They use the key layout of etcd's client library, so they share locks with its users.
 //!
 //! Each contender creates the key `NAME/LEASE`, attached to its lease. The key with the lowest create revision wins.
 
@@ -8,8 +8,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::Instant;
 
-use super::arguments::{Arguments, lossy, to_os};
-use super::context::{V3Context, revision};
+use super::arguments::{Arguments, lossy_text, bytes_to_os_string};
+use super::context::{V3Context, header_revision};
 use super::keys::{prefix_range, print_range};
 use super::leases::renew_until_lost;
 use super::output::bad_arguments;
@@ -27,22 +27,22 @@ const DEFAULT_TTL_SECONDS: i64 = 60;
 const SESSION_EXPIRED: &str = "session expired";
 
 pub(super) async fn lock(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    args.require(1.., "lock takes a lock name argument and an optional command to execute")?;
+    args.require_operands(1.., "lock takes a lock name argument and an optional command to execute")?;
     let ttl = Some(args.integer("ttl")).filter(|ttl| *ttl > 0).unwrap_or(DEFAULT_TTL_SECONDS);
-    contend(context, &args.operand(0), Bytes::new(), ttl, &args.operands[1..]).await
+    acquire_and_hold_lock(context, &args.operand(0), Bytes::new(), ttl, &args.operands[1..]).await
 }
 
 pub(super) async fn elect(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    args.require(1..=2, "elect takes one election name argument and an optional proposal argument")?;
+    args.require_operands(1..=2, "elect takes one election name argument and an optional proposal argument")?;
     let name = args.operand(0);
     match (args.operands.get(1), args.is_on("listen")) {
         (None, false) => Err(bad_arguments("no proposal argument but -l not set")),
         (Some(_), true) => Err(bad_arguments("proposal given but -l is set")),
-        (Some(proposal), false) => contend(context, &name, proposal.clone(), DEFAULT_TTL_SECONDS, &[]).await,
+        (Some(proposal), false) => acquire_and_hold_lock(context, &name, proposal.clone(), DEFAULT_TTL_SECONDS, &[]).await,
         (None, true) => {
             let mut signals = ShutdownSignals::listen()?;
             tokio::select! {
-                outcome = observe(context, &name) => outcome,
+                outcome = observe_election(context, &name) => outcome,
                 _ = signals.recv() => Ok(()),
             }
         }
@@ -50,7 +50,7 @@ pub(super) async fn elect(args: &Arguments, context: &V3Context) -> Result<(), F
 }
 
 /// Waits for the lock, holds it while `command` runs or until a signal arrives, and releases it.
-async fn contend(
+async fn acquire_and_hold_lock(
     context: &V3Context,
     name: &[u8],
     value: Bytes,
@@ -84,14 +84,14 @@ async fn contend(
     // Revoking the lease deletes the key.
     match context.client.call_idempotent(LeaseRevokeRequest { id: lease.id }).await {
         Err(error) if !error.is(&V3Error::LeaseNotFound) => {
-            outcome.and_then(|()| Err(context.failure(&error)))
+            outcome.and_then(|()| Err(context.to_failure(&error)))
         }
         _ => outcome,
     }
 }
 
-/// Returns a request for the oldest (`Ascend`) or newest (`Descend`) contender's key of the lock `name`.
-fn contender(name: &[u8], order: SortOrder) -> RangeRequest {
+/// Returns a request that reads the oldest (`Ascend`) or newest (`Descend`) key in the queue of the lock `name`.
+fn contender_key_request(name: &[u8], order: SortOrder) -> RangeRequest {
     let (key, range_end) = prefix_range(&[name, b"/"].concat());
     let (sort_order, sort_target) = (order.into(), SortTarget::Create.into());
     RangeRequest { key, range_end, limit: 1, sort_order, sort_target, ..RangeRequest::default() }
@@ -100,20 +100,20 @@ fn contender(name: &[u8], order: SortOrder) -> RangeRequest {
 /// Joins the queue and waits until no earlier contender is left. Returns the contender's own key.
 async fn acquire(context: &V3Context, name: &[u8], put: PutRequest) -> Result<RangeResponse, Failure> {
     let own_key = RangeRequest { key: put.key.clone(), ..RangeRequest::default() };
-    // A repeated put keeps the create revision, and so the place in the queue.
-    context.client.call_idempotent(put).await.map_err(|error| context.failure(&error))?;
+    // Retrying the put is safe: the key keeps its create revision, and therefore its place in the queue.
+    context.client.call_idempotent(put).await.map_err(|error| context.to_failure(&error))?;
     loop {
         let own = context.call(own_key.clone()).await?;
         let created = own.kvs.first().ok_or_else(|| Failure::new(SESSION_EXPIRED))?.create_revision;
-        let at = revision(&own.header);
+        let at = header_revision(&own.header);
         let earlier = RangeRequest {
             max_create_revision: created - 1,
             revision: at,
-            ..contender(name, SortOrder::Descend)
+            ..contender_key_request(name, SortOrder::Descend)
         };
         let earlier = match context.client.call(earlier).await {
             Err(error) if error.is(&V3Error::Compacted) => continue,
-            outcome => outcome.map_err(|error| context.failure(&error))?,
+            outcome => outcome.map_err(|error| context.to_failure(&error))?,
         };
         let Some(previous) = earlier.kvs.into_iter().next() else { return Ok(own) };
         let filters = vec![WatchFilter::NoPut.into()];
@@ -130,7 +130,7 @@ async fn next_change(watch: &mut V3Watch, context: &V3Context) -> Result<Option<
             Ok(response) => return Ok(Some(response)),
             Err(V3ClientError::WatchCompacted { .. }) => return Ok(None),
             Err(error) if error.is_unavailable() => {}
-            Err(error) => return Err(context.failure(&error)),
+            Err(error) => return Err(context.to_failure(&error)),
         }
     }
 }
@@ -143,19 +143,19 @@ async fn run_command(
     signals: &mut ShutdownSignals,
     mut lost: impl Future<Output = Failure> + Unpin,
 ) -> Result<(), Failure> {
-    let key = held.kvs.first().map(|pair| to_os(&pair.key)).unwrap_or_default();
-    let mut child = tokio::process::Command::new(to_os(&command[0]))
-        .args(command[1..].iter().map(|operand| to_os(operand)))
+    let key = held.kvs.first().map(|pair| bytes_to_os_string(&pair.key)).unwrap_or_default();
+    let mut child = tokio::process::Command::new(bytes_to_os_string(&command[0]))
+        .args(command[1..].iter().map(|operand| bytes_to_os_string(operand)))
         .env("ETCD_LOCK_KEY", key)
-        .env("ETCD_LOCK_REV", revision(&held.header).to_string())
+        .env("ETCD_LOCK_REV", header_revision(&held.header).to_string())
         .spawn()
-        .map_err(|error| Failure::new(format!("cannot run {}: {error}", lossy(&command[0]))))?;
+        .map_err(|error| Failure::new(format!("cannot run {}: {error}", lossy_text(&command[0]))))?;
     let mut failure = None;
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,
             reason = &mut lost, if failure.is_none() => failure = Some(reason),
-            // The terminal sends SIGINT to the child too.
+            // Do not forward SIGINT, because the terminal already sends it to the child.
             name = signals.recv() => if name == "SIGINT" { continue },
         }
         if let Some(id) = child.id().and_then(|id| i32::try_from(id).ok()) {
@@ -165,14 +165,14 @@ async fn run_command(
     };
     match failure {
         Some(failure) => Err(failure),
-        None if context.is_link() && !status.success() => Err(Failure::new(describe_exit(status))),
+        None if context.is_etcdctl() && !status.success() => Err(Failure::new(describe_exit(status))),
         None => propagate_exit_status(status),
     }
 }
 
 /// Prints the leader's key whenever the leader or its value changes.
-async fn observe(context: &V3Context, name: &[u8]) -> Result<(), Failure> {
-    let leader = contender(name, SortOrder::Ascend);
+async fn observe_election(context: &V3Context, name: &[u8]) -> Result<(), Failure> {
+    let leader = contender_key_request(name, SortOrder::Ascend);
     let mut printed = 0;
     let mut print_if_new = |response: RangeResponse| match response.kvs.first() {
         Some(pair) if pair.mod_revision != printed => {
@@ -184,7 +184,7 @@ async fn observe(context: &V3Context, name: &[u8]) -> Result<(), Failure> {
     'read: loop {
         let current = context.call(leader.clone()).await?;
         let (key, range_end, start_revision) =
-            (leader.key.clone(), leader.range_end.clone(), revision(&current.header) + 1);
+            (leader.key.clone(), leader.range_end.clone(), header_revision(&current.header) + 1);
         print_if_new(current)?;
         let mut watch =
             context.client.watch(WatchCreateRequest { key, range_end, start_revision, ..Default::default() });
@@ -196,7 +196,7 @@ async fn observe(context: &V3Context, name: &[u8]) -> Result<(), Failure> {
                     .await
                 {
                     Err(error) if error.is(&V3Error::Compacted) => continue 'read,
-                    outcome => print_if_new(outcome.map_err(|error| context.failure(&error))?)?,
+                    outcome => print_if_new(outcome.map_err(|error| context.to_failure(&error))?)?,
                 }
             }
         }

@@ -34,7 +34,7 @@ pub(super) async fn list(context: &V3Context) -> Result<(), Failure> {
         &response,
         |_| {},
         |lines| {
-            lines.header_fields(&response.header);
+            lines.write_header_fields(&response.header);
             for member in &response.members {
                 lines.field("ID", member.id);
                 lines.field("Name", quote(&member.name));
@@ -58,7 +58,7 @@ fn peer_urls(args: &Arguments) -> Result<Vec<String>, Failure> {
     args.text("peer-urls").split(',').map(check).collect()
 }
 
-fn change_line(id: u64, change: &str, header: &Option<ResponseHeader>) -> String {
+fn format_member_change(id: u64, change: &str, header: &Option<ResponseHeader>) -> String {
     format!(
         "Member {id:16x} {change} cluster {:16x}\n",
         header.as_ref().map_or(0, |header| header.cluster_id)
@@ -66,13 +66,13 @@ fn change_line(id: u64, change: &str, header: &Option<ResponseHeader>) -> String
 }
 
 pub(super) async fn add(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    args.require(1.., "member name not provided")?;
-    let hint = if args.word(1).starts_with("http") {
-        format!(", did you mean --peer-urls={}", args.word(1))
+    args.require_operands(1.., "member name not provided")?;
+    let hint = if args.operand_text(1).starts_with("http") {
+        format!(", did you mean --peer-urls={}", args.operand_text(1))
     } else {
         String::new()
     };
-    let name = args.single(&format!("too many arguments{hint}"))?;
+    let name = args.single_operand(&format!("too many arguments{hint}"))?;
     let request = MemberAddRequest { peer_urls: peer_urls(args)?, is_learner: args.is_on("learner") };
     let response = context.call(request).await?;
     let id = response.member.as_ref().map_or(0, |member| member.id);
@@ -84,7 +84,7 @@ pub(super) async fn add(args: &Arguments, context: &V3Context) -> Result<(), Fai
     let text = format!(
         "{}\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_ADVERTISE_PEER_URLS={}\n\
          ETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
-        change_line(id, "added to", &response.header),
+        format_member_change(id, "added to", &response.header),
         quote(&name),
         quote(cluster.join(",")),
         quote(args.text("peer-urls")),
@@ -93,31 +93,31 @@ pub(super) async fn add(args: &Arguments, context: &V3Context) -> Result<(), Fai
 }
 
 /// Runs `member update`, `member promote` or `member remove`.
-pub(super) async fn change(name: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    let id = go_text::parse_hex_id(&args.single("member ID is not provided")?)
+pub(super) async fn change_member(name: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+    let id = go_text::parse_hex_id(&args.single_operand("member ID is not provided")?)
         .map_err(|error| bad_arguments(format!("bad member ID arg ({error}), expecting ID in Hex")))?;
     match name {
         "update" => {
             let response = context.call(MemberUpdateRequest { id, peer_urls: peer_urls(args)? }).await?;
-            context.printer.print_text(&response, &change_line(id, "updated in", &response.header))
+            context.printer.print_text(&response, &format_member_change(id, "updated in", &response.header))
         }
         "promote" => {
             let response = context.call(MemberPromoteRequest { id }).await?;
-            context.printer.print_text(&response, &change_line(id, "promoted in", &response.header))
+            context.printer.print_text(&response, &format_member_change(id, "promoted in", &response.header))
         }
         _ => {
             let response = context.call(MemberRemoveRequest { id }).await?;
-            context.printer.print_text(&response, &change_line(id, "removed from", &response.header))
+            context.printer.print_text(&response, &format_member_change(id, "removed from", &response.header))
         }
     }
 }
 
 pub(super) async fn move_leader(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    let target_id = go_text::parse_hex_id(&args.single("move-leader command needs 1 argument")?)
+    let target_id = go_text::parse_hex_id(&args.single_operand("move-leader command needs 1 argument")?)
         .map_err(bad_arguments)?;
-    // Only the leader accepts the request. `muster kv` also looks for it among the other members.
+    // Only the leader accepts the request. `muster kv` searches all members for the leader, not only the endpoints.
     let mut urls = context.client.endpoints();
-    if !context.is_link() {
+    if !context.is_etcdctl() {
         let members = context.call(MemberListRequest::default()).await?.members;
         urls.extend(
             members.iter().flat_map(|member| &member.client_urls).filter_map(|url| Url::parse(url).ok()),
@@ -133,12 +133,12 @@ pub(super) async fn move_leader(args: &Arguments, context: &V3Context) -> Result
             }
             Ok(_) => continue,
             Err(error) => {
-                failure = context.failure(&error);
+                failure = context.to_failure(&error);
                 continue;
             }
         };
         let response =
-            client.call(MoveLeaderRequest { target_id }).await.map_err(|error| context.failure(&error))?;
+            client.call(MoveLeaderRequest { target_id }).await.map_err(|error| context.to_failure(&error))?;
         return context
             .printer
             .print_text(&response, &format!("Leadership transferred from {leader:x} to {target_id:x}\n"));

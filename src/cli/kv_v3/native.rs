@@ -6,7 +6,7 @@ use std::ffi::OsString;
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
-use super::arguments::{Arguments, from_os};
+use super::arguments::{Arguments, os_string_to_bytes};
 use super::commands::{self, OPERAND_IDS, OUTPUT_FLAGS};
 use super::context::{V3Context, endpoint_name};
 use super::dispatch;
@@ -58,7 +58,7 @@ pub(in crate::cli) fn is_selected(words: impl Iterator<Item = OsString>) -> bool
     is_kv && api.unwrap_or_else(|| configured_api() == Some(ClientApi::V3))
 }
 
-/// Returns an error that suggests `--api 3` in place of `error`, if `words` are a v3-only `muster kv` command.
+/// Returns an error that suggests `--api 3` if clap's `error` rejects a `muster kv` command that only the v3 API has.
 pub(in crate::cli) fn explain_missing_api_flag(
     error: &clap::Error,
     words: impl Iterator<Item = OsString>,
@@ -83,7 +83,7 @@ pub(in crate::cli) fn explain_v2_command(error: &clap::Error, v2_syntax: &Comman
     })
 }
 
-/// Returns the syntax of `muster` with `kv` for the v3 API as its only command.
+/// Returns a clap definition of `muster` whose only subcommand is `kv` with the v3 commands.
 pub(in crate::cli) fn clap_command() -> Command {
     let api = Arg::new("api").long("api").value_name("VERSION").value_parser(["2", "3"]).global(true);
     let kv = Command::new("kv")
@@ -117,12 +117,12 @@ fn run_in_context(matches: &ArgMatches, context: &Context) -> Result<(), Failure
         }
         _ if args.is_given("write-out") => OutputFormat::parse(args.text("write-out"))?,
         Format::Simple => OutputFormat::Simple,
-        Format::Extended if has_table(&path) => OutputFormat::Table,
+        Format::Extended if supports_table_output(&path) => OutputFormat::Table,
         Format::Extended => OutputFormat::Fields,
         Format::Json => OutputFormat::Json,
     };
     // Reject an unsupported format before sending the request; etcdctl does so only afterwards.
-    if format == OutputFormat::Table && !has_table(&path) {
+    if format == OutputFormat::Table && !supports_table_output(&path) {
         return Err(format.not_supported());
     }
     let lacks_fields =
@@ -142,7 +142,7 @@ fn run_in_context(matches: &ArgMatches, context: &Context) -> Result<(), Failure
     block_on(dispatch::run(&path, &args, &context))
 }
 
-fn has_table(path: &str) -> bool {
+fn supports_table_output(path: &str) -> bool {
     matches!(path, "member list" | "snapshot status") || path.starts_with("endpoint ")
 }
 
@@ -162,7 +162,7 @@ fn to_arguments(mut matches: &ArgMatches) -> Result<(String, Arguments), Failure
     }
     let [before, after] = OPERAND_IDS.map(|id| matches.get_many::<OsString>(id).unwrap_or_default());
     args.separator = (after.len() > 0).then_some(before.len());
-    args.operands = before.chain(after).cloned().map(from_os).collect();
+    args.operands = before.chain(after).cloned().map(os_string_to_bytes).collect();
     Ok((path, args))
 }
 
@@ -184,7 +184,7 @@ mod tests {
         clap_command().debug_assert();
         let line = "muster kv -w json --api 3 watch a --prefix --rev 4 -- echo -n";
         let (path, args) = to_arguments(&clap_command().get_matches_from(line.split(' '))).unwrap();
-        assert_eq!((&*path, args.separator, args.word(2)), ("watch", Some(1), "-n".into()));
+        assert_eq!((&*path, args.separator, args.operand_text(2)), ("watch", Some(1), "-n".into()));
         assert!(args.is_on("prefix") && !args.is_on("prev-kv"));
         assert_eq!((args.integer("rev"), args.text("write-out")), (4, "json"));
     }

@@ -7,7 +7,7 @@ use crate::cli::Failure;
 use crate::cli::terminal::say;
 use crate::proto::{JsonMessage, JsonStyle, KeyValue, Message, ResponseHeader};
 
-pub(super) const CONNECTION_STATUS: u8 = 2;
+pub(super) const CONNECTION_ERROR_STATUS: u8 = 2;
 pub(super) const INVALID_INPUT_STATUS: u8 = 3;
 pub(super) const UNSUPPORTED_STATUS: u8 = 4;
 pub(super) const INTERRUPTED_STATUS: u8 = 5;
@@ -59,12 +59,12 @@ pub(super) struct Printer {
 }
 
 impl Printer {
-    /// Prints `response` as JSON or protobuf, or prints the lines that `simple` or `fields` writes.
+    /// Prints `response` in the selected format. The callbacks `simple` and `fields` render the formats of those names.
     pub fn print(
         self,
         response: &(impl Message + JsonMessage),
-        simple: impl FnOnce(&mut Lines),
-        fields: impl FnOnce(&mut Lines),
+        simple: impl FnOnce(&mut OutputBuffer),
+        fields: impl FnOnce(&mut OutputBuffer),
     ) -> Result<(), Failure> {
         let mut lines = self.lines();
         match self.format {
@@ -85,20 +85,20 @@ impl Printer {
         self.print(response, |lines| lines.bytes.extend(text.bytes()), |_| {})
     }
 
-    /// Prints rows as a table, or with commas in any other format.
+    /// Prints rows as a table if the output format is `table`, and as comma-separated lines otherwise.
     pub fn print_rows(self, headings: &[&str], rows: &[Vec<String>]) -> Result<(), Failure> {
         match self.format {
-            OutputFormat::Table => out!("{}", go_text::table(headings, rows)),
+            OutputFormat::Table => out!("{}", go_text::format_table(headings, rows)),
             _ => out!("{}", rows.iter().map(|row| row.join(", ") + "\n").collect::<String>()),
         }
         Ok(())
     }
 
-    pub fn lines(self) -> Lines {
-        Lines { bytes: Vec::new(), is_hex: self.is_hex }
+    pub fn lines(self) -> OutputBuffer {
+        OutputBuffer { bytes: Vec::new(), is_hex: self.is_hex }
     }
 
-    pub fn is(self, format: OutputFormat) -> bool {
+    pub fn has_format(self, format: OutputFormat) -> bool {
         self.format == format
     }
 }
@@ -122,12 +122,12 @@ pub(super) fn print_json(document: &str) -> Result<(), Failure> {
 }
 
 /// Output in the format `simple` or `fields`.
-pub(super) struct Lines {
+pub(super) struct OutputBuffer {
     bytes: Vec<u8>,
     is_hex: bool,
 }
 
-impl Lines {
+impl OutputBuffer {
     pub fn print(self) -> Result<(), Failure> {
         say::binary_data(&self.bytes)
     }
@@ -137,7 +137,7 @@ impl Lines {
     }
 
     /// Writes a key or a value, in hexadecimal with `--hex`.
-    pub fn data(&mut self, data: &[u8]) {
+    pub fn write_data(&mut self, data: &[u8]) {
         if self.is_hex {
             return self.line(go_text::hex_escapes(data));
         }
@@ -145,10 +145,10 @@ impl Lines {
         self.bytes.push(b'\n');
     }
 
-    pub fn pairs<'a>(&mut self, pairs: impl IntoIterator<Item = &'a KeyValue>) {
+    pub fn write_key_values<'a>(&mut self, pairs: impl IntoIterator<Item = &'a KeyValue>) {
         for pair in pairs {
-            self.data(&pair.key);
-            self.data(&pair.value);
+            self.write_data(&pair.key);
+            self.write_data(&pair.value);
         }
     }
 
@@ -156,7 +156,7 @@ impl Lines {
         self.line(format_args!("\"{name}\" : {value}"));
     }
 
-    pub fn header_fields(&mut self, header: &Option<ResponseHeader>) {
+    pub fn write_header_fields(&mut self, header: &Option<ResponseHeader>) {
         let header = header.clone().unwrap_or_default();
         self.field("ClusterID", header.cluster_id);
         self.field("MemberID", header.member_id);
@@ -164,7 +164,7 @@ impl Lines {
         self.field("RaftTerm", header.raft_term);
     }
 
-    pub fn pair_fields<'a>(&mut self, prefix: &str, pairs: impl IntoIterator<Item = &'a KeyValue>) {
+    pub fn write_key_value_fields<'a>(&mut self, prefix: &str, pairs: impl IntoIterator<Item = &'a KeyValue>) {
         for pair in pairs {
             self.field(&format!("{prefix}Key"), quote(&pair.key));
             self.field(&format!("{prefix}CreateRevision"), pair.create_revision);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
-use super::arguments::{Arguments, to_os};
+use super::arguments::{Arguments, bytes_to_os_string};
 use super::context::{V3Context, os_error_text};
 use super::go_text;
 use super::output::{
@@ -18,24 +18,24 @@ use crate::config::{StoreFragment, StoreSettings};
 use crate::proto::SnapshotRequest;
 use crate::store;
 
-/// Minimum time to wait for each part of a snapshot after the first.
+/// Lower bound of the timeout for each chunk of a snapshot download after the first.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const SHA256_BYTES: usize = 32;
 
 fn file_operand(args: &Arguments, message: &str) -> Result<PathBuf, Failure> {
-    args.require(1..=1, message).map(|()| to_os(&args.operand(0)).into())
+    args.require_operands(1..=1, message).map(|()| bytes_to_os_string(&args.operand(0)).into())
 }
 
 pub(super) async fn save(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let path = file_operand(args, "snapshot save expects one argument")?;
-    if context.is_link() && context.endpoints.len() > 1 {
+    if context.is_etcdctl() && context.endpoints.len() > 1 {
         let names: Vec<&str> = context.endpoints.iter().map(|(name, _)| name.as_str()).collect();
         let message =
             format!("snapshot must be requested to one selected node, not multiple [{}]", names.join(" "));
         return Err(Failure::with_code(INTERRUPTED_STATUS, message));
     }
     let with_status = |failure: Failure| {
-        if context.is_link() { Failure { code: INTERRUPTED_STATUS, ..failure } } else { failure }
+        if context.is_etcdctl() { Failure { code: INTERRUPTED_STATUS, ..failure } } else { failure }
     };
     let mut target = BackupTarget::open(&path, true).map_err(with_status)?;
     if let Err(failure) = download(context, &mut target).await {
@@ -45,7 +45,7 @@ pub(super) async fn save(args: &Arguments, context: &V3Context) -> Result<(), Fa
     let is_stdout = target.is_stdout();
     target.finish().map_err(with_status)?;
     if !is_stdout && context.needs_json() {
-        print_json(&format!(r#"{{"file":{}}}"#, json_string(&args.word(0))))?;
+        print_json(&format!(r#"{{"file":{}}}"#, json_string(&args.operand_text(0))))?;
     } else if !is_stdout {
         outln!("Snapshot saved at {}", path.display());
     }
@@ -54,7 +54,7 @@ pub(super) async fn save(args: &Arguments, context: &V3Context) -> Result<(), Fa
 
 /// Writes the snapshot to `target` and checks the SHA-256 at its end.
 async fn download(context: &V3Context, target: &mut BackupTarget) -> Result<(), Failure> {
-    let failure = |error| context.failure(&error);
+    let failure = |error| context.to_failure(&error);
     let mut stream = context.client.open_server_stream(SnapshotRequest {}).await.map_err(failure)?;
     let (mut hash, mut tail) = (Sha256::new(), Vec::new());
     loop {
@@ -74,7 +74,7 @@ async fn download(context: &V3Context, target: &mut BackupTarget) -> Result<(), 
     }
 }
 
-pub(super) fn status(args: &Arguments, printer: Printer) -> Result<(), Failure> {
+pub(super) fn print_status(args: &Arguments, printer: Printer) -> Result<(), Failure> {
     let path = file_operand(args, "snapshot status requires exactly one argument")?;
     std::fs::metadata(&path)
         .map_err(|error| format!("stat {}: {}", path.display(), os_error_text(&error)))?;
@@ -84,7 +84,7 @@ pub(super) fn status(args: &Arguments, printer: Printer) -> Result<(), Failure> 
     };
     match printer.format {
         OutputFormat::Simple | OutputFormat::Table => {
-            let row = vec![format!("{hash:x}"), revision.to_string(), keys.to_string(), go_text::size(bytes)];
+            let row = vec![format!("{hash:x}"), revision.to_string(), keys.to_string(), go_text::format_size(bytes)];
             printer.print_rows(&["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"], &[row])
         }
         OutputFormat::Json => print_json(&format!(
@@ -102,7 +102,7 @@ pub(super) fn status(args: &Arguments, printer: Printer) -> Result<(), Failure> 
     }
 }
 
-/// Summarizes a Muster backup. The hash is the start of its SHA-256, and the keys are those of both APIs.
+/// Summarizes a Muster backup. The hash is the first four bytes of its SHA-256; the key count includes v2 and v3 keys.
 fn backup_status(path: &Path) -> Result<SnapshotStatus, Failure> {
     let summary = verify_backup_file(path)?;
     let [a, b, c, d, ..] = summary.sha256;
@@ -140,7 +140,7 @@ pub(super) fn restore(args: &Arguments, printer: Printer, configured: StoreFragm
     let document = serde_json::json!({
         "data_dir": data_dir, "member": member, "cluster": cluster, "revision": v3.revision.max(1), "keys": v3.keys,
     });
-    if printer.is(OutputFormat::Json) {
+    if printer.has_format(OutputFormat::Json) {
         return print_json(&document.to_string());
     }
     errln!("Restored {} v3 keys into {data_dir} for member {member} of cluster {cluster}", v3.keys);

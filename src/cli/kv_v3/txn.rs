@@ -2,10 +2,10 @@
 
 use std::io::{BufRead, Read};
 
-use super::arguments::{Arguments, lossy};
+use super::arguments::{Arguments, lossy_text};
 use super::commands::find_command;
 use super::context::V3Context;
-use super::output::{Lines, OutputFormat, invalid_input, json, json_list, print_json};
+use super::output::{OutputBuffer, OutputFormat, invalid_input, json, json_list, print_json};
 use super::{go_text, keys};
 use crate::cli::Failure;
 use crate::proto::{
@@ -14,7 +14,7 @@ use crate::proto::{
 };
 
 pub(super) async fn run(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    args.require(0..=0, "txn command does not accept argument")?;
+    args.require_operands(0..=0, "txn command does not accept argument")?;
     let mut input = std::io::stdin().lock().take(keys::MAX_INPUT_BYTES);
     let prompt = |text: &str| -> Result<(), Failure> {
         if args.is_on("interactive") {
@@ -23,20 +23,20 @@ pub(super) async fn run(args: &Arguments, context: &V3Context) -> Result<(), Fai
         Ok(())
     };
     prompt("compares:")?;
-    let compare = read_part(&mut input, context, parse_compare)?;
+    let compare = read_input_section(&mut input, context, parse_compare)?;
     prompt("success requests (get, put, del):")?;
-    let success = read_part(&mut input, context, parse_request)?;
+    let success = read_input_section(&mut input, context, parse_request)?;
     prompt("failure requests (get, put, del):")?;
-    let failure = read_part(&mut input, context, parse_request)?;
+    let failure = read_input_section(&mut input, context, parse_request)?;
     let response = context.call(TxnRequest { compare, success, failure }).await?;
-    if context.printer.is(OutputFormat::Json) {
+    if context.printer.has_format(OutputFormat::Json) {
         return print_json(&to_json(&response));
     }
-    context.printer.print(&response, |lines| simple(lines, &response), |lines| fields(lines, &response))
+    context.printer.print(&response, |lines| write_txn_simple(lines, &response), |lines| write_txn_fields(lines, &response))
 }
 
 /// Parses the lines up to the next empty line. Fails if the input ends first, because it may be truncated.
-fn read_part<T>(
+fn read_input_section<T>(
     input: &mut impl BufRead,
     context: &V3Context,
     parse: fn(&[u8]) -> Result<T, String>,
@@ -46,7 +46,7 @@ fn read_part<T>(
         let mut line = Vec::new();
         input.read_until(b'\n', &mut line).map_err(invalid_input)?;
         match line.trim_ascii() {
-            _ if !line.ends_with(b"\n") && context.is_link() => return Err(invalid_input("EOF")),
+            _ if !line.ends_with(b"\n") && context.is_etcdctl() => return Err(invalid_input("EOF")),
             _ if !line.ends_with(b"\n") => {
                 return Err(invalid_input(
                     "the transaction is incomplete: end each of its three parts with an empty line",
@@ -60,18 +60,18 @@ fn read_part<T>(
 
 /// Parses a line such as `mod("key") > "0"`.
 fn parse_compare(line: &[u8]) -> Result<Compare, String> {
-    let malformed = |detail: &str| format!("malformed comparison: {}{detail}", lossy(line));
+    let malformed = |detail: &str| format!("malformed comparison: {}{detail}", lossy_text(line));
     let (name, rest) =
         line.split_at(line.iter().position(|byte| *byte == b'(').ok_or_else(|| malformed(""))?);
-    let name = lossy(name);
+    let name = lossy_text(name);
     let parts = go_text::unquote(&rest[1..]).and_then(|(key, rest)| {
         let rest = rest.strip_prefix(b")")?.trim_ascii_start();
         let (operator, rest) = rest.split_at(rest.iter().position(|byte| *byte == b'"')?);
         Some((key, operator.trim_ascii(), go_text::unquote(rest)?.0))
     });
     let (key, operator, value) = parts.ok_or_else(|| malformed(&format!("; got {name}(\"\")  \"\"")))?;
-    let invalid = || format!("invalid txn compare request: {}", lossy(line));
-    let number = |radix| i64::from_str_radix(&lossy(&value), radix).map_err(|_| invalid());
+    let invalid = || format!("invalid txn compare request: {}", lossy_text(line));
+    let number = |radix| i64::from_str_radix(&lossy_text(&value), radix).map_err(|_| invalid());
     let (target, operand) = match &*name {
         "ver" | "version" => (CompareTarget::Version, CompareOperand::Version(number(10)?)),
         "c" | "create" => (CompareTarget::Create, CompareOperand::CreateRevision(number(10)?)),
@@ -97,12 +97,12 @@ fn parse_compare(line: &[u8]) -> Result<Compare, String> {
 }
 
 fn parse_request(line: &[u8]) -> Result<RequestOp, String> {
-    let invalid = || format!("invalid txn request: {}", lossy(line));
+    let invalid = || format!("invalid txn request: {}", lossy_text(line));
     let words = go_text::split_words(line).ok_or_else(invalid)?;
     if words.len() < 2 {
-        return Err(format!("invalid txn compare request: {}", lossy(line)));
+        return Err(format!("invalid txn compare request: {}", lossy_text(line)));
     }
-    let command = find_command(&lossy(&words[0])).ok_or_else(invalid)?;
+    let command = find_command(&lossy_text(&words[0])).ok_or_else(invalid)?;
     let args = Arguments::parse(&[command.flags], &words[1..]).map_err(|_| invalid())?;
     let operation = match command.path {
         "put" => keys::put_request(&args, std::io::empty()).map(TxnOperation::Put),
@@ -113,45 +113,45 @@ fn parse_request(line: &[u8]) -> Result<RequestOp, String> {
     Ok(RequestOp { request: Some(operation.map_err(|failure| failure.message)?) })
 }
 
-fn results(response: &TxnResponse) -> impl Iterator<Item = &TxnResult> {
+fn operation_results(response: &TxnResponse) -> impl Iterator<Item = &TxnResult> {
     response.responses.iter().filter_map(|result| result.response.as_ref())
 }
 
-fn simple(lines: &mut Lines, response: &TxnResponse) {
+fn write_txn_simple(lines: &mut OutputBuffer, response: &TxnResponse) {
     lines.line(if response.succeeded { "SUCCESS" } else { "FAILURE" });
-    for result in results(response) {
+    for result in operation_results(response) {
         lines.line("");
         match result {
-            TxnResult::Range(range) => lines.pairs(&range.kvs),
-            TxnResult::Put(put) => keys::simple_put(lines, put),
-            TxnResult::DeleteRange(delete) => keys::simple_delete(lines, delete),
-            TxnResult::Txn(nested) => simple(lines, nested),
+            TxnResult::Range(range) => lines.write_key_values(&range.kvs),
+            TxnResult::Put(put) => keys::write_put_simple(lines, put),
+            TxnResult::DeleteRange(delete) => keys::write_delete_simple(lines, delete),
+            TxnResult::Txn(nested) => write_txn_simple(lines, nested),
         }
     }
 }
 
-fn fields(lines: &mut Lines, response: &TxnResponse) {
-    lines.header_fields(&response.header);
+fn write_txn_fields(lines: &mut OutputBuffer, response: &TxnResponse) {
+    lines.write_header_fields(&response.header);
     lines.field("Succeeded", response.succeeded);
-    for result in results(response) {
+    for result in operation_results(response) {
         match result {
-            TxnResult::Range(range) => keys::range_fields(lines, range),
-            TxnResult::Put(put) => keys::put_fields(lines, put),
-            TxnResult::DeleteRange(delete) => keys::delete_fields(lines, delete),
-            TxnResult::Txn(nested) => fields(lines, nested),
+            TxnResult::Range(range) => keys::write_range_fields(lines, range),
+            TxnResult::Put(put) => keys::write_put_fields(lines, put),
+            TxnResult::DeleteRange(delete) => keys::write_delete_fields(lines, delete),
+            TxnResult::Txn(nested) => write_txn_fields(lines, nested),
         }
     }
 }
 
-/// Formats `response` as etcdctl does. It names oneof variants after their Go types, unlike the gateway's JSON.
+/// Formats `response` as etcdctl's JSON. Unlike the gRPC gateway, etcdctl names oneof variants after their Go types.
 fn to_json(response: &TxnResponse) -> String {
     let summary = json(&TxnResponse {
         header: response.header.clone(),
         succeeded: response.succeeded,
         responses: vec![],
     });
-    let (start, Some(_)) = (&summary[..summary.len() - 1], results(response).next()) else { return summary };
-    let list = json_list(results(response).map(|result| {
+    let (start, Some(_)) = (&summary[..summary.len() - 1], operation_results(response).next()) else { return summary };
+    let list = json_list(operation_results(response).map(|result| {
         let (name, body) = match result {
             TxnResult::Range(range) => ("Range", json(range)),
             TxnResult::Put(put) => ("Put", json(put)),

@@ -1,4 +1,4 @@
-//! `watch`, with a command for each event and with the interactive mode.
+//! The `watch` command, including its interactive mode and running a program for each event.
 
 use std::io::{BufRead, Read};
 use std::os::unix::process::ExitStatusExt;
@@ -8,13 +8,13 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, mpsc};
 
-use super::arguments::{Arguments, from_os, lossy, to_os};
+use super::arguments::{Arguments, os_string_to_bytes, lossy_text, bytes_to_os_string};
 use super::commands::find_command;
-use super::context::{V3Context, revision};
+use super::context::{V3Context, header_revision};
 use super::go_text::{self, quote};
 use super::keys::{MAX_INPUT_BYTES, prefix_range};
 use super::output::{
-    INTERRUPTED_STATUS, Lines, OutputFormat, Printer, bad_arguments, invalid_input, json, json_list,
+    INTERRUPTED_STATUS, OutputBuffer, OutputFormat, Printer, bad_arguments, invalid_input, json, json_list,
     print_json,
 };
 use crate::cli::Failure;
@@ -28,7 +28,7 @@ struct Subscription {
 }
 
 pub(super) async fn run(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    if let ("", range_end) = (&*lossy(&variable("KEY")), variable("RANGE_END"))
+    if let ("", range_end) = (&*lossy_text(&watch_env_var("KEY")), watch_env_var("RANGE_END"))
         && !range_end.is_empty()
     {
         let range_end = quote(range_end);
@@ -37,22 +37,22 @@ pub(super) async fn run(args: &Arguments, context: &V3Context) -> Result<(), Fai
         )));
     }
     if args.is_on("interactive") {
-        return interact(context).await;
+        return run_interactive(context).await;
     }
     let mut subscription = subscribe(args, context).map_err(bad_arguments)?;
-    if !context.is_link() {
+    if !context.is_etcdctl() {
         // `muster kv` fails if no server is reachable, whereas etcdctl waits forever.
         match subscription.watch.connect().await {
-            Err(error) if error.is_unavailable() => return Err(context.failure(&error)),
+            Err(error) if error.is_unavailable() => return Err(context.to_failure(&error)),
             _ => {}
         }
     }
-    follow(subscription, &Notify::new(), context).await?;
+    print_until_cancelled(subscription, &Notify::new(), context).await?;
     Err(Failure::with_code(INTERRUPTED_STATUS, "watch is canceled by the server"))
 }
 
-fn variable(name: &str) -> Bytes {
-    from_os(std::env::var_os(format!("ETCDCTL_WATCH_{name}")).unwrap_or_default())
+fn watch_env_var(name: &str) -> Bytes {
+    os_string_to_bytes(std::env::var_os(format!("ETCDCTL_WATCH_{name}")).unwrap_or_default())
 }
 
 fn subscribe(args: &Arguments, context: &V3Context) -> Result<Subscription, &'static str> {
@@ -60,12 +60,12 @@ fn subscribe(args: &Arguments, context: &V3Context) -> Result<Subscription, &'st
     if args.separator.is_some() && command.is_empty() {
         return Err("bad number of arguments (found separator --, but no commands)");
     }
-    let (key, range_end) = match (range, variable("KEY").is_empty()) {
+    let (key, range_end) = match (range, watch_env_var("KEY").is_empty()) {
         ([], true) => return Err("bad number of arguments"),
-        ([], false) => (variable("KEY"), variable("RANGE_END")),
+        ([], false) => (watch_env_var("KEY"), watch_env_var("RANGE_END")),
         (_, false) => return Err("bad number of arguments (found conflicting environment key)"),
         ([key, range_end], true) => (key.clone(), range_end.clone()),
-        ([_, _, ..], true) if !context.is_link() => {
+        ([_, _, ..], true) if !context.is_etcdctl() => {
             return Err("too many arguments; put -- before a command");
         }
         ([key, ..], true) => (key.clone(), Bytes::new()),
@@ -86,9 +86,9 @@ fn subscribe(args: &Arguments, context: &V3Context) -> Result<Subscription, &'st
     Ok(Subscription { watch: context.client.watch(request), command: command.to_vec() })
 }
 
-async fn interact(context: &V3Context) -> Result<(), Failure> {
+async fn run_interactive(context: &V3Context) -> Result<(), Failure> {
     let (sender, mut lines) = mpsc::channel(1);
-    // A read on the runtime's blocking pool would keep the process from exiting.
+    // Read stdin on its own thread: a read pending on tokio's blocking pool would keep the process from exiting.
     std::thread::spawn(move || {
         let mut input = std::io::stdin().lock().take(MAX_INPUT_BYTES).split(b'\n');
         while input.next().and_then(Result::ok).is_some_and(|line| sender.blocking_send(line).is_ok()) {}
@@ -107,7 +107,7 @@ async fn interact(context: &V3Context) -> Result<(), Failure> {
                 progress.notify_waiters();
                 continue;
             }
-            Some((name, [])) if name == "watch" && variable("KEY").is_empty() => {
+            Some((name, [])) if name == "watch" && watch_env_var("KEY").is_empty() => {
                 Err("command type or key is not provided".into())
             }
             Some((name, rest)) if name == "watch" => {
@@ -119,17 +119,17 @@ async fn interact(context: &V3Context) -> Result<(), Failure> {
         };
         match subscription {
             Ok(mut subscription) => {
-                // Connect now, as the next line may request progress. On failure, `follow` retries and reports.
+                // Connect now, because the next line may request progress. The task below retries on failure.
                 let _ = subscription.watch.connect().await;
-                running.push(follow(subscription, &progress, context));
+                running.push(print_until_cancelled(subscription, &progress, context));
             }
-            Err(reason) => errln!("Invalid command {} ({reason})", lossy(&line)),
+            Err(reason) => errln!("Invalid command {} ({reason})", lossy_text(&line)),
         }
     }
 }
 
 /// Prints events until the server cancels the watch.
-async fn follow(subscription: Subscription, progress: &Notify, context: &V3Context) -> Result<(), Failure> {
+async fn print_until_cancelled(subscription: Subscription, progress: &Notify, context: &V3Context) -> Result<(), Failure> {
     let Subscription { mut watch, command } = subscription;
     let mut has_warned = false;
     loop {
@@ -149,7 +149,7 @@ async fn follow(subscription: Subscription, progress: &Notify, context: &V3Conte
         };
         has_warned = false;
         if response.events.is_empty() && !context.needs_json() {
-            outln!("progress notify: {}", revision(&response.header));
+            outln!("progress notify: {}", header_revision(&response.header));
         }
         print_events(context.printer, &response)?;
         run_for_each_event(&command, &response).await?;
@@ -161,11 +161,11 @@ fn report_cancellation(watch: &V3Watch, error: &V3ClientError, context: &V3Conte
         V3ClientError::WatchCompacted { compact_revision } => (*compact_revision, ""),
         V3ClientError::Server(V3Error::PermissionDenied) => (0, "rpc error: code = PermissionDenied desc = "),
         V3ClientError::Server(reason) if *reason != V3Error::AuthFailed => (0, ""),
-        _ => return Err(context.failure(error)),
+        _ => return Err(context.to_failure(error)),
     };
-    match (context.is_link(), compact_revision) {
+    match (context.is_etcdctl(), compact_revision) {
         (true, _) => errln!("watch was canceled ({prefix}{error})"),
-        (false, 0) => context.warn(&context.describe(error)),
+        (false, 0) => context.warn(&context.error_text(error)),
         (false, oldest) => context.warn(&format!("{error}; the oldest revision is {oldest}")),
     }
     let header = watch.last_header().cloned();
@@ -176,7 +176,7 @@ fn report_cancellation(watch: &V3Watch, error: &V3ClientError, context: &V3Conte
 }
 
 fn print_events(printer: Printer, response: &WatchResponse) -> Result<(), Failure> {
-    if printer.is(OutputFormat::Json) {
+    if printer.has_format(OutputFormat::Json) {
         return print_json(&format!(
             r#"{{"Header":{},"Events":{},"CompactRevision":{},"Canceled":{},"Created":false}}"#,
             json(&response.header.clone().unwrap_or_default()),
@@ -185,18 +185,18 @@ fn print_events(printer: Printer, response: &WatchResponse) -> Result<(), Failur
             response.canceled,
         ));
     }
-    let simple = |lines: &mut Lines| {
+    let simple = |lines: &mut OutputBuffer| {
         for event in &response.events {
             lines.line(event.kind().name());
-            lines.pairs(event.prev_kv.iter().chain(&event.kv));
+            lines.write_key_values(event.prev_kv.iter().chain(&event.kv));
         }
     };
-    let fields = |lines: &mut Lines| {
-        lines.header_fields(&response.header);
+    let fields = |lines: &mut OutputBuffer| {
+        lines.write_header_fields(&response.header);
         for event in &response.events {
             lines.field("Type", event.kind().name());
-            lines.pair_fields("Prev", &event.prev_kv);
-            lines.pair_fields("", &event.kv);
+            lines.write_key_value_fields("Prev", &event.prev_kv);
+            lines.write_key_value_fields("", &event.kv);
         }
     };
     printer.print(response, simple, fields)
@@ -206,9 +206,9 @@ async fn run_for_each_event(command: &[Bytes], response: &WatchResponse) -> Resu
     let Some((program, operands)) = command.split_first() else { return Ok(()) };
     for event in &response.events {
         let pair = event.kv.clone().unwrap_or_default();
-        let status = tokio::process::Command::new(to_os(program))
-            .args(operands.iter().map(|operand| to_os(operand)))
-            .env("ETCD_WATCH_REVISION", revision(&response.header).to_string())
+        let status = tokio::process::Command::new(bytes_to_os_string(program))
+            .args(operands.iter().map(|operand| bytes_to_os_string(operand)))
+            .env("ETCD_WATCH_REVISION", header_revision(&response.header).to_string())
             .env("ETCD_WATCH_EVENT_TYPE", quote(event.kind().name()))
             .env("ETCD_WATCH_KEY", quote(&pair.key))
             .env("ETCD_WATCH_VALUE", quote(&pair.value))

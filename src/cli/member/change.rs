@@ -55,7 +55,7 @@ impl RemoveMemberArgs {
                 return match client.remove_member(&self.member, Some(self.force)).await {
                     Err(ClientError::Http { status: 410, message }) => Err(Failure::new(message)),
                     Err(_) => Err(lookup_error),
-                    // The member existed, but the member list was stale.
+                    // The removal succeeded, so the lookup failed only because the member list was stale.
                     Ok(()) => Ok(format!("Removed member {} from cluster\n", self.member)),
                 };
             }

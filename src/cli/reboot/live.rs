@@ -35,8 +35,8 @@ impl RebootRecordCache {
     /// Updates the local copy from a watch event for a single key. `exists` is `false` if the key was deleted.
     pub(super) fn apply(&mut self, event: &WatchEvent, exists: bool) {
         let node = &event.node;
-        // Skip events that are older than the copy, because the watch started first. They could restore deleted
-        // records.
+        // The watch started before the copy was loaded. Skip events that the copy already reflects, because they could
+        // restore deleted records.
         if node.modified_index > self.reboots.index {
             let value = node.value.as_deref().unwrap_or_default();
             let state = if exists { KeyState::File(value) } else { KeyState::Deleted };

@@ -75,7 +75,7 @@ async fn upload_and_commit(path: &Path, summary: &BackupSummary, client: &Client
         upload.abort().await;
         return Err(failure);
     }
-    // Commit with the checksum from the verification pass, so that a file changed since then is rejected.
+    // Send the checksum computed when the file was verified, so that the store rejects a file that has changed since.
     upload.commit(&summary.chunks_checksum).await.map_err(|error| match &error {
         BackupTransferError::Client(_) => Failure::new(format!(
             "the keys may or may not have been replaced: {error}; check the keys, or repeat the restore"

@@ -255,7 +255,7 @@ async fn update_run(client: &Client, id: &RunId, update: impl Fn(&mut RunRecord)
         match client.put(&id.key(), &put).await {
             Ok(_) => return Ok(()),
             Err(error) if error.is_compare_failed() => {}
-            // The change is idempotent, so retry.
+            // The write may have succeeded, but retrying is safe because `update` is idempotent.
             Err(ClientError::UnknownOutcome { .. }) => {}
             Err(error) => return Err(Failure::new(error)),
         }

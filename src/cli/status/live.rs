@@ -120,8 +120,8 @@ impl<'a> StatusWatcher<'a> {
         };
         let (reboots, machines) = (self.reboot.source.clone(), &self.units.machines);
         let reboot = self.reboot.get(async move {
-            // Copy the records inside this future, which runs after `get` has taken the pending changes. No change is
-            // then missed.
+            // Copy the records only here, after `get` has cleared the list of pending changes. A change made after an
+            // earlier copy could be cleared unseen.
             let tree = reboots.read(|tree| Arc::new(tree.clone()));
             let snapshot =
                 tree.and_then(|tree| machines.read(|machines| RebootRecordsSnapshot::new(tree, machines)));
@@ -135,8 +135,8 @@ impl<'a> StatusWatcher<'a> {
 
     /// Discards the cached warnings about the cluster's CA if agents have started or stopped since the last report.
     ///
-    /// A cached result of "no warnings" is kept unless an agent has started on a store member, because no other agent
-    /// can cause a new warning.
+    /// Only the agent of a store member can cause a new warning. An empty list of warnings is therefore kept unless
+    /// such an agent has started.
     fn invalidate_ca_warnings(&mut self, view: &ClusterView) {
         let running = view.machines.iter().filter(|(_, info)| !info.agent_stopped);
         let online: BTreeSet<MachineId> = running.map(|(id, _)| id.clone()).collect();

@@ -1,4 +1,4 @@
-//! Error messages of commands that change many units. Every unit that was not changed is named.
+//! Builds the error messages of commands that change many units. The messages name every unit that was not changed.
 
 use super::unit_name;
 use crate::cli::{EX_USAGE, Failure};

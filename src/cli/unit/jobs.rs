@@ -139,7 +139,7 @@ pub(super) async fn run_now(client: &Client, args: &RunNowArgs, format: Format) 
     }
     let request_run = |record: &mut UnitRecord| {
         record.desired = record.desired.max(DesiredUnitState::Loaded);
-        // Identify the request by the generation that the record will have after this update.
+        // Use the unit record's next generation number as the ID of this `run-now` request.
         record.run_now = Some(record.generation + 1);
     };
     let request = update_cached_record(client, &unit, view.stored_unit(&unit), request_run).await?;

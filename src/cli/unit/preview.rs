@@ -178,8 +178,7 @@ pub(super) async fn planned_starts(
         };
         record.desired = DesiredUnitState::Launched;
         if let Some((service, text)) = find_missing_service(client, argument, &record).await? {
-            // Put the timer's service first. If the command also names that service, the later entry then overrides
-            // this one.
+            // Insert the timer's service first, so that an explicit argument for the same service overrides it.
             starts
                 .insert(0, PlannedStart { location: None, ..PlannedStart::new(&view, service, text.record) });
         }

@@ -24,7 +24,7 @@ pub(super) async fn rebalance(
     if !dry_run.should_apply_plan(client, plan_all_moves).await? {
         return Ok(());
     }
-    let before = placements(&ClusterView::load(client).await?);
+    let before = machine_by_unit(&ClusterView::load(client).await?);
     let value = serde_json::json!({ "since": RecordTime::new(wall_time()) }).to_string();
     let request_index =
         client.put(REBALANCE_REQUEST_KEY, &PutOptions { value: Some(value), ..Default::default() }).await;
@@ -41,7 +41,7 @@ pub(super) async fn rebalance(
         let is_done = request
             .read(|tree| tree.index >= request_index && !tree.files.contains_key(REBALANCE_REQUEST_KEY));
         if let Some(view) = live.view() {
-            for (unit, id) in placements(&view) {
+            for (unit, id) in machine_by_unit(&view) {
                 if reported.insert(unit.clone(), id.clone()).is_some_and(|from| from != id) {
                     outln!("{unit}: moving to {}", view.machine_name(&id));
                 }
@@ -68,7 +68,7 @@ pub(super) async fn rebalance(
     }
 }
 
-fn placements(view: &ClusterView) -> BTreeMap<UnitName, MachineId> {
+fn machine_by_unit(view: &ClusterView) -> BTreeMap<UnitName, MachineId> {
     view.placements
         .iter()
         .filter_map(|(unit, placement)| Some((unit.clone(), placement.machine.clone()?)))

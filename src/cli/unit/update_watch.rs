@@ -59,8 +59,8 @@ pub(super) async fn wait_for_states_and_updates(
 /// Prints each change of the update `id` until it ends or waits for a user.
 ///
 /// # Errors
-/// The update fails, is replaced, or outlasts `timeout`. Without `timeout`, waits indefinitely once the scheduler has
-/// responded.
+/// Fails if the update fails, is replaced, or outlasts `timeout`. Without `timeout`, waits indefinitely once the
+/// scheduler has responded.
 pub(super) async fn watch_update(
     client: &Client,
     template: &UnitName,

@@ -13,7 +13,7 @@ const SHORT_ID_CHARS: usize = 8;
 /// Reasons are cut to this length, so that an event stays one line.
 const MAX_REASON_CHARS: usize = 400;
 
-pub(super) struct Change<'a> {
+pub(super) struct RecordChange<'a> {
     pub raw: &'a JournalKeyChange,
     /// The previous value; `Null` if the record did not exist or is not JSON.
     pub old: Value,
@@ -23,7 +23,7 @@ pub(super) struct Change<'a> {
     pub hostnames: &'a BTreeMap<String, String>,
 }
 
-impl Change<'_> {
+impl RecordChange<'_> {
     pub fn parse_values(raw: &JournalKeyChange) -> (Value, Value) {
         let parse = |text: &Option<String>| text.as_ref().and_then(|text| serde_json::from_str(text).ok());
         (parse(&raw.prev_value).unwrap_or_default(), parse(&raw.value).unwrap_or_default())
@@ -33,21 +33,21 @@ impl Change<'_> {
         self.raw.prev_index.is_none()
     }
 
-    pub fn differs(&self, field: &str) -> bool {
+    pub fn changes_field(&self, field: &str) -> bool {
         self.old[field] != self.new[field]
     }
 
     /// Whether the change switches the flag `field` on.
-    pub fn sets(&self, field: &str) -> bool {
-        self.new[field] == true && self.differs(field)
+    pub fn enables_flag(&self, field: &str) -> bool {
+        self.new[field] == true && self.changes_field(field)
     }
 
-    pub fn host(&self, id: &str) -> String {
+    pub fn hostname(&self, id: &str) -> String {
         hostname_or_id(self.hostnames, id)
     }
 
     pub fn event(&self, kind: EventKind, text: String) -> TimelineEvent {
-        self.blank.clone().of(kind, text)
+        self.blank.clone().with_kind(kind, text)
     }
 }
 
@@ -61,32 +61,32 @@ pub(super) fn text_of(value: &Value) -> &str {
 }
 
 impl TimelineEvent {
-    pub(super) fn of(self, kind: EventKind, text: impl Into<String>) -> Self {
+    pub(super) fn with_kind(self, kind: EventKind, text: impl Into<String>) -> Self {
         Self { kind, text: text.into(), ..self }
     }
 
-    pub(super) fn about(self, unit: &str) -> Self {
+    pub(super) fn with_unit(self, unit: &str) -> Self {
         Self { unit: Some(unit.into()), ..self }
     }
 
-    pub(super) fn on(self, machine: &str) -> Self {
+    pub(super) fn with_machine(self, machine: &str) -> Self {
         Self { machine: Some(machine.into()), ..self }
     }
 
-    pub(super) fn entering(self, state: State) -> Self {
+    pub(super) fn with_state(self, state: State) -> Self {
         Self { state: Some(state), ..self }
     }
 
-    pub(super) fn warning(self) -> Self {
+    pub(super) fn into_warning(self) -> Self {
         Self { severity: Severity::Warning, ..self }
     }
 
-    pub(super) fn error(self) -> Self {
+    pub(super) fn into_error(self) -> Self {
         Self { severity: Severity::Error, ..self }
     }
 
     /// Sets the reason and appends it to the text, unless it is empty.
-    pub(super) fn because(self, reason: &str) -> Self {
+    pub(super) fn with_reason(self, reason: &str) -> Self {
         let words: Vec<&str> = reason.split_whitespace().collect();
         let reason: String = words.join(" ").chars().take(MAX_REASON_CHARS).collect();
         if reason.is_empty() {

@@ -1,7 +1,7 @@
 //! Turns journal entries into timeline events.
 //!
-//! An entry holds a key's old and new value, so it can be read without the entries before it. Records are read field by
-//! field, because the journal outlives the releases that wrote them.
+//! An entry holds a key's old and new value, so it can be read without the entries before it. Records are read as
+//! untyped JSON, because the journal may hold records that older releases wrote.
 
 mod change;
 mod machines;
@@ -13,7 +13,7 @@ use super::event::{EventKind, Severity, State, TimelineEvent};
 use crate::model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
 use crate::model::journal::{ClusterKey, JournalChange, JournalEntry, JournalKeyChange};
 pub(super) use change::hostname_or_id;
-use change::{Change, text_of};
+use change::{RecordChange, text_of};
 
 #[derive(Debug, Default)]
 pub(super) struct Interpreter {
@@ -28,7 +28,7 @@ pub(super) struct Interpreter {
 }
 
 impl Interpreter {
-    /// Returns the events of one entry. Call it in the order of the journal.
+    /// Returns the events of one journal entry. Entries must be passed in journal order.
     pub fn events_of(&mut self, entry: &JournalEntry) -> Vec<TimelineEvent> {
         let is_person =
             |name: &String| !name.starts_with(MACHINE_USER_PREFIX) && !name.starts_with(STORE_USER_PREFIX);
@@ -50,13 +50,13 @@ impl Interpreter {
             JournalChange::Key(change) => self.key_events(change, blank),
             JournalChange::Leader { member, term } => {
                 let text = format!("{member} became the store's leader (term {term})");
-                vec![blank.of(EventKind::LeaderElected, text)]
+                vec![blank.with_kind(EventKind::LeaderElected, text)]
             }
-            JournalChange::Member { text } => vec![blank.of(EventKind::MemberChanged, text)],
-            JournalChange::Access { text } => vec![blank.of(EventKind::AccessChanged, text)],
+            JournalChange::Member { text } => vec![blank.with_kind(EventKind::MemberChanged, text)],
+            JournalChange::Access { text } => vec![blank.with_kind(EventKind::AccessChanged, text)],
             JournalChange::Gap { after_index, reason } => {
                 let text = format!("the journal misses the changes after index {after_index}");
-                vec![blank.of(EventKind::Gap, text).because(reason).warning()]
+                vec![blank.with_kind(EventKind::Gap, text).with_reason(reason).into_warning()]
             }
         };
         for event in &mut events {
@@ -71,32 +71,32 @@ impl Interpreter {
         if raw.dir != matches!(key, ClusterKey::Presence(_)) {
             return Vec::new();
         }
-        let (old, new) = Change::parse_values(raw);
+        let (old, new) = RecordChange::parse_values(raw);
         if let ClusterKey::MachineInfo(id) = key
             && !text_of(&new["hostname"]).is_empty()
         {
             self.hostnames.insert(id.into(), text_of(&new["hostname"]).into());
         }
-        let change = Change { raw, old, new, blank, hostnames: &self.hostnames };
+        let change = RecordChange { raw, old, new, blank, hostnames: &self.hostnames };
         let event = match key {
-            ClusterKey::Unit(unit) => return units::record(&change, unit),
-            ClusterKey::Presence(id) => return machines::presence(&change, id),
-            ClusterKey::RebootLock => return machines::reboot_lock(&change),
-            ClusterKey::Placement(unit) => units::placement(&change, unit),
-            ClusterKey::Update(unit) => units::update(&change, unit),
-            ClusterKey::UnitState { machine, unit } => units::state(&change, machine, unit),
-            ClusterKey::Heartbeat { machine, name } => units::heartbeat(&change, machine, name),
-            ClusterKey::MachineInfo(id) => machines::info(&change, id),
-            ClusterKey::MachineSettings(id) => machines::settings(&change, id),
+            ClusterKey::Unit(unit) => return units::unit_record_events(&change, unit),
+            ClusterKey::Presence(id) => return machines::presence_events(&change, id),
+            ClusterKey::RebootLock => return machines::reboot_lock_events(&change),
+            ClusterKey::Placement(unit) => units::placement_event(&change, unit),
+            ClusterKey::Update(unit) => units::update_event(&change, unit),
+            ClusterKey::UnitState { machine, unit } => units::unit_state_event(&change, machine, unit),
+            ClusterKey::Heartbeat { machine, name } => units::heartbeat_event(&change, machine, name),
+            ClusterKey::MachineInfo(id) => machines::info_event(&change, id),
+            ClusterKey::MachineSettings(id) => machines::settings_event(&change, id),
             ClusterKey::RebootRequest(id) => {
-                machines::reboot_request(&change, id, self.unanswered.contains(id))
+                machines::reboot_request_event(&change, id, self.unanswered.contains(id))
             }
-            ClusterKey::Reboot(id) => machines::reboot(&change, id),
+            ClusterKey::Reboot(id) => machines::reboot_phase_event(&change, id),
             ClusterKey::RebootPause { group, machine } => {
-                Some(machines::reboot_pause(&change, group, machine))
+                Some(machines::reboot_pause_event(&change, group, machine))
             }
-            ClusterKey::SchedulerLease => machines::scheduler_lease(&change),
-            ClusterKey::Record(noun, name) => other_record(&change, noun, name),
+            ClusterKey::SchedulerLease => machines::scheduler_lease_event(&change),
+            ClusterKey::Record(noun, name) => other_record_event(&change, noun, name),
         };
         event.into_iter().collect()
     }
@@ -138,12 +138,12 @@ impl Interpreter {
 }
 
 /// Returns an event if the record was created, deleted, or edited by a user. Ignores expiry and updates by services.
-fn other_record(change: &Change, noun: &str, name: &str) -> Option<TimelineEvent> {
+fn other_record_event(change: &RecordChange, noun: &str, name: &str) -> Option<TimelineEvent> {
     let verb = match (change.is_new(), change.raw.is_removal()) {
         (true, _) => "created",
         _ if change.raw.action == "expire" => return None,
         (_, true) => "removed",
-        _ if change.blank.user.is_none() || change.differs("holders") => return None,
+        _ if change.blank.user.is_none() || change.changes_field("holders") => return None,
         _ => "changed",
     };
     Some(change.event(EventKind::RecordChanged, format!("{noun} {name} was {verb}")))

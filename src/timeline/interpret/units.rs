@@ -2,16 +2,16 @@
 
 use serde_json::Value;
 
-use super::change::{Change, text_of};
+use super::change::{RecordChange, text_of};
 use crate::ids::UnitName;
 use crate::model::unit::describe_exit;
 use crate::timeline::event::{EventKind, State, TimelineEvent};
 
-pub(super) fn record(change: &Change, unit: &str) -> Vec<TimelineEvent> {
-    let Change { old, new, .. } = change;
-    let event = |kind, what: &str| change.event(kind, format!("{unit} {what}")).about(unit);
+pub(super) fn unit_record_events(change: &RecordChange, unit: &str) -> Vec<TimelineEvent> {
+    let RecordChange { old, new, .. } = change;
+    let event = |kind, what: &str| change.event(kind, format!("{unit} {what}")).with_unit(unit);
     if change.raw.is_removal() {
-        return vec![event(EventKind::UnitRemoved, "was removed").entering(State::Removed)];
+        return vec![event(EventKind::UnitRemoved, "was removed").with_state(State::Removed)];
     }
     let mut events = Vec::new();
     let replicas = |record: &Value| record["options"]["replicas"].as_u64();
@@ -21,7 +21,7 @@ pub(super) fn record(change: &Change, unit: &str) -> Vec<TimelineEvent> {
         && before != after
     {
         events.push(event(EventKind::UnitChanged, &format!("was scaled from {before} to {after} replicas")));
-    } else if change.differs("hash") {
+    } else if change.changes_field("hash") {
         let revision = new["history"].as_array().and_then(|history| history.last()).unwrap_or(&Value::Null);
         let number = revision["revision"].as_u64().map(|it| format!(" (revision {it})")).unwrap_or_default();
         let mut changed = event(EventKind::UnitChanged, &format!("got a new unit file{number}"));
@@ -43,23 +43,23 @@ pub(super) fn record(change: &Change, unit: &str) -> Vec<TimelineEvent> {
         }
         _ if toggled("paused") => Some((EventKind::UpdateProgress, "had its update resumed")),
         _ if toggled("promoted") => Some((EventKind::UpdateProgress, "had its update promoted")),
-        _ if !change.differs("generation") => None,
+        _ if !change.changes_field("generation") => None,
         _ if new["run_now"] == new["generation"] => Some((EventKind::StartRequested, "was told to run now")),
         "restart" => Some((EventKind::RestartRequested, "was told to restart")),
         "reload" => Some((EventKind::RestartRequested, "was told to reload")),
         _ if is_launched(new) => Some((EventKind::StartRequested, "was told to start")),
-        _ if new["desired"] == "loaded" && change.differs("desired") => {
+        _ if new["desired"] == "loaded" && change.changes_field("desired") => {
             Some((EventKind::UnitChanged, "was told to load"))
         }
-        _ if change.differs("desired") => Some((EventKind::UnitChanged, "was told to unload")),
+        _ if change.changes_field("desired") => Some((EventKind::UnitChanged, "was told to unload")),
         _ => None,
     };
     events.extend(other_request.map(|(kind, what)| event(kind, what)));
     events
 }
 
-pub(super) fn placement(change: &Change, unit: &str) -> Option<TimelineEvent> {
-    let Change { old, new, .. } = change;
+pub(super) fn placement_event(change: &RecordChange, unit: &str) -> Option<TimelineEvent> {
+    let RecordChange { old, new, .. } = change;
     if !new.is_object() {
         return None;
     }
@@ -67,36 +67,36 @@ pub(super) fn placement(change: &Change, unit: &str) -> Option<TimelineEvent> {
     let mut reason = text_of(&new["reason"]).to_string();
     if let Some(id) = from {
         reason = reason
-            .replace(&format!("machine {} ", id.get(..8).unwrap_or(id)), &format!("{} ", change.host(id)));
+            .replace(&format!("machine {} ", id.get(..8).unwrap_or(id)), &format!("{} ", change.hostname(id)));
     }
     let event = |kind, what: String| TimelineEvent {
         from_machine: from.filter(|_| from != to).map(String::from),
-        ..change.event(kind, format!("{unit} {what}")).about(unit)
+        ..change.event(kind, format!("{unit} {what}")).with_unit(unit)
     };
-    if let Some(machine) = new["preempted"]["machine"].as_str().filter(|_| change.differs("preempted")) {
+    if let Some(machine) = new["preempted"]["machine"].as_str().filter(|_| change.changes_field("preempted")) {
         let what =
-            format!("was preempted on {} by {}", change.host(machine), text_of(&new["preempted"]["by"]));
-        return Some(event(EventKind::UnitPreempted, what).warning().entering(State::Pending));
+            format!("was preempted on {} by {}", change.hostname(machine), text_of(&new["preempted"]["by"]));
+        return Some(event(EventKind::UnitPreempted, what).into_warning().with_state(State::Pending));
     }
     let placed = match (from, to) {
-        (None, None) if !change.differs("reason") => return None,
+        (None, None) if !change.changes_field("reason") => return None,
         (_, None) => {
-            event(EventKind::UnitPending, "cannot be placed".into()).warning().entering(State::Pending)
+            event(EventKind::UnitPending, "cannot be placed".into()).into_warning().with_state(State::Pending)
         }
-        (None, Some(to)) => event(EventKind::UnitPlaced, format!("was placed on {}", change.host(to))).on(to),
+        (None, Some(to)) => event(EventKind::UnitPlaced, format!("was placed on {}", change.hostname(to))).with_machine(to),
         (Some(from), Some(to)) if from != to => {
-            event(EventKind::UnitMoved, format!("moved from {} to {}", change.host(from), change.host(to)))
-                .on(to)
+            event(EventKind::UnitMoved, format!("moved from {} to {}", change.hostname(from), change.hostname(to)))
+                .with_machine(to)
         }
         (Some(_), Some(to)) if new["failures"]["count"].as_u64() > old["failures"]["count"].as_u64() => {
-            event(EventKind::UnitPlaced, format!("was retried on {}", change.host(to))).on(to)
+            event(EventKind::UnitPlaced, format!("was retried on {}", change.hostname(to))).with_machine(to)
         }
         (Some(_), Some(_)) => return None,
     };
-    Some(placed.because(&reason))
+    Some(placed.with_reason(&reason))
 }
 
-/// Returns the state that a machine reports for a unit; `None` while it stops, or before systemd has answered.
+/// Returns the state that a machine reports for a unit; `None` if the unit is stopping or its state is unknown.
 fn reported_state(report: &Value) -> Option<State> {
     let has_failed = !matches!(text_of(&report["result"]), "" | "success");
     match text_of(&report["active"]) {
@@ -128,14 +128,14 @@ fn failure_reason(report: &Value) -> String {
     }
 }
 
-pub(super) fn state(change: &Change, machine: &str, unit: &str) -> Option<TimelineEvent> {
-    // The report of an adopted unit wraps its state.
+pub(super) fn unit_state_event(change: &RecordChange, machine: &str, unit: &str) -> Option<TimelineEvent> {
+    // The report of an adopted unit nests the unit state in the field `state`.
     let [old, new] = [&change.old, &change.new].map(|report| report.get("state").unwrap_or(report));
-    let host = change.host(machine);
+    let host = change.hostname(machine);
     let event =
-        |kind, verb: &str| change.event(kind, format!("{unit} {verb} on {host}")).about(unit).on(machine);
+        |kind, verb: &str| change.event(kind, format!("{unit} {verb} on {host}")).with_unit(unit).with_machine(machine);
     if !new["lost"].is_null() && new["lost"] != old["lost"] {
-        return Some(event(EventKind::HeartbeatLost, "lost its heartbeat").error());
+        return Some(event(EventKind::HeartbeatLost, "lost its heartbeat").into_error());
     }
     let before = reported_state(old);
     let was_up = matches!(before, Some(State::Running | State::Starting)) || old["active"] == "deactivating";
@@ -150,44 +150,44 @@ pub(super) fn state(change: &Change, machine: &str, unit: &str) -> Option<Timeli
         State::Finished if !is_repeat || is_new_run("since") => event(EventKind::UnitFinished, "finished"),
         State::Failed if !is_repeat || is_new_run("since") || failure_reason(old) != failure_reason(new) => {
             let verb = if new["refused"] == true { "was refused" } else { "failed" };
-            event(EventKind::UnitFailed, verb).because(&failure_reason(new)).error()
+            event(EventKind::UnitFailed, verb).with_reason(&failure_reason(new)).into_error()
         }
         State::Stopped if was_up => event(EventKind::UnitStopped, "stopped"),
         State::Stopped if before == Some(State::Failed) => event(EventKind::UnitStopped, "was cleared"),
         _ => return None,
     };
-    Some(event.entering(after))
+    Some(event.with_state(after))
 }
 
-pub(super) fn update(change: &Change, unit: &str) -> Option<TimelineEvent> {
-    let Change { old, new, .. } = change;
-    if !change.differs("phase") && !change.differs("target") {
+pub(super) fn update_event(change: &RecordChange, unit: &str) -> Option<TimelineEvent> {
+    let RecordChange { old, new, .. } = change;
+    if !change.changes_field("phase") && !change.changes_field("target") {
         return None;
     }
-    let event = |kind, what: &str| change.event(kind, format!("the update of {unit} {what}")).about(unit);
+    let event = |kind, what: &str| change.event(kind, format!("the update of {unit} {what}")).with_unit(unit);
     let failure = text_of(&new["failure"]);
     Some(match text_of(&new["phase"]) {
-        "running" if old["phase"] == "canary" && !change.differs("target") => {
+        "running" if old["phase"] == "canary" && !change.changes_field("target") => {
             event(EventKind::UpdateProgress, "continued after its canaries")
         }
         "running" => event(EventKind::UpdateStarted, "began"),
-        "canary" if change.differs("target") => event(EventKind::UpdateStarted, "began with canaries"),
+        "canary" if change.changes_field("target") => event(EventKind::UpdateStarted, "began with canaries"),
         "canary" => event(EventKind::UpdateProgress, "reached its canaries"),
         "done" => event(EventKind::UpdateDone, "was completed"),
-        "failed" | "reverting" => event(EventKind::UpdateFailed, "failed").because(failure).error(),
+        "failed" | "reverting" => event(EventKind::UpdateFailed, "failed").with_reason(failure).into_error(),
         "reverted" if old["phase"] == "reverting" => {
-            event(EventKind::UpdateRolledBack, "was rolled back").warning()
+            event(EventKind::UpdateRolledBack, "was rolled back").into_warning()
         }
-        "reverted" => event(EventKind::UpdateRolledBack, "was rolled back").because(failure).warning(),
+        "reverted" => event(EventKind::UpdateRolledBack, "was rolled back").with_reason(failure).into_warning(),
         _ => return None,
     })
 }
 
-pub(super) fn heartbeat(change: &Change, machine: &str, name: &str) -> Option<TimelineEvent> {
-    let host = change.host(machine);
+pub(super) fn heartbeat_event(change: &RecordChange, machine: &str, name: &str) -> Option<TimelineEvent> {
+    let host = change.hostname(machine);
     let event = match change.raw.action.as_str() {
         "expire" => {
-            change.event(EventKind::HeartbeatLost, format!("{name} lost its heartbeat on {host}")).error()
+            change.event(EventKind::HeartbeatLost, format!("{name} lost its heartbeat on {host}")).into_error()
         }
         _ if change.raw.is_removal() => {
             change.event(EventKind::HeartbeatStopped, format!("{name} ended its heartbeat on {host}"))
@@ -197,5 +197,5 @@ pub(super) fn heartbeat(change: &Change, machine: &str, name: &str) -> Option<Ti
         }
         _ => return None,
     };
-    Some(TimelineEvent { unit: name.parse::<UnitName>().is_ok().then(|| name.into()), ..event.on(machine) })
+    Some(TimelineEvent { unit: name.parse::<UnitName>().is_ok().then(|| name.into()), ..event.with_machine(machine) })
 }

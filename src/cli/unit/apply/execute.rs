@@ -156,8 +156,8 @@ async fn apply_steps(client: &Client, steps: &[&ApplyStep], wait_args: WaitArgs)
     if !stored.is_empty() {
         change::submit_units(client, &stored, true).await?;
     }
-    // Do not wait for socket- or path-activated units to load. They are placed only with their trigger, which starts
-    // below.
+    // Do not wait for socket- or path-activated units to load. They are placed together with their socket or path unit,
+    // which is only started below.
     let loaded = files(&|step| step.desired == DesiredUnitState::Loaded);
     if !loaded.is_empty() {
         lifecycle::load_units(client, &loaded, WaitArgs { no_block: true, ..wait_args }).await?;

@@ -59,7 +59,7 @@ pub(in crate::cli) fn run(args: &Args, context: &Context) -> Result<(), Failure>
     let folder = UnitFolder::read(&args.directory).map_err(append_nothing_changed_note)?;
     let client = Client::new(&context.client_settings()?)?;
     block_on(async {
-        let (plan, view) = prepare(&client, args, &folder).await.map_err(append_nothing_changed_note)?;
+        let (plan, view) = build_plan(&client, args, &folder).await.map_err(append_nothing_changed_note)?;
         let (id, is_json) = (plan.id(), context.output == Format::Json);
         let has_changes = plan.changes().next().is_some();
         if let Some(expected) = args.caution.if_plan.as_ref().filter(|expected| **expected != id) {
@@ -108,7 +108,7 @@ fn append_nothing_changed_note(failure: Failure) -> Failure {
 }
 
 /// Compares the folder with the cluster. Returns the plan and the cluster view from which it was computed.
-async fn prepare(
+async fn build_plan(
     client: &Client,
     args: &Args,
     folder: &UnitFolder,

@@ -45,7 +45,7 @@ impl ApplyAction {
 pub(super) struct ApplyStep {
     pub unit: UnitName,
     pub action: ApplyAction,
-    /// Desired state to which the step raises the unit, in the order inactive, loaded, launched. It is never lowered.
+    /// Minimum desired state after the step (inactive < loaded < launched). A unit in a higher state keeps that state.
     pub desired: DesiredUnitState,
     pub file: Option<String>,
     pub stored_hash: Option<String>,

@@ -43,7 +43,7 @@ pub(super) async fn update(
             return watch_update(client, &template, id, None, format).await;
         }
     }
-    show(client, &template, watch, format).await
+    show_latest_update(client, &template, watch, format).await
 }
 
 /// Returns the template's local file if it differs from the stored one. Skips a file that matches an earlier revision,
@@ -79,7 +79,7 @@ pub(super) async fn pause(client: &Client, argument: &str, format: Format) -> Re
         }
         None => return Err(Failure::new(format!("{template} has no update in progress"))),
     }
-    show(client, &template, false, format).await
+    show_latest_update(client, &template, false, format).await
 }
 
 pub(super) async fn resume(
@@ -100,7 +100,7 @@ pub(super) async fn resume(
     } else {
         registry::retry_update(client, &template, &record).await?;
     }
-    show(client, &template, watch, format).await
+    show_latest_update(client, &template, watch, format).await
 }
 
 async fn read_template(client: &Client, argument: &str) -> Result<(UnitName, UnitRecord), Failure> {
@@ -125,7 +125,7 @@ async fn read_status(client: &Client, template: &UnitName) -> Result<Option<Upda
     Ok(UpdateStatus::of(&ClusterView::load(client).await?, template))
 }
 
-async fn show(client: &Client, template: &UnitName, watch: bool, format: Format) -> Result<(), Failure> {
+async fn show_latest_update(client: &Client, template: &UnitName, watch: bool, format: Format) -> Result<(), Failure> {
     match read_status(client, template).await? {
         Some(status) if watch => watch_update(client, template, status.id, None, format).await,
         Some(status) => print_update_status(&status, format).and_then(|()| update_result(&status)),

@@ -14,7 +14,7 @@ use crate::ids::UnitName;
 /// Exit status if the files differ, as for a dry run that finds changes.
 const DIFFERENT_EXIT_STATUS: u8 = 2;
 
-/// One side of a comparison.
+/// One of the two unit files that `muster unit diff` compares, with its label.
 struct LabeledText {
     label: String,
     text: String,

@@ -14,7 +14,7 @@ use crate::overview::ClusterView;
 use crate::overview::update_status::{UpdateState, UpdateStatus, rollback_revision};
 use crate::registry;
 
-/// A stored unit with the revisions of its unit file. The unit is never a replica, since replicas have no records.
+/// A stored unit with the revisions of its unit file. Replicas have no history of their own.
 pub(super) struct UnitHistory {
     pub unit: UnitName,
     pub record: UnitRecord,
