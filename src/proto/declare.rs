@@ -1,4 +1,4 @@
-//! Macros that declare a message once for both of its forms.
+//! Macros that generate a message's protobuf and JSON forms from one declaration.
 
 /// Declares messages. A field is `NUMBER name: Type [prost's attributes]`, optionally followed by `as "JSON name"` and by
 /// `in Enum`. A oneof follows the fields, after a semicolon.

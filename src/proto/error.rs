@@ -7,7 +7,7 @@ macro_rules! errors {
         #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
         pub enum V3Error {
             $(#[error($text)] $name,)*
-            /// An error that etcd's clients do not know by its text.
+            /// An error with an arbitrary gRPC code and message, which is not one of etcd's predefined errors.
             #[error("{1}")]
             Other(Code, String),
         }

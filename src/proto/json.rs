@@ -38,10 +38,10 @@ pub trait JsonMessage: Default {
         String::from_utf8(out).expect("JSON is UTF-8")
     }
 
-    /// Reads either style. Field names may also be in camel case.
+    /// Parses a message from JSON in the gateway's or etcdctl's style. Field names may also be in camel case.
     fn from_json(value: &Value) -> Result<Self, JsonError> {
         let mut message = Self::default();
-        message.read_fields(&ObjectReader(value.as_object().ok_or_else(|| expected("an object"))?))?;
+        message.read_fields(&ObjectReader(value.as_object().ok_or_else(|| type_mismatch_error("an object"))?))?;
         Ok(message)
     }
 }
@@ -109,7 +109,7 @@ pub(super) trait JsonValue: Sized {
     fn read(value: &Value, names: EnumNames) -> Result<Self, JsonError>;
 }
 
-fn expected(what: &str) -> JsonError {
+fn type_mismatch_error(what: &str) -> JsonError {
     JsonError(format!("expected {what}"))
 }
 
@@ -131,7 +131,7 @@ macro_rules! integer {
 
             fn read(value: &Value, _: EnumNames) -> Result<Self, JsonError> {
                 let number = value.as_str().map_or_else(|| value.to_string().parse(), str::parse);
-                number.map_err(|_| expected("an integer"))
+                number.map_err(|_| type_mismatch_error("an integer"))
             }
         }
     )*};
@@ -139,7 +139,7 @@ macro_rules! integer {
 
 integer!(i64: "\"", u64: "\"", u32: "");
 
-/// All 32-bit signed fields are enumerations.
+/// Treats an `i32` as an enumeration value, because the v3 messages have no other `i32` fields.
 impl JsonValue for i32 {
     fn is_default(&self) -> bool {
         *self == 0
@@ -155,7 +155,7 @@ impl JsonValue for i32 {
     fn read(value: &Value, names: EnumNames) -> Result<Self, JsonError> {
         let by_name = (0..).zip(names).find(|(_, name)| value.as_str() == Some(**name));
         let number = by_name.map(|(number, _)| number).or_else(|| value.as_i64()?.try_into().ok());
-        number.ok_or_else(|| expected(&format!("one of {}", names.join(", "))))
+        number.ok_or_else(|| type_mismatch_error(&format!("one of {}", names.join(", "))))
     }
 }
 
@@ -169,7 +169,7 @@ impl JsonValue for bool {
     }
 
     fn read(value: &Value, _: EnumNames) -> Result<Self, JsonError> {
-        value.as_bool().ok_or_else(|| expected("true or false"))
+        value.as_bool().ok_or_else(|| type_mismatch_error("true or false"))
     }
 }
 
@@ -183,7 +183,7 @@ impl JsonValue for String {
     }
 
     fn read(value: &Value, _: EnumNames) -> Result<Self, JsonError> {
-        value.as_str().map(Self::from).ok_or_else(|| expected("a string"))
+        value.as_str().map(Self::from).ok_or_else(|| type_mismatch_error("a string"))
     }
 }
 
@@ -199,7 +199,7 @@ impl JsonValue for Bytes {
     fn read(value: &Value, _: EnumNames) -> Result<Self, JsonError> {
         let decoded =
             value.as_str().and_then(|text| STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)).ok());
-        decoded.map(Self::from).ok_or_else(|| expected("a string in base64"))
+        decoded.map(Self::from).ok_or_else(|| type_mismatch_error("a string in base64"))
     }
 }
 
@@ -253,7 +253,7 @@ impl<T: JsonValue> JsonValue for Vec<T> {
     fn read(value: &Value, names: EnumNames) -> Result<Self, JsonError> {
         value
             .as_array()
-            .ok_or_else(|| expected("an array"))?
+            .ok_or_else(|| type_mismatch_error("an array"))?
             .iter()
             .map(|item| T::read(item, names))
             .collect()

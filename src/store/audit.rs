@@ -19,8 +19,8 @@ use crate::model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
 /// Tracing target of audit lines, by which the logger identifies them.
 pub const AUDIT_LOG_TARGET: &str = "muster::audit";
 
-/// Maximum number of queued audit lines. The limit applies separately to human users and to all other clients. Each line
-/// holds a key of at most 8 KiB.
+/// Maximum number of queued audit lines, counted separately for human users and for all other clients. Each line holds
+/// a key of at most 8 KiB.
 const MAX_QUEUED_LINES: usize = 1024;
 
 /// Maximum time that a human user's request waits for space in the audit log queue.
@@ -131,7 +131,7 @@ impl AuditLog {
     }
 
     pub fn write(&self, entry: AuditEntry, permit: OwnedSemaphorePermit) {
-        // The writer thread outlives `self`.
+        // Sending cannot fail, because the writer thread outlives `self`.
         let _ = self.lines.send((entry, permit));
     }
 

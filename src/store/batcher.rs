@@ -27,14 +27,14 @@ const MAX_BATCH_COMMANDS: usize = 512;
 /// Approximate size at which a batch is closed.
 const TARGET_BATCH_BYTES: usize = 1 << 20;
 
-/// Limit on concurrently proposed batches.
+/// Maximum number of write batches in flight on a low-latency network.
 const MAX_IN_FLIGHT_BATCHES: usize = 4;
 
 /// Maximum number of write batches in flight on a high-latency network. The limit is large enough to keep sending
 /// batches even if each reply takes a second.
 const MAX_PIPELINED_BATCHES: usize = 256;
 
-/// The next batch is sent without delay once its size reaches this number times the number of batches in flight.
+/// A batch is sent at once if it has at least this many commands for each batch that is already in flight.
 const MIN_COMMANDS_PER_IN_FLIGHT_BATCH: usize = 24;
 
 /// Maximum time that a small batch waits for more commands while earlier batches are in flight. After this time the
@@ -57,8 +57,8 @@ struct QueuedCommand {
     command: Command,
     author: Option<String>,
     waiter: WriteWaiter,
-    /// Prevents a command from being proposed after its request has timed out. The batcher sets this flag to propose the
-    /// command, and the request sets it to cancel the command. The first to set it wins.
+    /// Set by the batcher when it takes the command, or by the request when it times out. Only the first to set the
+    /// flag proceeds, so a cancelled command is never proposed.
     is_proposed_or_cancelled: Arc<AtomicBool>,
     deadline: Instant,
     /// Time until which the command may wait for others to join its batch.
@@ -290,7 +290,7 @@ impl Batcher {
             async move {
                 match tokio::time::timeout_at((deadline + RESULT_GRACE_PERIOD).into(), receiver).await {
                     Ok(Ok(results)) => send_results(waiters, results),
-                    // Dropping the waiters signals an unknown outcome.
+                    // Dropping the waiters tells their requests that the outcome is unknown.
                     Ok(Err(_)) => {}
                     // The results never arrive if this node received the batch as part of a Raft snapshot.
                     Err(_) => pending.abandon(batch_id, false),

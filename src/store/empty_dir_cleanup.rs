@@ -43,7 +43,7 @@ pub async fn run_cleanup_loop(store: Arc<Store>, stop: CancellationToken) {
             // A non-recursive delete fails if the directory is no longer empty.
             let removal = Command::Delete { key, dir: true, recursive: false };
             if let Err(error) = store.propose(removal).await {
-                tracing::debug!(%error, "cannot remove an empty directory");
+                tracing::debug!(%error, "cannot remove an empty directory from the keyspace");
             }
         }
     }

@@ -8,8 +8,8 @@ use tokio_util::sync::CancellationToken;
 use super::Store;
 use crate::keyspace::Command;
 
-/// Minimum time between two checks for expired keys. It lets one log entry remove many keys. In return, a key can expire
-/// late by this interval plus the latency of one write.
+/// Minimum time between two checks for expired keys, so that one log entry can remove many keys. A key can therefore
+/// expire late by this interval plus the latency of one write.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Proposes the removal of expired keys while this node is the leader, until `stop` is cancelled.

@@ -24,8 +24,8 @@ pub struct LargeResponse {
     key: Key,
     first_chunk: Vec<u8>,
     unsent_content: Option<UnsentContent>,
-    /// Value of the keyspace's counter of overwritten bytes when this response was created. The response keeps
-    /// overwritten values in memory, and the counter's growth since then estimates their size.
+    /// Total bytes overwritten in the keyspace when this response was created. Later growth of that total estimates how
+    /// much old data the response keeps in memory.
     overwritten_bytes_at_start: u64,
     _permit: ResourcePermit,
 }

@@ -41,8 +41,8 @@ const RESPONSE_BUDGET_BYTES: usize = 96 << 20;
 /// Maximum number of excess connections that are kept open at a time to send them a "too many connections" response.
 const MAX_CONNECTIONS_BEING_REFUSED: usize = 128;
 
-/// Clients without a certificate may hold at most 1/N of the allowed connections, where N is this value. Applies only if
-/// the cluster has its own CA.
+/// Clients without a certificate may hold at most the connection limit divided by this value. Applies only if the
+/// cluster has its own CA.
 const TOTAL_TO_ANONYMOUS_CONNECTION_RATIO: usize = 2;
 
 /// Time that a large request or response waits for memory.
@@ -198,13 +198,13 @@ fn raise_open_file_limit() -> u64 {
         Ok((soft, hard)) if soft < hard => match setrlimit(Resource::RLIMIT_NOFILE, hard, hard) {
             Ok(()) => hard,
             Err(error) => {
-                tracing::warn!(%error, open_files = soft, "cannot raise the limit of open files");
+                tracing::warn!(%error, open_files = soft, "cannot raise the open file limit; keeping the current limit");
                 soft
             }
         },
         Ok((soft, _)) => soft,
         Err(error) => {
-            tracing::warn!(%error, "cannot read the limit of open files");
+            tracing::warn!(%error, "cannot read the open file limit; assuming the minimum");
             MIN_OPEN_FILES
         }
     }

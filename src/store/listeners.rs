@@ -14,7 +14,7 @@ use crate::raft::{Dialer, PeerListener};
 use crate::trust;
 
 /// Accept queue length; the kernel caps it at its own maximum (listen(2)).
-const BACKLOG: u32 = 65_535;
+const LISTEN_BACKLOG: u32 = 65_535;
 
 /// A node's sockets, bound but not yet served.
 pub struct StoreListeners {
@@ -120,5 +120,5 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     // Connections in TIME_WAIT must not block a restart.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    socket.listen(BACKLOG)
+    socket.listen(LISTEN_BACKLOG)
 }

@@ -4,7 +4,7 @@
 use super::watch::hub::{Subscription, WatchMode, WatchRequest};
 use super::{Store, StoreError, history_and_index};
 
-fn max_events(mode: WatchMode) -> usize {
+fn max_replay_events(mode: WatchMode) -> usize {
     if mode == WatchMode::One { 1 } else { usize::MAX }
 }
 
@@ -23,7 +23,7 @@ impl Store {
             return Err(refusal);
         };
         let replay =
-            journal.replay_watch(&request.path, request.recursive, start_index, max_events(request.mode));
+            journal.replay_watch(&request.path, request.recursive, start_index, max_replay_events(request.mode));
         let replay = replay.await.ok_or(refusal)?;
         let request = WatchRequest { start_index: Some(replay.next_index), ..request };
         let (state, hub) = (self.node.state(), &self.pending.hub);

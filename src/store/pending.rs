@@ -27,7 +27,7 @@ pub struct ProposalResult {
     pub index: u64,
     pub raft_index: u64,
     pub raft_term: u64,
-    /// The result, if the command was an auth command.
+    /// Result of a v2 auth command; `None` for other commands.
     pub auth: Option<Box<Result<AuthChange, AuthError>>>,
     /// The result, if the command was a v3 command.
     pub v3: Option<Box<V3Result>>,
@@ -53,7 +53,7 @@ pub struct PendingBatches {
     pub auth: watch::Sender<Arc<AuthState>>,
     /// Publishes the v3 users and roles. A permission change is published before any later v3 revision.
     pub v3_auth: watch::Sender<Arc<V3AuthState>>,
-    /// Publishes the current v3 revision. Receivers are also woken by a compaction, which keeps the revision.
+    /// Publishes the current v3 revision. A compaction also wakes the receivers, although the revision is unchanged.
     pub v3_revision: watch::Sender<i64>,
     pub compacted_history: CompactedHistory,
     fanout: WatchEventFanout,

@@ -13,10 +13,10 @@ pub const MAX_QUEUED_READS: usize = 65_536;
 /// next batch start while the previous batch waits for the quorum.
 const MAX_CONCURRENT_READ_BATCHES: usize = 2;
 
-/// On a high-latency network, a batch of reads waits at most this long before it sends its Raft ReadIndex request, even
-/// if [`MAX_CONCURRENT_READ_BATCHES`] are in flight. The number of requests stays bounded, because each ends within
-/// [`READ_TIMEOUT`].
-const PIPELINED_READ_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum time that a batch of reads waits for earlier batches on a high-latency network. It then sends its Raft
+/// ReadIndex request even if [`MAX_CONCURRENT_READ_BATCHES`] are in flight. [`READ_TIMEOUT`] bounds how many such
+/// requests can accumulate.
+const MAX_READ_BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// Maximum number of times that the read batcher yields to other tasks before it closes a batch. Yielding lets more
 /// reads join the batch.
@@ -37,7 +37,7 @@ pub async fn run(node: Arc<RaftNode>, mut queue: mpsc::Receiver<ReadWaiter>) {
         let round = tokio::select! {
             biased;
             permit = rounds.clone().acquire_owned() => permit.ok(),
-            () = tokio::time::sleep(PIPELINED_READ_INTERVAL), if node.should_pipeline() => None,
+            () = tokio::time::sleep(MAX_READ_BATCH_DELAY), if node.should_pipeline() => None,
         };
         let mut waiters = vec![first];
         // Let ready readers join this round.

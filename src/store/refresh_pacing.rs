@@ -17,8 +17,7 @@ const MAX_BURST_BATCHES: u32 = 10;
 /// slowing down clients that refresh keys in quick succession.
 pub const MIN_CLIENT_IDLE_TIME: Duration = Duration::from_millis(5);
 
-/// A TTL refresh may be delayed for batching by at most the key's remaining TTL divided by this value. A value of 20
-/// limits the delay to 5% of the remaining TTL.
+/// A TTL refresh is delayed for batching by at most the key's remaining TTL divided by this value.
 const MIN_TTL_TO_REFRESH_DELAY_RATIO: u32 = 20;
 
 /// Returns the longest time for which a TTL refresh may be delayed for batching.

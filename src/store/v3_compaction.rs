@@ -14,10 +14,10 @@ use crate::keyspace::v3::auth::V3Principal;
 use crate::keyspace::v3::{V3Command, V3Request};
 use crate::proto::{CompactionRequest, V3Error};
 
-const REVISION_MODE_INTERVAL: Duration = Duration::from_mins(5);
+const REVISION_MODE_COMPACTION_INTERVAL: Duration = Duration::from_mins(5);
 
-/// Maximum time between two compactions in periodic mode. If the retention period is shorter, that is the interval.
-const MAX_PERIODIC_INTERVAL: Duration = Duration::from_hours(1);
+/// Maximum time between two compactions in periodic mode. A shorter retention period is used as the interval instead.
+const MAX_PERIODIC_COMPACTION_INTERVAL: Duration = Duration::from_hours(1);
 
 /// Number of times that the current revision is sampled between two periodic compactions.
 const SAMPLES_PER_INTERVAL: u32 = 10;
@@ -40,14 +40,14 @@ impl CompactionSchedule {
     fn sample_interval(&self) -> Duration {
         match self.mode {
             AutoCompaction::Periodic(period) => {
-                (period.min(MAX_PERIODIC_INTERVAL) / SAMPLES_PER_INTERVAL).max(MIN_SAMPLE_INTERVAL)
+                (period.min(MAX_PERIODIC_COMPACTION_INTERVAL) / SAMPLES_PER_INTERVAL).max(MIN_SAMPLE_INTERVAL)
             }
-            AutoCompaction::Revisions(_) => REVISION_MODE_INTERVAL,
+            AutoCompaction::Revisions(_) => REVISION_MODE_COMPACTION_INTERVAL,
         }
     }
 
     /// Records a sample of the current revision. Returns the revision to compact to, if a compaction is due.
-    fn observe(&mut self, now: Duration, revision: i64) -> Option<i64> {
+    fn sample_and_get_due_revision(&mut self, now: Duration, revision: i64) -> Option<i64> {
         let period = match self.mode {
             AutoCompaction::Revisions(kept) => return Some(revision - kept),
             AutoCompaction::Periodic(period) => period,
@@ -59,7 +59,7 @@ impl CompactionSchedule {
         while self.samples.get(1).filter(is_old).is_some() {
             self.samples.pop_front();
         }
-        let is_due = self.last_compaction.is_none_or(|last| now - last >= period.min(MAX_PERIODIC_INTERVAL));
+        let is_due = self.last_compaction.is_none_or(|last| now - last >= period.min(MAX_PERIODIC_COMPACTION_INTERVAL));
         self.samples.front().filter(is_old).map(|(_, revision)| *revision).filter(|_| is_due)
     }
 }
@@ -69,10 +69,10 @@ pub async fn run_compaction_loop(store: Arc<Store>, mode: AutoCompaction, stop: 
     let (mut schedule, started_at) = (CompactionSchedule::new(mode), Instant::now());
     let run = async {
         loop {
-            let (now, (revision, compact_revision)) = (started_at.elapsed(), revisions(&store));
-            // Never compact to revision 1. It would remove nothing, and a cluster that does not use v3 must log no v3
-            // command.
-            let target = schedule.observe(now, revision).filter(|target| *target > compact_revision.max(1));
+            let (now, (revision, compact_revision)) = (started_at.elapsed(), current_and_compact_revision(&store));
+            // Skip revision 1. Compacting it would remove nothing, yet would add a v3 command to the Raft log of a
+            // cluster that does not use v3.
+            let target = schedule.sample_and_get_due_revision(now, revision).filter(|target| *target > compact_revision.max(1));
             if let Some(target) = target
                 && store.node().is_leader()
                 && compact(&store, target).await
@@ -86,7 +86,7 @@ pub async fn run_compaction_loop(store: Arc<Store>, mode: AutoCompaction, stop: 
 }
 
 /// Returns the current revision and the compact revision.
-fn revisions(store: &Store) -> (i64, i64) {
+fn current_and_compact_revision(store: &Store) -> (i64, i64) {
     let state = store.node().state().read();
     (state.keyspace.v3().revision(), state.keyspace.v3().compact_revision())
 }
@@ -116,7 +116,7 @@ mod tests {
         let step = schedule.sample_interval().as_secs() / 60;
         let due = (0..=minutes).step_by(step as usize).filter_map(|minute| {
             let now = Duration::from_mins(minute);
-            let target = schedule.observe(now, 100 + minute as i64)?;
+            let target = schedule.sample_and_get_due_revision(now, 100 + minute as i64)?;
             schedule.last_compaction = Some(now);
             Some((minute, target))
         });

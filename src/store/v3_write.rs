@@ -28,12 +28,13 @@ impl Store {
         &self.v3_settings
     }
 
-    /// Watches this node's v3 revision. A change of the users and roles is published before any later revision.
+    /// Returns a receiver for this node's v3 revision. A permission change is published before any later revision.
     pub fn watch_v3_revision(&self) -> tokio::sync::watch::Receiver<i64> {
         self.pending.v3_revision.subscribe()
     }
 
-    /// Checks and proposes a v3 command and returns its complete response, never `Unfinished`.
+    /// Validates and proposes a v3 command and returns its response. Completes a `V3Response::Unfinished` before
+    /// returning.
     ///
     /// # Errors
     /// After `Timeout` the command may still take effect. If the response is too large, the command has taken effect.

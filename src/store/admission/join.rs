@@ -124,7 +124,7 @@ impl Store {
     /// ids are easy to copy.
     fn require_unused_machine_id(&self, id: &MachineId) -> Result<(), AdmissionError> {
         let info: Option<StoredRecord<MachineInfo>> = self.read_record(&model::machine_info_key(id))?;
-        // Treat the machine record as having a TTL, because the TTL is set on its parent directory.
+        // Pass `true` for "has a TTL". The machine record has no TTL of its own, but its parent directory does.
         match presence_owner(info.map(|record| record.value), true, NO_BOOT_ID) {
             PresenceOwner::Unowned | PresenceOwner::ThisBoot => Ok(()),
             PresenceOwner::OtherBoot(other) => {
@@ -231,7 +231,7 @@ impl Store {
             hostname: join_request.hostname.clone(),
             since: RecordTime::new(now),
             expires_at: RecordTime::new(now + CERTIFICATE_LIFETIME),
-            // The machine's agent reports which CAs it uses once it has started.
+            // Empty for now. The machine's agent reports the CAs that it uses after it starts.
             ca_state: HolderCaState::default(),
         };
         self.write_record(&certificate::admission_record_key(admission), &record, ADMISSION_TTL_SECONDS)

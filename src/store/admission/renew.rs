@@ -40,8 +40,7 @@ impl Store {
         let update = |holder: &mut AdmissionRecord| {
             holder.expires_at = RecordTime::new(now + CERTIFICATE_LIFETIME);
             holder.record_issued_key(&cluster, name, &presented.key_id, &request.key_id());
-            // Record the signing CA only for users. A machine holds several certificates and reports their issuers
-            // itself.
+            // Record the signing CA only for users. A machine holds several certificates and reports their CAs itself.
             if holder.machine.is_none() {
                 holder.ca_state.signed_by = Some(vec![signed_by.clone()]);
             }
@@ -153,9 +152,8 @@ impl Store {
     /// Verifies that this cluster issued the client certificate `presented`. Returns the certificate's common name and
     /// the id of its owner's [`AdmissionRecord`].
     ///
-    /// That record lists the public keys that were certified for the owner, and the certificate's key must be among
-    /// them. If there is no such list, the CA signature alone is normally enough. During a CA rotation it is not enough,
-    /// because the old CA key may have leaked.
+    /// The certificate's public key must be listed in that record. If no keys are on record, the CA signature alone
+    /// suffices, except during a CA rotation, because the old CA key may have leaked.
     ///
     /// # Errors
     /// `ForeignCa` if another CA signed the certificate. `NotIssuedHere` if its public key is not listed.

@@ -91,8 +91,8 @@ impl Drop for PendingAuditEntry<'_> {
     }
 }
 
-/// Returns the user name that the request claims, and whether that name belongs to a human user. The name is not
-/// verified, so the handler must check the credentials before it waits for the request body.
+/// Returns the request's unverified user name, and whether the name is a human user's. The handler must verify the
+/// credentials before it waits for the request body.
 fn claimed_user(head: RequestHead<'_>) -> (Option<String>, bool) {
     let user = authorization::unverified_user_name(head);
     let is_human = is_human_user(user.as_deref());

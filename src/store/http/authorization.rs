@@ -35,8 +35,8 @@ pub async fn require_root(api: &HandlerContext, head: RequestHead<'_>) -> Result
     authorize_root(api, head, RequiredAccess::Root).await
 }
 
-/// Like [`require_root`], but does not count the user lookup as a read in `/v2/stats/store`. Used for endpoints that
-/// etcd lacks or does not restrict, so that the statistics match etcd's.
+/// Requires the root role, without counting the user lookup as a read in `/v2/stats/store`. Used for endpoints where
+/// etcd does no such lookup, so that the statistics match etcd's.
 pub async fn require_root_without_stats(api: &HandlerContext, head: RequestHead<'_>) -> Result<(), Response> {
     authorize_root(api, head, RequiredAccess::Operator).await
 }
@@ -60,7 +60,8 @@ async fn authorize_root(
     Err(message_response(warp::http::StatusCode::UNAUTHORIZED, b"Insufficient credentials"))
 }
 
-/// Authorizes access to the key in the request path, where a trailing slash is significant. Fails with etcd error 110.
+/// Authorizes access to the key in the request path. A trailing slash counts as part of the key. Fails with etcd error
+/// 110 (unauthorized).
 pub async fn authorize_key(
     api: &HandlerContext,
     head: RequestHead<'_>,
@@ -97,7 +98,7 @@ pub async fn authorize_before_body(
 pub struct ProvisionalAuthorization(Authorization);
 
 impl ProvisionalAuthorization {
-    /// Authorizes the write with its actual parameters. Fails with etcd error 110.
+    /// Authorizes the write again now that `recursive` is known. Fails with etcd error 110 (unauthorized).
     pub async fn complete(self, recursive: bool) -> Result<Authorization, KeysApiError> {
         let Self(mut authorization) = self;
         if let RequiredAccess::Key { recursive: required_recursive, .. } = &mut authorization.required_access

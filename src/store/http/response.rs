@@ -17,7 +17,7 @@ const BUSY_MESSAGE: &str = "etcdserver: too many requests";
 /// Initial capacity of a response's header map. It fits all headers, so the map is allocated once.
 const HEADER_CAPACITY: usize = 12;
 
-// Static, so that they are not validated again for each response.
+// These header names and values are static, so that they are not validated again for each response.
 static JSON_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/json");
 static CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 static ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
@@ -87,9 +87,8 @@ impl KeysApiError {
         }
     }
 
-    /// Returns the JSON body of this error, to be rendered on demand. For a failed compare-and-swap or
-    /// compare-and-delete, also returns the compared key. Only such a body may need streaming, because it quotes the
-    /// key's value.
+    /// Returns this error's JSON body, which is rendered on demand. If a comparison failed, also returns the compared
+    /// key. The body then quotes the key's value and may be large enough to need streaming.
     pub fn lazy_json(&self) -> (LazyJson, Option<&Key>) {
         let mut body = LazyJson::default();
         body.push(

@@ -60,7 +60,7 @@ impl Router {
         Self { dashboard, ..self }
     }
 
-    /// Makes every request act as the user of its connection, whatever its `Authorization` header says.
+    /// Makes the router ignore `Authorization` headers, so that every request runs as the user of its connection.
     pub fn without_header_credentials(self) -> Self {
         Self { ignores_header_credentials: true, ..self }
     }

@@ -10,7 +10,7 @@ const BLOOM_PROBE_COUNT: u64 = 3;
 
 /// Marker in the Bloom filter of a chunk that has a gap entry (a record of missing changes). Every key search also
 /// looks for this marker.
-pub const GAP_HASH: u64 = 1;
+pub const GAP_MARKER_HASH: u64 = 1;
 
 /// Calls `visit` with the hash of each path prefix of `key`: the root, each parent directory, and finally `key` itself.
 pub fn hash_path(key: &[u8], mut visit: impl FnMut(u64)) {

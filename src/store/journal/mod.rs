@@ -43,8 +43,8 @@ const MAX_CONCURRENT_READS: usize = 4;
 /// Timeout for each of the two waits of a journal read: for queued entries to be written, and for a read permit.
 const READ_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Minimum time between two journal reads of a long poll on a key. Each read makes the writer publish its state, which
-/// wakes the other polls. Without this delay, two polls would wake each other in a busy loop.
+/// Minimum time between two journal reads of one long poll on a key. Every read wakes the other long polls, so without
+/// this delay two polls would wake each other in a busy loop.
 const KEY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Maximum wait for the journal writer at shutdown. Unwritten entries are recovered from the Raft log at the next

@@ -21,7 +21,7 @@ use super::entry::damaged;
 use super::segment::{Segment, SegmentSummary};
 
 /// Format identifier at the start of a journal part's `seal` file. Change it whenever the on-disk format changes.
-const FORMAT: &str = "muster-journal-1";
+const FORMAT_ID: &str = "muster-journal-1";
 
 const SEAL_FILE: &str = "seal";
 
@@ -29,7 +29,7 @@ const SEAL_FILE: &str = "seal";
 /// pages of up to 16 values regardless of their size.
 const MAX_SLED_VALUE_BYTES: usize = 4 << 10;
 
-const CACHE_BYTES: u64 = 256 << 10;
+const SLED_CACHE_BYTES: u64 = 256 << 10;
 
 const CHECKSUM_BYTES: usize = 4;
 
@@ -61,7 +61,7 @@ impl std::fmt::Debug for Database {
 
 fn open_database(directory: &Path) -> io::Result<Database> {
     // sled's flusher thread would wake while the node is idle; the writer flushes instead.
-    let config = sled::Config::new().path(directory).flush_every_ms(None).cache_capacity(CACHE_BYTES);
+    let config = sled::Config::new().path(directory).flush_every_ms(None).cache_capacity(SLED_CACHE_BYTES);
     match config.mode(sled::Mode::LowSpace).open() {
         Ok(database) => Ok(Database(database)),
         Err(error) if error.to_string().contains("could not acquire lock") => {
@@ -107,7 +107,7 @@ impl Part {
     pub fn open(directory: PathBuf, owner: u64) -> io::Result<Self> {
         let seal = fs::read_to_string(directory.join(SEAL_FILE))?;
         let sealed =
-            seal.trim().strip_prefix(&format!("{FORMAT} {owner:x} ")).and_then(|count| count.parse().ok());
+            seal.trim().strip_prefix(&format!("{FORMAT_ID} {owner:x} ")).and_then(|count| count.parse().ok());
         let sealed: u32 =
             sealed.ok_or_else(|| damaged("its seal is unreadable or belongs to another member"))?;
         let database = open_database(&directory)?;
@@ -143,7 +143,7 @@ impl Part {
         File::open(self.directory.join("db"))?.sync_all()?;
         let temporary = self.directory.join("seal.new");
         let mut file = File::create(&temporary)?;
-        writeln!(file, "{FORMAT} {owner:x} {}", self.segment_count)?;
+        writeln!(file, "{FORMAT_ID} {owner:x} {}", self.segment_count)?;
         file.sync_all()?;
         fs::rename(temporary, self.directory.join(SEAL_FILE))
     }
@@ -199,7 +199,7 @@ impl Part {
         Ok(())
     }
 
-    fn read_pieces(&self, prefix: &[u8]) -> io::Result<Vec<u8>> {
+    fn read_split_value(&self, prefix: &[u8]) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         for number in 0..=u16::MAX {
             let piece = self.database.0.get([prefix, &number.to_be_bytes()].concat())?;
@@ -215,11 +215,11 @@ impl Part {
     }
 
     pub fn chunk(&self, segment: u32, slot: u8) -> io::Result<Vec<u8>> {
-        self.read_pieces(&segment_db_key(b'c', segment, &[slot]))
+        self.read_split_value(&segment_db_key(b'c', segment, &[slot]))
     }
 
     pub fn chunk_list(&self, segment: u32) -> io::Result<Vec<u8>> {
-        self.read_pieces(&segment_db_key(b'l', segment, &[0]))
+        self.read_split_value(&segment_db_key(b'l', segment, &[0]))
     }
 
     pub fn summary(&self, segment: u32) -> io::Result<SegmentSummary> {

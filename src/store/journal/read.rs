@@ -61,13 +61,13 @@ fn is_below(key: &[u8], directory: &[u8]) -> bool {
 }
 
 /// Whether a watch on `path` covers `key`. A recursive watch skips hidden keys.
-fn covers(path: &[u8], recursive: bool, key: &[u8]) -> bool {
+fn watch_covers_key(path: &[u8], recursive: bool, key: &[u8]) -> bool {
     key == path || recursive && is_below(key, path) && !key[path.len()..].windows(2).any(|pair| pair == b"/_")
 }
 
 /// Returns whether a watch on `path` reports `change`. Must agree with the rule for the in-memory event history.
 pub fn matches_watch(change: &StoredChange, path: &[u8], recursive: bool) -> bool {
-    covers(path, recursive, change.key)
+    watch_covers_key(path, recursive, change.key)
         || change.node.content == Content::RemovedDirectory && is_below(path, change.key)
 }
 
@@ -79,7 +79,7 @@ pub enum SearchTarget<'a> {
 
 impl SearchTarget<'_> {
     /// Returns the segments in `range` that may contain a match, each with a bitmap of the chunks to read.
-    fn candidates(&self, part: &Part, range: Range<u32>) -> io::Result<BTreeMap<u32, u64>> {
+    fn candidate_chunks(&self, part: &Part, range: Range<u32>) -> io::Result<BTreeMap<u32, u64>> {
         let mut found = BTreeMap::new();
         match self {
             Self::Topics(topics) => {
@@ -95,7 +95,7 @@ impl SearchTarget<'_> {
                 bloom::hash_path(key, |hash| hashes.push(hash));
                 let own = hashes.pop();
                 let removals = hashes.into_iter().map(bloom::removal_hash);
-                let hashes: Vec<u64> = removals.chain(own).chain([bloom::GAP_HASH]).collect();
+                let hashes: Vec<u64> = removals.chain(own).chain([bloom::GAP_MARKER_HASH]).collect();
                 for segment in range {
                     let list = part.chunk_list(segment)?;
                     for (slot, (_, filter)) in decode_chunk_list(&list)?.into_iter().enumerate() {
@@ -110,7 +110,7 @@ impl SearchTarget<'_> {
     }
 }
 
-fn in_order<T>(items: impl IntoIterator<Item = T>, newest_first: bool) -> Vec<T> {
+fn reverse_if<T>(items: impl IntoIterator<Item = T>, newest_first: bool) -> Vec<T> {
     let mut items: Vec<T> = items.into_iter().collect();
     if newest_first {
         items.reverse();
@@ -119,7 +119,7 @@ fn in_order<T>(items: impl IntoIterator<Item = T>, newest_first: bool) -> Vec<T>
 }
 
 /// Returns the smallest position after `position`.
-fn successor(position: JournalPosition) -> JournalPosition {
+fn next_position(position: JournalPosition) -> JournalPosition {
     JournalPosition { term: position.term.saturating_add(1), ..position }
 }
 
@@ -129,14 +129,14 @@ fn segment_range(part: &Part, query: &JournalQuery) -> io::Result<Range<u32>> {
     let until = query.until.map_or(i64::MAX, |time| time.as_millisecond());
     let start = part.partition_point(|it| Some(it.last) <= query.after || it.max_time < since)?;
     let end = part.partition_point(|it| {
-        // Entries normally follow `after`, but the gap entry that starts a recreated journal is at `after` itself.
-        let first = successor(it.after).min(it.last);
+        // A segment's entries come after `it.after`. The exception is the gap entry that starts a recreated journal.
+        let first = next_position(it.after).min(it.last);
         query.before.is_none_or(|before| first < before) && it.min_time <= until
     })?;
     Ok(start..end)
 }
 
-fn is_within(entry: &StoredEntry, query: &JournalQuery) -> bool {
+fn is_within_query_bounds(entry: &StoredEntry, query: &JournalQuery) -> bool {
     let time = timestamp_from_millis(entry.time);
     Some(entry.position) > query.after
         && query.before.is_none_or(|before| entry.position < before)
@@ -155,20 +155,20 @@ pub fn search(
     let (started, newest_first) = (Instant::now(), query.newest_first);
     let continuation = |part: &Part, segment: u32| {
         let summary = part.summary(segment)?;
-        Ok(Some(if newest_first { successor(summary.after) } else { summary.last }))
+        Ok(Some(if newest_first { next_position(summary.after) } else { summary.last }))
     };
-    for part in in_order(&view.parts, newest_first) {
+    for part in reverse_if(&view.parts, newest_first) {
         let range = segment_range(part, query)?;
-        for start in in_order(range.clone().step_by(SEGMENTS_PER_INDEX_SCAN as usize), newest_first) {
+        for start in reverse_if(range.clone().step_by(SEGMENTS_PER_INDEX_SCAN as usize), newest_first) {
             let step = start..range.end.min(start + SEGMENTS_PER_INDEX_SCAN);
-            for (segment, chunks) in in_order(target.candidates(part, step.clone())?, newest_first) {
+            for (segment, chunks) in reverse_if(target.candidate_chunks(part, step.clone())?, newest_first) {
                 let slots = (0..part.summary(segment)?.chunk_count.min(64) as u8)
                     .filter(|slot| chunks >> slot & 1 == 1);
-                for slot in in_order(slots, newest_first) {
+                for slot in reverse_if(slots, newest_first) {
                     let chunk = part.chunk(segment, slot)?;
-                    for entry in in_order(StoredEntry::decode_chunk(&chunk)?, newest_first) {
+                    for entry in reverse_if(StoredEntry::decode_chunk(&chunk)?, newest_first) {
                         let position = entry.position;
-                        if is_within(&entry, query) && visit(part, entry)?.is_break() {
+                        if is_within_query_bounds(&entry, query) && visit(part, entry)?.is_break() {
                             return Ok(Some(position));
                         }
                     }
@@ -203,13 +203,13 @@ pub fn with_previous_value<T>(
         StoredBody::Change(earlier) if entry.position.index == prev.modified => Some(earlier.node.content),
         _ => None,
     });
-    // A missing entry is not corruption: a refresh with an overflowing TTL makes a key permanent without being
-    // journaled.
+    // The earlier entry can be missing without corruption. A TTL refresh is never journaled, yet it modifies the key if
+    // its TTL overflows: the key becomes permanent.
     prev.content = earlier.unwrap_or(Content::Withheld);
     Ok(use_change(&StoredChange { prev: Some(prev), ..change.clone() }))
 }
 
-fn text_of(bytes: &[u8]) -> String {
+fn to_string_lossy(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
@@ -217,22 +217,22 @@ fn describe_change(change: &StoredChange) -> JournalKeyChange {
     let StoredChange { node, prev, .. } = change;
     JournalKeyChange {
         action: change.action.as_str().into(),
-        key: text_of(change.key),
+        key: to_string_lossy(change.key),
         dir: matches!(node.content, Content::Directory | Content::RemovedDirectory),
-        value: node.value().map(text_of),
+        value: node.value().map(to_string_lossy),
         ttl: node.expiry.map(|(_, ttl)| ttl),
         created_index: node.created,
         prev_index: prev.map(|prev| prev.modified),
-        prev_value: prev.and_then(|prev| prev.value()).map(text_of),
+        prev_value: prev.and_then(|prev| prev.value()).map(to_string_lossy),
         withheld: prev.iter().chain([node]).any(|node| node.content == Content::Withheld),
-        removed: change.removed.iter().map(|key| text_of(key)).collect(),
+        removed: change.removed.iter().map(|key| to_string_lossy(key)).collect(),
         removed_more: change.removed_more,
     }
 }
 
 /// Returns `entry` as the client may see it. Returns `None` if it does not match `target` or `rights` forbid reading
 /// it.
-fn select(
+fn filter_entry_for_client(
     part: &Part,
     entry: StoredEntry,
     (target, recursive): (&SearchTarget, bool),
@@ -259,11 +259,11 @@ fn select(
     };
     let mut is_own = true;
     if let SearchTarget::Key(key) = target {
-        is_own = covers(key, recursive, change.key);
-        change.removed.retain(|removed| covers(key, recursive, removed));
+        is_own = watch_covers_key(key, recursive, change.key);
+        change.removed.retain(|removed| watch_covers_key(key, recursive, removed));
     }
     change.removed.retain(|removed| rights.may_read(removed));
-    // Also show a parent directory's removal if its key list is truncated, because the list may omit the queried key.
+    // If a removed parent directory's key list is truncated, show the removal: the queried key may have been in it.
     let is_visible =
         !change.removed.is_empty() || if is_own { rights.may_read(change.key) } else { change.removed_more };
     if !is_visible {
@@ -280,7 +280,7 @@ pub fn read_page(view: &JournalView, query: &JournalQuery, rights: &ReadRights) 
     let (mut entries, mut bytes) = (Vec::new(), 0);
     let next = search(view, &target, query, |part, entry| {
         let (index, time, user) = (entry.position.index, timestamp_from_millis(entry.time), entry.user);
-        if let Some(change) = select(part, entry, (&target, recursive), rights)? {
+        if let Some(change) = filter_entry_for_client(part, entry, (&target, recursive), rights)? {
             if let JournalChange::Key(it) = &change {
                 bytes += it
                     .value
@@ -294,7 +294,7 @@ pub fn read_page(view: &JournalView, query: &JournalQuery, rights: &ReadRights) 
             entries.push(JournalEntry {
                 index,
                 time,
-                user: (!user.is_empty()).then(|| text_of(user)),
+                user: (!user.is_empty()).then(|| to_string_lossy(user)),
                 change,
             });
         }

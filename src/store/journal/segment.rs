@@ -165,7 +165,7 @@ impl Segment {
         summary.term = summary.term.max(entry.position.term);
         if is_gap {
             summary.complete_after = entry.position.index;
-            self.hashes.push(bloom::GAP_HASH);
+            self.hashes.push(bloom::GAP_MARKER_HASH);
         }
         for topic in topics_of(entry).into_iter().chain(is_gap.then(|| GAP_TOPIC.into())) {
             *self.topics.entry(topic).or_default() |= 1 << self.chunks.len();

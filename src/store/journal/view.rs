@@ -7,7 +7,8 @@ use crate::model::journal::JournalPosition;
 
 #[derive(Debug)]
 pub struct JournalState {
-    /// Sequence number of the last write request that the writer has handled. A reader waits for its own number.
+    /// Sequence number of the last write request that the journal's writer thread has handled. A reader requests a
+    /// write and waits until this number reaches that of its request.
     pub served_request: u64,
     /// Current snapshot of the journal, or the reason why the journal is unavailable.
     pub view: Result<Arc<JournalView>, String>,

@@ -201,7 +201,7 @@ impl Store {
                 Err(ErrorKind::ConnectionRefused) => Reachability::Refused,
                 Err(_) => Reachability::Unreachable,
             });
-            let round_trip_ms = ping.and_then(Result::ok).map(millis);
+            let round_trip_ms = ping.and_then(Result::ok).map(duration_to_millis);
             let leader = leader.as_ref() == Some(&member.id);
             MemberStatus { leader, member, role, running, lag, version, reachability, round_trip_ms }
         };
@@ -210,7 +210,7 @@ impl Store {
         MemberStatuses {
             members,
             version,
-            election_timeout_ms: Some(millis(self.node.timeouts().election_timeout)),
+            election_timeout_ms: Some(duration_to_millis(self.node.timeouts().election_timeout)),
             alarms: self.raised_alarm_names(),
         }
     }
@@ -225,7 +225,7 @@ impl Store {
     }
 }
 
-fn millis(time: Duration) -> u64 {
+fn duration_to_millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -10,7 +10,7 @@ use crate::keyspace::Command;
 use crate::keyspace::batch::BatchError;
 use crate::store::{Store, StoreError};
 
-/// Delay before the next attempt while the cluster version could be raised but has not been.
+/// Delay between two attempts to raise the cluster version.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Time that a request waits for the cluster version to rise. A new cluster starts with the oldest version.
@@ -36,8 +36,8 @@ impl Store {
         Err(StoreError::FailedPrecondition(error.to_string()))
     }
 
-    /// Returns the name and version of a member that keeps the cluster version below `needed`. The version is `None`
-    /// if the member has never started. Such a member is returned only if no other is too old.
+    /// Returns the name and version of a member that keeps the cluster version below `needed`. Prefers a member that is
+    /// too old over one that has never started, whose version is `None`.
     pub fn member_below_version(&self, needed: Version) -> Option<(String, Option<Version>)> {
         let (version, id) = {
             let keyspace = &self.node().state().read().keyspace;

@@ -7,26 +7,27 @@ use crate::keyspace::v3::{LeaseTable, V3Command, V3Request, V3Response};
 use crate::proto::V3Error;
 use crate::store::http::origin::is_cross_site;
 
-/// What a method demands of its caller before its request is read.
+/// Credentials or role that a v3 method requires. They are checked before the request body is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Requirement {
-    /// Credentials are not looked at.
+    /// The method needs no credentials and does not verify any.
     Nothing,
-    /// Any authenticated name if v2 auth is enabled. With only v3 auth, no credentials are needed, as in etcd 3.4.
+    /// The caller must be authenticated if v2 auth is enabled. Otherwise no credentials are needed, as in etcd 3.4.
     Name,
-    /// A v3 user. The handler checks the rights on keys.
+    /// The caller must be a v3 user. The method's handler checks the user's permissions on the keys.
     User,
     Root,
-    /// The root role of v2 if v2 auth is enabled, because the method reaches the v2 keyspace too.
+    /// The caller needs v2's root role if v2 auth is enabled, and otherwise v3's. These methods affect both keyspaces.
     ClusterAdmin,
 }
 
-/// Returns what the gRPC method `path` demands. A method that is not listed gets the strictest requirement.
+/// Returns the credentials or role that the gRPC method `path` requires. Unlisted methods get the strictest
+/// requirement.
 fn requirement(path: &str, is_v2_auth_enabled: bool) -> Requirement {
     match path.split_once('.').and_then(|(_, rest)| rest.split_once('/')).unwrap_or_default() {
         ("Auth", "Authenticate") => Requirement::Nothing,
         ("Cluster", "MemberList") | ("Maintenance", "Status" | "Alarm") => Requirement::Name,
-        // Admit the call: etcd's clients renew their token only if the denial arrives within the stream.
+        // Let the watch stream open and deny later. etcd's clients renew their token only on a denial in the stream.
         ("Watch", _) if !is_v2_auth_enabled => Requirement::Name,
         ("KV", "Compact") if is_v2_auth_enabled => Requirement::Root,
         ("KV" | "Watch" | "Lease" | "Lock" | "Election", _) | ("Auth", "UserGet" | "RoleGet") => {
@@ -73,7 +74,8 @@ impl V3Call {
         }
     }
 
-    /// Runs `check` on the caller's current rights and returns the principal that has them. Takes the state lock.
+    /// Runs `check` on the caller's current permissions and, if it passes, returns the caller's principal. Takes the
+    /// state machine's lock.
     pub(super) fn check_rights(
         &self,
         check: impl Fn(V3Rights<'_>) -> Result<(), V3Error>,
@@ -84,7 +86,8 @@ impl V3Call {
         Ok(principal)
     }
 
-    /// Like [`Self::check_rights`], but catches up with the leader before it denies.
+    /// Runs `check` on the caller's permissions and returns the caller's principal. If the check fails, catches up with
+    /// the leader and checks once more.
     pub(super) async fn authorize(
         &self,
         check: impl Fn(V3Rights<'_>) -> Result<(), V3Error>,
@@ -100,7 +103,7 @@ impl V3Call {
     /// Proposes a write with the caller's rights, audits it and waits until it is applied.
     pub(super) async fn propose(&self, request: V3Request) -> Result<V3Response, V3Error> {
         let entry = self.audit_write(&request).await?;
-        // Keep denied writes out of the log. Rights on a lease's keys are checked only when the write is applied.
+        // Authorize first, to keep denied writes out of the Raft log. A lease's keys are checked later, on apply.
         let result =
             match self.authorize(|rights| rights.check_request(&request, &LeaseTable::default())).await {
                 Ok(user) => self.store.propose_v3(V3Command { request, user }).await,

@@ -9,10 +9,10 @@ use crate::proto::{Code, TxnOperation, TxnRequest, V3Error};
 use crate::store::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
 
 /// Length at which the description of a request's keys is cut off.
-const MAX_SUBJECT_BYTES: usize = 8 << 10;
+const MAX_KEY_DESCRIPTION_BYTES: usize = 8 << 10;
 
-/// Methods that change nothing and export no backup. Their denials are not logged, as with v2's reads.
-const READ_METHODS: [&str; 17] = [
+/// Read-only v3 methods, except `Snapshot`. Denied calls of these methods are not audited, like denied v2 reads.
+const READ_ONLY_METHODS: [&str; 17] = [
     "Range",
     "Watch",
     "LeaseTimeToLive",
@@ -51,7 +51,7 @@ impl PendingAuditEntry<'_> {
         };
     }
 
-    /// Logs the entry of a proposed request. A transaction whose compares failed gets a condition that says so.
+    /// Logs the entry with the result of a v3 write. If a transaction's comparison failed, the entry records that.
     pub fn finish_write(mut self, result: &Result<V3Response, V3Error>) {
         let Some(line) = &mut self.line else { return };
         let header = match result {
@@ -100,7 +100,7 @@ impl V3Call {
     }
 
     /// Runs and audits an operation that is not a v3 write, such as a member change.
-    pub(super) async fn audited<T>(
+    pub(super) async fn run_audited<T>(
         &self,
         action: &'static str,
         subject: String,
@@ -115,9 +115,9 @@ impl V3Call {
         result
     }
 
-    /// Logs a call that was turned away before its request was read.
+    /// Audits a call that was denied before its request body was read. Skips read-only methods.
     pub(super) async fn audit_denial(&self, error: &V3Error) {
-        let is_read = self.method.rsplit('/').next().is_some_and(|name| READ_METHODS.contains(&name));
+        let is_read = self.method.rsplit('/').next().is_some_and(|name| READ_ONLY_METHODS.contains(&name));
         if !is_read
             && self.should_audit()
             && let Ok(entry) = self.reserve_entry("v3 call", self.method.into(), "", false).await
@@ -149,7 +149,7 @@ impl V3Call {
         let permit = audit.reserve_line(may_wait && is_human_user(user)).await.map_err(|_| {
             V3Error::Other(Code::Unavailable, "the audit log queue is full; nothing was changed".into())
         })?;
-        subject.truncate(subject.floor_char_boundary(MAX_SUBJECT_BYTES));
+        subject.truncate(subject.floor_char_boundary(MAX_KEY_DESCRIPTION_BYTES));
         subject.shrink_to_fit();
         let entry = AuditEntry {
             user: user.map(Into::into),
@@ -165,14 +165,14 @@ impl V3Call {
     }
 }
 
-/// Returns a request's action name and what it acts on.
+/// Returns the audit log's action name for a request, and a description of the keys or other objects it affects.
 fn describe(request: &V3Request) -> (&'static str, String) {
     match request {
         V3Request::Put(put) => ("v3 put", describe_range(&put.key, b"")),
         V3Request::DeleteRange(delete) => ("v3 delete", describe_range(&delete.key, &delete.range_end)),
         V3Request::Txn(txn) => {
             let mut writes = Vec::new();
-            list_writes(txn, "", &mut writes);
+            describe_txn_writes(txn, "", &mut writes);
             ("v3 txn", writes.join(", "))
         }
         V3Request::Compact(compaction) => ("v3 compact", compaction.revision.to_string()),
@@ -180,11 +180,11 @@ fn describe(request: &V3Request) -> (&'static str, String) {
         V3Request::LeaseRevoke(revoke) => ("v3 lease revoke", format!("{:x}", revoke.id)),
         V3Request::LeaseKeepAlive(renewal) => ("v3 lease keep-alive", format!("{:x}", renewal.id)),
         V3Request::Alarm(alarm) => ("v3 alarm", format!("{:?} {:?}", alarm.action(), alarm.alarm())),
-        V3Request::Auth(command) => describe_auth(command),
+        V3Request::Auth(command) => describe_auth_command(command),
     }
 }
 
-fn describe_auth(command: &V3AuthCommand) -> (&'static str, String) {
+fn describe_auth_command(command: &V3AuthCommand) -> (&'static str, String) {
     use V3AuthCommand as C;
     match command {
         C::Enable => ("v3 auth", "enable".into()),
@@ -209,7 +209,7 @@ fn describe_auth(command: &V3AuthCommand) -> (&'static str, String) {
     }
 }
 
-fn list_writes(txn: &TxnRequest, prefix: &str, writes: &mut Vec<String>) {
+fn describe_txn_writes(txn: &TxnRequest, prefix: &str, writes: &mut Vec<String>) {
     for (prefix, branch) in [(prefix, &txn.success), ("else ", &txn.failure)] {
         for operation in branch.iter().filter_map(|op| op.request.as_ref()) {
             match operation {
@@ -220,7 +220,7 @@ fn list_writes(txn: &TxnRequest, prefix: &str, writes: &mut Vec<String>) {
                 TxnOperation::DeleteRange(delete) => {
                     writes.push(format!("{prefix}delete {}", describe_range(&delete.key, &delete.range_end)));
                 }
-                TxnOperation::Txn(nested) => list_writes(nested, prefix, writes),
+                TxnOperation::Txn(nested) => describe_txn_writes(nested, prefix, writes),
             }
         }
     }

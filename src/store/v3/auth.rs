@@ -12,7 +12,7 @@ use crate::store::Consistency;
 /// Highest bcrypt cost of a hash that a client supplies. One check at this cost takes about a second.
 const MAX_BCRYPT_COST: u32 = 14;
 
-/// Declares handlers that turn their request into a command and answer with a header.
+/// Declares Auth handlers that propose one command and respond with only a response header.
 macro_rules! command_handlers {
     ($($name:ident($request:pat_param in $input:ident) -> $output:ident = $command:expr;)*) => {$(
         pub async fn $name(call: &V3Call, $request: proto::$input) -> Result<proto::$output, V3Error> {
@@ -34,7 +34,7 @@ command_handlers! {
     delete_role(request in AuthRoleDeleteRequest) -> AuthRoleDeleteResponse =
         V3AuthCommand::DeleteRole { name: request.role };
     grant_permission(request in AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse =
-        V3AuthCommand::GrantPermission { role: request.name, permission: stored_permission(request.perm)? };
+        V3AuthCommand::GrantPermission { role: request.name, permission: permission_from_proto(request.perm)? };
     revoke_permission(request in AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse =
         V3AuthCommand::RevokePermission {
             role: request.role,
@@ -70,7 +70,7 @@ pub async fn authenticate(
     request: proto::AuthenticateRequest,
 ) -> Result<proto::AuthenticateResponse, V3Error> {
     let store = &call.store;
-    let auth = current_auth(call).await?;
+    let auth = read_auth_linearizably(call).await?;
     if !auth.is_enforced() {
         return Err(V3Error::AuthNotEnabled);
     }
@@ -89,7 +89,7 @@ pub async fn status(
     call: &V3Call,
     _: proto::AuthStatusRequest,
 ) -> Result<proto::AuthStatusResponse, V3Error> {
-    let auth = current_auth_for_root(call).await?;
+    let auth = read_auth_requiring_root(call).await?;
     let (enabled, auth_revision) = (auth.v3.is_enabled(), auth.v3.revision());
     Ok(proto::AuthStatusResponse { header: call.current_header(), enabled, auth_revision })
 }
@@ -98,7 +98,7 @@ pub async fn list_users(
     call: &V3Call,
     _: proto::AuthUserListRequest,
 ) -> Result<proto::AuthUserListResponse, V3Error> {
-    let users = current_auth_for_root(call).await?.v3.user_names().cloned().collect();
+    let users = read_auth_requiring_root(call).await?.v3.user_names().cloned().collect();
     Ok(proto::AuthUserListResponse { header: call.current_header(), users })
 }
 
@@ -106,44 +106,44 @@ pub async fn list_roles(
     call: &V3Call,
     _: proto::AuthRoleListRequest,
 ) -> Result<proto::AuthRoleListResponse, V3Error> {
-    let roles = current_auth_for_root(call).await?.v3.role_names().cloned().collect();
+    let roles = read_auth_requiring_root(call).await?.v3.role_names().cloned().collect();
     Ok(proto::AuthRoleListResponse { header: call.current_header(), roles })
 }
 
-/// Root may read any user; others may read themselves.
+/// Serves `UserGet`. Root may read any user; other users may read only their own account.
 pub async fn get_user(
     call: &V3Call,
     request: proto::AuthUserGetRequest,
 ) -> Result<proto::AuthUserGetResponse, V3Error> {
-    let auth = current_auth(call).await?;
+    let auth = read_auth_linearizably(call).await?;
     let is_own = call.caller()?.user_name() == Some(&request.name);
     call.check_rights(|rights| if is_own { Ok(()) } else { rights.require_root() })?;
     let roles = auth.v3.user(&request.name).ok_or(V3Error::UserNotFound)?.roles.iter().cloned().collect();
     Ok(proto::AuthUserGetResponse { header: call.current_header(), roles })
 }
 
-/// Root may read any role; others may read their own roles.
+/// Serves `RoleGet`. Root may read any role; other users may read only the roles that they have.
 pub async fn get_role(
     call: &V3Call,
     request: proto::AuthRoleGetRequest,
 ) -> Result<proto::AuthRoleGetResponse, V3Error> {
-    let auth = current_auth(call).await?;
+    let auth = read_auth_linearizably(call).await?;
     call.check_rights(|rights| match rights {
         V3Rights::Roles(_, user) if user.roles.contains(&request.role) => Ok(()),
         _ => rights.require_root(),
     })?;
     let role = auth.v3.role(&request.role).ok_or(V3Error::RoleNotFound)?;
-    let perm = role.permissions().iter().map(permission_message).collect();
+    let perm = role.permissions().iter().map(permission_to_proto).collect();
     Ok(proto::AuthRoleGetResponse { header: call.current_header(), perm })
 }
 
-async fn current_auth(call: &V3Call) -> Result<AuthStates, V3Error> {
+async fn read_auth_linearizably(call: &V3Call) -> Result<AuthStates, V3Error> {
     call.store.wait_for_consistency(Consistency::Linearizable).await?;
     Ok(call.store.auth_states())
 }
 
-async fn current_auth_for_root(call: &V3Call) -> Result<AuthStates, V3Error> {
-    let auth = current_auth(call).await?;
+async fn read_auth_requiring_root(call: &V3Call) -> Result<AuthStates, V3Error> {
+    let auth = read_auth_linearizably(call).await?;
     call.check_rights(|rights| rights.require_root())?;
     Ok(auth)
 }
@@ -153,7 +153,8 @@ async fn propose(call: &V3Call, command: V3AuthCommand) -> Result<Option<Respons
     Ok(call.current_header())
 }
 
-/// Hashes `password`, unless the client sent only `encoded_hash`, which is a bcrypt hash in Base64.
+/// Returns the bcrypt hash of `password`. If the client sent only `encoded_hash`, a bcrypt hash in Base64, validates
+/// and returns that hash instead.
 async fn password_hash(call: &V3Call, password: String, encoded_hash: &str) -> Result<PasswordHash, V3Error> {
     if !password.is_empty() || encoded_hash.is_empty() {
         return call.store.passwords().hash(password).await.map_err(internal_error);
@@ -169,14 +170,14 @@ async fn password_hash(call: &V3Call, password: String, encoded_hash: &str) -> R
     })
 }
 
-fn stored_permission(permission: Option<Permission>) -> Result<V3Permission, V3Error> {
+fn permission_from_proto(permission: Option<Permission>) -> Result<V3Permission, V3Error> {
     let Permission { perm_type, key, range_end } = permission.ok_or(V3Error::PermissionNotGiven)?;
     let kind = PermissionType::try_from(perm_type).map_err(|_| V3Error::InvalidAuthManagement)?;
     let (read, write) = (kind != PermissionType::Write, kind != PermissionType::Read);
     Ok(V3Permission { key: key[..].into(), range_end: range_end[..].into(), read, write })
 }
 
-fn permission_message(permission: &V3Permission) -> Permission {
+fn permission_to_proto(permission: &V3Permission) -> Permission {
     let kind = match (permission.read, permission.write) {
         (true, true) => PermissionType::ReadWrite,
         (false, true) => PermissionType::Write,

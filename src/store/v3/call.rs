@@ -19,16 +19,16 @@ use crate::trust::Certificate;
 /// Length of the prefix of a gRPC message: a compression flag and the message's length.
 pub(super) const GRPC_PREFIX_BYTES: usize = 5;
 
-/// Number of consecutive checks without a leader after which a long-running call that requires a leader fails. Several
-/// checks let the call survive an ordinary election.
+/// Number of consecutive failed leader checks after which a long-running call with `hasleader` is ended. Allowing
+/// several lets the call survive an ordinary election.
 const MAX_CHECKS_WITHOUT_LEADER: u32 = 3;
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
-    /// gRPC.
+    /// Protobuf messages, used by gRPC.
     Protobuf,
-    /// The gateway.
+    /// JSON messages, used by the HTTP gateway.
     Json,
 }
 
@@ -40,16 +40,16 @@ pub struct V3Call {
     pub encoding: Encoding,
     /// gRPC metadata, or the HTTP headers of a gateway request.
     pub headers: HeaderMap,
-    /// The client's certificate, if the listener takes its common name as a user name.
+    /// TLS certificate of the client. Set only if the listener uses a certificate's common name as the user name.
     pub certificate: Option<Arc<Certificate>>,
     pub peer: SocketAddr,
-    /// Whether the client asked, with `hasleader`, to fail while this node has no leader.
+    /// Whether the call must fail while this node has no leader. Clients request this with the `hasleader` metadata.
     pub requires_leader: bool,
-    /// End of the client's `grpc-timeout`.
+    /// Deadline of the call, derived from the client's `grpc-timeout` header.
     pub deadline: Option<Instant>,
     /// Cancelled when the connection begins to shut down.
     pub stop: CancellationToken,
-    /// Set when the call is admitted.
+    /// Verified caller, or the reason why its credentials were rejected. Set before the handler runs.
     pub caller: OnceLock<Result<Caller, V3Error>>,
 }
 
@@ -60,7 +60,7 @@ impl V3Call {
         Some(ResponseHeader { cluster_id: identity.cluster, member_id: identity.member, revision, raft_term })
     }
 
-    /// Adds the ids and the Raft term to a header from the keyspace, which holds only the revision.
+    /// Fills in the cluster id, member id and Raft term of a response header. The keyspace sets only the revision.
     pub fn complete_header(&self, header: &mut Option<ResponseHeader>) {
         *header = self.header(header.as_ref().map_or(0, |header| header.revision));
     }
@@ -76,7 +76,7 @@ impl V3Call {
         self.caller.get().ok_or(V3Error::UserEmpty)?.as_ref().map_err(Clone::clone)
     }
 
-    /// Returns a frozen copy of this node's keys and history.
+    /// Returns a snapshot of this node's v3 keys and their history.
     pub fn view(&self) -> V3View {
         self.store.node().state().read().keyspace.v3().view()
     }

@@ -49,8 +49,8 @@ impl AuthChanges {
         Self { v2, v3, seen: store.auth_states() }
     }
 
-    /// Returns whether users or roles have changed since the last call. It reads the state directly, because the
-    /// notification may arrive only after later watch events have become readable.
+    /// Returns whether users or roles have changed since the last call. Reads the state machine directly, because a
+    /// change notification can arrive after watch events that the change should have blocked.
     pub fn take_change(&mut self, store: &Store) -> bool {
         let previous = std::mem::replace(&mut self.seen, store.auth_states());
         !Arc::ptr_eq(&previous.v2, &self.seen.v2) || !Arc::ptr_eq(&previous.v3, &self.seen.v3)
@@ -78,13 +78,15 @@ impl Store {
         self.pending.auth.borrow().is_enabled() || self.pending.v3_auth.borrow().is_enabled()
     }
 
-    /// Returns users and roles that are at least as new as any data read before. Takes the state lock.
+    /// Returns the v2 and v3 users and roles from the state machine, taking its lock. They are therefore at least as
+    /// new as any keys that were read earlier.
     pub(super) fn auth_states(&self) -> AuthStates {
         let replica = self.node.state().read();
         AuthStates { v2: replica.keyspace.auth().clone(), v3: replica.keyspace.v3().auth().clone() }
     }
 
-    /// Waits briefly for the leader's changes, because another member may just have granted what this one would deny.
+    /// Waits briefly until this member has caught up with the leader. Called before denying a request, because the
+    /// permission may just have been granted through another member.
     pub(super) async fn catch_up_before_denial(&self) {
         let barrier = Box::pin(self.wait_for_consistency(Consistency::Linearizable));
         // If no quorum responds in time, the locally known users and roles decide.
@@ -108,7 +110,8 @@ impl Store {
         Ok(Caller { identity, on_behalf_of: text(ON_BEHALF_OF_HEADER).map(Into::into) })
     }
 
-    /// Returns `None` while auth is disabled, so that a client with an old token keeps working.
+    /// Verifies a token or Basic credentials and returns the account. While auth is disabled, an invalid secret gives
+    /// `None` instead of an error, so that a client with an old token keeps working.
     async fn verify_secret(&self, secret: &str) -> Result<Option<Account>, V3Error> {
         if let Ok(account) = self.verify_secret_locally(secret).await {
             return Ok(Some(account));
@@ -135,7 +138,7 @@ impl Store {
         self.tokens.verify(&auth, token, self.node.read_clock()).ok_or(V3Error::InvalidAuthToken)
     }
 
-    /// Returns the user of either API that has this name and password.
+    /// Returns the v2 or v3 account that matches `name` and `password`.
     pub(super) async fn verify_password(
         &self,
         auth: &AuthStates,
@@ -158,8 +161,8 @@ impl Store {
         Err(V3Error::AuthFailed)
     }
 
-    /// Requires v3's root role on the v2 admin routes while only v3 auth is enabled. Otherwise anyone could use them to
-    /// export or replace the v3 data, or to create a v2 root user, who has all v3 rights.
+    /// Requires v3's root role for a v2 admin endpoint; called while v2 auth is disabled. Without this check, any
+    /// client could export or replace the v3 data, or gain all v3 permissions by creating a v2 root user.
     pub async fn require_v3_root(
         &self,
         headers: &HeaderMap,

@@ -1,4 +1,4 @@
-//! The Cluster service, on the member list that v2 uses too. etcd's learner is Muster's read replica.
+//! The Cluster service. It shares the member list with the v2 API. A learner in this API is a Muster read replica.
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,9 @@ use crate::store::http::go_compat::url::parse_peer_urls;
 use crate::store::{Consistency, MemberInfo, StoreError};
 
 /// Time to wait for the leader to report a learner's replication progress.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
+const REPLICATION_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Number of log entries that a learner may lack and still be promoted.
+/// Maximum number of log entries by which a learner may lag behind the leader and still be promoted.
 const MAX_PROMOTION_LAG_ENTRIES: u64 = 1000;
 
 pub async fn list(
@@ -21,7 +21,7 @@ pub async fn list(
     if request.linearizable {
         call.store.wait_for_consistency(Consistency::Linearizable).await?;
     }
-    let members: Vec<_> = call.store.members_after_catch_up().await.into_iter().map(member_message).collect();
+    let members: Vec<_> = call.store.members_after_catch_up().await.into_iter().map(member_to_proto).collect();
     // Before it applies its first entry, a node knows no members. An empty list would erase a client's endpoints.
     if members.is_empty() {
         return Err(V3Error::NoLeader);
@@ -35,8 +35,8 @@ pub async fn add(
 ) -> Result<proto::MemberAddResponse, V3Error> {
     let urls = parse_peer_urls(&request.peer_urls).map_err(|_| V3Error::InvalidMemberUrls)?;
     let subject = urls.join(",");
-    let adding = async { call.store.add_member(urls, request.is_learner).await.map_err(member_error) };
-    let member = Some(member_message(call.audited("v3 member add", subject, adding).await?));
+    let adding = async { call.store.add_member(urls, request.is_learner).await.map_err(to_v3_member_error) };
+    let member = Some(member_to_proto(call.run_audited("v3 member add", subject, adding).await?));
     Ok(proto::MemberAddResponse { header: call.header(0), member, members: members(call) })
 }
 
@@ -47,10 +47,10 @@ pub async fn remove(
     let removing = async {
         call.store.remove_member(request.id, false).await.map_err(|error| match error {
             StoreError::FailedPrecondition(_) => V3Error::NotEnoughStartedMembers,
-            other => member_error(other),
+            other => to_v3_member_error(other),
         })
     };
-    call.audited("v3 member remove", format!("{:x}", request.id), removing).await?;
+    call.run_audited("v3 member remove", format!("{:x}", request.id), removing).await?;
     Ok(proto::MemberRemoveResponse { header: call.header(0), members: members(call) })
 }
 
@@ -60,8 +60,8 @@ pub async fn update(
 ) -> Result<proto::MemberUpdateResponse, V3Error> {
     let urls = parse_peer_urls(&request.peer_urls).map_err(|_| V3Error::InvalidMemberUrls)?;
     let subject = format!("{:x} {}", request.id, urls.join(","));
-    let updating = async { call.store.update_member(request.id, urls).await.map_err(member_error) };
-    call.audited("v3 member update", subject, updating).await?;
+    let updating = async { call.store.update_member(request.id, urls).await.map_err(to_v3_member_error) };
+    call.run_audited("v3 member update", subject, updating).await?;
     Ok(proto::MemberUpdateResponse { header: call.header(0), members: members(call) })
 }
 
@@ -69,7 +69,7 @@ pub async fn promote(
     call: &V3Call,
     request: proto::MemberPromoteRequest,
 ) -> Result<proto::MemberPromoteResponse, V3Error> {
-    call.audited("v3 member promote", format!("{:x}", request.id), promote_if_in_sync(call, request.id))
+    call.run_audited("v3 member promote", format!("{:x}", request.id), promote_if_in_sync(call, request.id))
         .await?;
     Ok(proto::MemberPromoteResponse { header: call.header(0), members: members(call) })
 }
@@ -78,7 +78,7 @@ async fn promote_if_in_sync(call: &V3Call, id: u64) -> Result<(), V3Error> {
     call.store.wait_for_consistency(Consistency::Linearizable).await?;
     if members(call).iter().any(|member| member.id == id && member.is_learner) {
         let node = call.store.node();
-        let deadline = Instant::now() + node.timeouts().add_latency(PROGRESS_TIMEOUT);
+        let deadline = Instant::now() + node.timeouts().add_latency(REPLICATION_STATUS_TIMEOUT);
         let progress = node.member_progress(deadline).await.map_err(StoreError::from)?;
         let matched =
             progress.member(id).filter(|learner| learner.running).and_then(|learner| learner.matched);
@@ -86,19 +86,19 @@ async fn promote_if_in_sync(call: &V3Call, id: u64) -> Result<(), V3Error> {
             return Err(V3Error::LearnerNotReady);
         }
     }
-    call.store.promote_member(id).await.map_err(member_error)
+    call.store.promote_member(id).await.map_err(to_v3_member_error)
 }
 
 pub(super) fn members(call: &V3Call) -> Vec<Member> {
-    call.store.members().into_iter().map(member_message).collect()
+    call.store.members().into_iter().map(member_to_proto).collect()
 }
 
-fn member_message(member: MemberInfo) -> Member {
+fn member_to_proto(member: MemberInfo) -> Member {
     let MemberInfo { id, name, peer_urls, client_urls, is_learner } = member;
     Member { id: u64::from_str_radix(&id, 16).unwrap_or_default(), name, peer_urls, client_urls, is_learner }
 }
 
-fn member_error(error: StoreError) -> V3Error {
+fn to_v3_member_error(error: StoreError) -> V3Error {
     let StoreError::Refused(refusal) = &error else { return error.into() };
     match refusal.error {
         KeyError::Member(MemberError::IdExists) => V3Error::MemberExists,

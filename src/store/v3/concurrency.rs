@@ -1,7 +1,7 @@
-//! The Lock and Election services. Both act with the caller's rights on the keys of a [`KeyQueue`].
+//! The Lock and Election services. Both store their state as keys in a [`KeyQueue`], with the caller's permissions.
 
 use super::call::V3Call;
-use super::key_queue::{KeyQueue, QueueEntry, is_deletion, revision};
+use super::key_queue::{KeyQueue, QueueEntry, header_revision, is_deletion};
 use super::kv;
 use super::reply::Responses;
 use super::watch::KeyWatch;
@@ -9,14 +9,14 @@ use crate::proto::{self, Bytes, Code, KeyValue, LeaderKey, LeaderResponse, V3Err
 
 pub async fn lock(call: &V3Call, request: proto::LockRequest) -> Result<proto::LockResponse, V3Error> {
     let queue = KeyQueue::new(call, &request.name);
-    let (entry, header) = Box::pin(queue.acquire(request.lease, None)).await.map_err(with_etcd_code)?;
+    let (entry, header) = Box::pin(queue.acquire(request.lease, None)).await.map_err(with_etcd_grpc_code)?;
     Ok(proto::LockResponse { header, key: entry.key })
 }
 
 pub async fn unlock(call: &V3Call, request: proto::UnlockRequest) -> Result<proto::UnlockResponse, V3Error> {
     let deletion = proto::DeleteRangeRequest { key: request.key, ..Default::default() };
     Ok(proto::UnlockResponse {
-        header: kv::delete_range(call, deletion).await.map_err(with_etcd_code)?.header,
+        header: kv::delete_range(call, deletion).await.map_err(with_etcd_grpc_code)?.header,
     })
 }
 
@@ -26,7 +26,7 @@ pub async fn campaign(
 ) -> Result<proto::CampaignResponse, V3Error> {
     let queue = KeyQueue::new(call, &request.name);
     let (entry, header) =
-        Box::pin(queue.acquire(request.lease, Some(request.value))).await.map_err(with_etcd_code)?;
+        Box::pin(queue.acquire(request.lease, Some(request.value))).await.map_err(with_etcd_grpc_code)?;
     let leader =
         LeaderKey { name: request.name, key: entry.key, rev: entry.create_revision, lease: entry.lease };
     Ok(proto::CampaignResponse { header, leader: Some(leader) })
@@ -36,27 +36,27 @@ pub async fn proclaim(
     call: &V3Call,
     request: proto::ProclaimRequest,
 ) -> Result<proto::ProclaimResponse, V3Error> {
-    let entry = leader_entry(request.leader)?;
-    let not_leader = || unknown("election: not leader");
-    // A create revision of 0 would match a missing key and so create it.
+    let entry = leader_key_to_queue_entry(request.leader)?;
+    let not_leader = || error_with_unknown_code("election: not leader");
+    // Reject create revision 0. It matches a missing key, so the transaction would create the key.
     if entry.create_revision == 0 {
         return Err(not_leader());
     }
-    let response = kv::txn(call, entry.update(request.value)).await.map_err(with_etcd_code)?;
+    let response = kv::txn(call, entry.put_txn(request.value)).await.map_err(with_etcd_grpc_code)?;
     response.succeeded.then_some(proto::ProclaimResponse { header: response.header }).ok_or_else(not_leader)
 }
 
 pub async fn resign(call: &V3Call, request: proto::ResignRequest) -> Result<proto::ResignResponse, V3Error> {
-    let deletion = leader_entry(request.leader)?.deletion();
-    Ok(proto::ResignResponse { header: kv::txn(call, deletion).await.map_err(with_etcd_code)?.header })
+    let deletion = leader_key_to_queue_entry(request.leader)?.delete_txn();
+    Ok(proto::ResignResponse { header: kv::txn(call, deletion).await.map_err(with_etcd_grpc_code)?.header })
 }
 
 pub async fn leader(call: &V3Call, request: proto::LeaderRequest) -> Result<LeaderResponse, V3Error> {
-    let (kv, header) = KeyQueue::new(call, &request.name).first().await.map_err(with_etcd_code)?;
-    Ok(LeaderResponse { header, kv: Some(kv.ok_or_else(|| unknown("election: no leader"))?) })
+    let (kv, header) = KeyQueue::new(call, &request.name).first().await.map_err(with_etcd_grpc_code)?;
+    Ok(LeaderResponse { header, kv: Some(kv.ok_or_else(|| error_with_unknown_code("election: no leader"))?) })
 }
 
-/// Streams the current leader's value, each value that it proclaims, and then those of its successors.
+/// Serves `Observe`: streams the election leader's value whenever that value or the leader changes.
 pub async fn observe(
     call: &V3Call,
     request: proto::LeaderRequest,
@@ -66,23 +66,23 @@ pub async fn observe(
     loop {
         match observe_one_leader(call, &queue, out).await {
             Ok(()) | Err(V3Error::Compacted) => {}
-            Err(error) => return Err(with_etcd_code(error)),
+            Err(error) => return Err(with_etcd_grpc_code(error)),
         }
     }
 }
 
-/// Follows the current leader, or the next if there is none, until its key is deleted.
+/// Streams the values of one election leader until its key is deleted. If there is no leader, first waits for one.
 async fn observe_one_leader(
     call: &V3Call,
     queue: &KeyQueue<'_>,
     out: &Responses<LeaderResponse>,
 ) -> Result<(), V3Error> {
     let (first, header) = queue.first().await?;
-    let mut since = revision(&header);
+    let mut since = header_revision(&header);
     let leader = match first {
         Some(leader) => leader,
         None => {
-            let leader = next_candidate(call, queue, since).await?;
+            let leader = wait_for_next_candidate(call, queue, since).await?;
             since = leader.mod_revision;
             leader
         }
@@ -98,7 +98,7 @@ async fn observe_one_leader(
     }
 }
 
-async fn next_candidate(call: &V3Call, queue: &KeyQueue<'_>, since: i64) -> Result<KeyValue, V3Error> {
+async fn wait_for_next_candidate(call: &V3Call, queue: &KeyQueue<'_>, since: i64) -> Result<KeyValue, V3Error> {
     let mut watch = KeyWatch::new(call, queue.prefix.clone(), queue.range_end.clone(), since + 1)?;
     loop {
         if let Some(kv) =
@@ -120,19 +120,19 @@ async fn send_leader(
     out.send(&LeaderResponse { header: call.header(revision), kv: Some(kv) }).await
 }
 
-fn leader_entry(leader: Option<LeaderKey>) -> Result<QueueEntry, V3Error> {
-    let leader = leader.ok_or_else(|| unknown("\"leader\" field must be provided"))?;
+fn leader_key_to_queue_entry(leader: Option<LeaderKey>) -> Result<QueueEntry, V3Error> {
+    let leader = leader.ok_or_else(|| error_with_unknown_code("\"leader\" field must be provided"))?;
     Ok(QueueEntry { key: leader.key, lease: leader.lease, create_revision: leader.rev })
 }
 
-/// etcd reports the errors of these services with the code `Unknown`. Errors that call for a retry keep their code.
-fn with_etcd_code(error: V3Error) -> V3Error {
+/// Changes the gRPC code of a Lock or Election error to `Unknown`, as etcd does. Retryable errors keep their code.
+fn with_etcd_grpc_code(error: V3Error) -> V3Error {
     match error.code() {
         Code::Unavailable | Code::Unauthenticated | Code::Cancelled => error,
-        _ => unknown(&error.to_string()),
+        _ => error_with_unknown_code(&error.to_string()),
     }
 }
 
-fn unknown(text: &str) -> V3Error {
+fn error_with_unknown_code(text: &str) -> V3Error {
     V3Error::Other(Code::Unknown, text.into())
 }

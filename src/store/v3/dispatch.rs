@@ -1,4 +1,4 @@
-//! Admits a call and runs its handler. Every call of both transports passes through here.
+//! Checks a v3 call's limits and credentials, then runs its handler. All gRPC and JSON gateway calls pass through here.
 
 use super::call::V3Call;
 use super::methods::Method;
@@ -8,10 +8,12 @@ use super::requests::RequestReader;
 use crate::format::VERSION_0_2;
 use crate::proto::{Code, V3Error};
 
-/// Limit on the short calls in progress on one node. Anonymous calls have a separate limit of the same size.
-const MAX_SHORT_CALLS: u64 = 16_384;
+/// Maximum number of short v3 calls (not streams, `Lock` or `Campaign`) in progress on one node. Health checks and
+/// logins have a separate limit of the same size.
+const MAX_CONCURRENT_SHORT_CALLS: u64 = 16_384;
 
-/// Runs one call. The caller must hold a [`super::CallRecord`] for it, which counts toward the limits.
+/// Runs one v3 call. The transport must hold a [`super::CallRecord`] meanwhile, so that the call counts toward the
+/// limits on concurrent calls.
 pub async fn dispatch(method: &Method, call: V3Call, reader: &mut RequestReader) -> Result<Reply, V3Error> {
     let running = async {
         check_call_limit(method, &call)?;
@@ -44,7 +46,7 @@ async fn admit(call: &V3Call) -> Result<(), V3Error> {
 
 fn check_call_limit(method: &Method, call: &V3Call) -> Result<(), V3Error> {
     let class = method.class();
-    let limit = if class == CallClass::LongRunning { call.store.v3.max_watchers } else { MAX_SHORT_CALLS };
+    let limit = if class == CallClass::LongRunning { call.store.v3.max_watchers } else { MAX_CONCURRENT_SHORT_CALLS };
     if call.metrics().calls_in_progress(class).get().unsigned_abs() > limit {
         call.store.metrics().http.overload_rejections.inc();
         return Err(V3Error::TooManyRequests);
@@ -52,8 +54,8 @@ fn check_call_limit(method: &Method, call: &V3Call) -> Result<(), V3Error> {
     Ok(())
 }
 
-/// Fails with `FailedPrecondition` only if a member runs an older version. All other causes are `Unavailable`, which
-/// clients retry.
+/// Waits until the cluster version supports the v3 API. Fails with `FailedPrecondition` if a member is too old, and
+/// otherwise with `Unavailable`, which clients retry.
 async fn wait_for_cluster_version(call: &V3Call) -> Result<(), V3Error> {
     if call.store.wait_for_cluster_version(VERSION_0_2).await.is_ok() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! gRPC's standard health service. As in etcd, it reports that the process serves, not that the cluster has a quorum.
+//! gRPC's standard health service. As in etcd, it reports only that the process is up, even if there is no quorum.
 
 use super::call::V3Call;
 use super::reply::Responses;
@@ -19,6 +19,6 @@ pub async fn watch(
     let status =
         if request.service.is_empty() { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
     out.send(&HealthCheckResponse { status: status as i32 }).await?;
-    // The status never changes. The stream ends at shutdown, like every other.
+    // The status never changes, so send nothing more. The stream is cancelled at shutdown.
     std::future::pending().await
 }

@@ -1,5 +1,5 @@
-//! The queue behind the Lock and Election services. Its keys match those of etcd's client library, so that library
-//! clients can contend for the same locks.
+//! The queue of waiters for the Lock and Election services. It uses the same keys as etcd's client library, so clients
+//! of that library can contend for the same locks.
 //!
 //! Each contender writes the key `NAME/LEASE`, with the lease id in hexadecimal. The key with the lowest create
 //! revision holds the lock. Every other contender waits for the deletion of the key just before its own.
@@ -32,7 +32,7 @@ pub struct QueueEntry {
     pub create_revision: i64,
 }
 
-/// Deletes a waiting contender's key if its call fails or is cancelled, so that it does not block those behind it.
+/// Guard that deletes a lock waiter's key if its call fails or is cancelled, so that later waiters are not blocked.
 struct DeleteOnDrop<'a>(&'a V3Call, Option<QueueEntry>);
 
 impl Drop for DeleteOnDrop<'_> {
@@ -40,7 +40,7 @@ impl Drop for DeleteOnDrop<'_> {
         let Some(entry) = self.1.take() else { return };
         let call = self.0.clone();
         self.0.store.runtimes().clients.spawn(async move {
-            if let Err(error) = call.propose(V3Request::Txn(entry.deletion())).await {
+            if let Err(error) = call.propose(V3Request::Txn(entry.delete_txn())).await {
                 tracing::debug!(%error, "cannot delete a cancelled lock waiter's key; it stays until its lease ends");
             }
         });
@@ -53,8 +53,8 @@ impl<'a> KeyQueue<'a> {
         Self { call, range_end: prefix_range_end(&prefix), prefix }
     }
 
-    /// Adds the key of `lease` to the queue and waits until it is first. If the key already exists, it keeps its place,
-    /// and its value is replaced if `value` is given.
+    /// Adds a key for `lease` to the queue and waits until that key is first. An existing key keeps its position, and
+    /// gets `value` if one is given.
     pub async fn acquire(
         &self,
         lease: i64,
@@ -70,17 +70,17 @@ impl<'a> KeyQueue<'a> {
         let sign = if lease < 0 { "-" } else { "" };
         let key = [&self.prefix, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into();
         let mut entry = QueueEntry { key, lease, create_revision: 0 };
-        let mut insertion = entry.update(value.clone().unwrap_or_default());
-        insertion.failure = operations(TxnOperation::Range(entry.read()));
+        let mut insertion = entry.put_txn(value.clone().unwrap_or_default());
+        insertion.failure = single_op_list(TxnOperation::Range(entry.range_request()));
         let response = kv::txn(self.call, insertion).await?;
         let existing = match response.responses.first().and_then(|op| op.response.as_ref()) {
             Some(TxnResult::Range(range)) => range.kvs.first(),
             _ => None,
         };
-        entry.create_revision = existing.map_or(revision(&response.header), |kv| kv.create_revision);
+        entry.create_revision = existing.map_or(header_revision(&response.header), |kv| kv.create_revision);
         let cleanup = DeleteOnDrop(self.call, existing.is_none().then(|| entry.clone()));
         if let Some(value) = value.filter(|value| existing.is_some_and(|kv| kv.value != value)) {
-            kv::txn(self.call, entry.update(value)).await?;
+            kv::txn(self.call, entry.put_txn(value)).await?;
         }
         let header = self.wait_until_first(&entry, cleanup).await?;
         Ok((entry, header))
@@ -92,8 +92,8 @@ impl<'a> KeyQueue<'a> {
         mut cleanup: DeleteOnDrop<'_>,
     ) -> Result<Option<ResponseHeader>, V3Error> {
         loop {
-            // The newest two keys up to the contender's own: itself and its predecessor, read at one revision.
-            let mut request = self.by_create_revision(SortOrder::Descend, 2);
+            // Read this contender's key and its predecessor in one request, so that both are from the same revision.
+            let mut request = self.range_by_create_revision(SortOrder::Descend, 2);
             request.max_create_revision = entry.create_revision;
             let mut response =
                 kv::range(self.call, RangeRequest { keys_only: true, ..request }).await?.to_response();
@@ -106,7 +106,7 @@ impl<'a> KeyQueue<'a> {
                 return Ok(response.header);
             };
             cleanup.1 = Some(entry.clone());
-            let since = revision(&response.header);
+            let since = header_revision(&response.header);
             tokio::select! {
                 deleted = self.wait_for_deletion(&predecessor.key, since) => deleted?,
                 deleted = self.wait_for_deletion(&entry.key, since) => deleted?,
@@ -130,7 +130,7 @@ impl<'a> KeyQueue<'a> {
     /// Returns the key that holds the lock, if any.
     pub async fn first(&self) -> Result<(Option<KeyValue>, Option<ResponseHeader>), V3Error> {
         let mut response =
-            kv::range(self.call, self.by_create_revision(SortOrder::Ascend, 1)).await?.to_response();
+            kv::range(self.call, self.range_by_create_revision(SortOrder::Ascend, 1)).await?.to_response();
         Ok((response.kvs.pop(), response.header))
     }
 
@@ -139,7 +139,7 @@ impl<'a> KeyQueue<'a> {
         self.call.authorize(|rights| rights.check_range(RangeAccess::Read, prefix, range_end)).await.map(drop)
     }
 
-    fn by_create_revision(&self, order: SortOrder, limit: i64) -> RangeRequest {
+    fn range_by_create_revision(&self, order: SortOrder, limit: i64) -> RangeRequest {
         RangeRequest {
             key: self.prefix.clone(),
             range_end: self.range_end.clone(),
@@ -152,25 +152,25 @@ impl<'a> KeyQueue<'a> {
 }
 
 impl QueueEntry {
-    /// Returns a transaction that writes `value` if the key still has its create revision.
-    pub fn update(&self, value: Bytes) -> TxnRequest {
+    /// Returns a transaction that writes `value` to this entry's key, if the key's create revision is unchanged.
+    pub fn put_txn(&self, value: Bytes) -> TxnRequest {
         let put = PutRequest { key: self.key.clone(), value, lease: self.lease, ..Default::default() };
-        self.if_unchanged(TxnOperation::Put(put))
+        self.txn_if_unchanged(TxnOperation::Put(put))
     }
 
-    /// Returns a transaction that deletes the key if it still has its create revision.
-    pub fn deletion(&self) -> TxnRequest {
-        self.if_unchanged(TxnOperation::DeleteRange(DeleteRangeRequest {
+    /// Returns a transaction that deletes this entry's key, if the key's create revision is unchanged.
+    pub fn delete_txn(&self) -> TxnRequest {
+        self.txn_if_unchanged(TxnOperation::DeleteRange(DeleteRangeRequest {
             key: self.key.clone(),
             ..Default::default()
         }))
     }
 
-    fn read(&self) -> RangeRequest {
+    fn range_request(&self) -> RangeRequest {
         RangeRequest { key: self.key.clone(), ..Default::default() }
     }
 
-    fn if_unchanged(&self, operation: TxnOperation) -> TxnRequest {
+    fn txn_if_unchanged(&self, operation: TxnOperation) -> TxnRequest {
         let compare = Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Create.into(),
@@ -178,15 +178,15 @@ impl QueueEntry {
             range_end: Bytes::new(),
             target_union: Some(CompareOperand::CreateRevision(self.create_revision)),
         };
-        TxnRequest { compare: vec![compare], success: operations(operation), failure: Vec::new() }
+        TxnRequest { compare: vec![compare], success: single_op_list(operation), failure: Vec::new() }
     }
 }
 
-fn operations(operation: TxnOperation) -> Vec<RequestOp> {
+fn single_op_list(operation: TxnOperation) -> Vec<RequestOp> {
     vec![RequestOp { request: Some(operation) }]
 }
 
-pub fn revision(header: &Option<ResponseHeader>) -> i64 {
+pub fn header_revision(header: &Option<ResponseHeader>) -> i64 {
     header.as_ref().map_or(0, |header| header.revision)
 }
 

@@ -10,7 +10,7 @@ use crate::proto::{
 };
 use crate::store::Consistency;
 
-/// Serves `Range`. [`RangeResult::to_response`] gives the message.
+/// Serves `Range`. Call [`RangeResult::to_response`] to convert the result to a `RangeResponse`.
 pub async fn range(call: &V3Call, request: RangeRequest) -> Result<RangeResult, V3Error> {
     validate_range(&request)?;
     call.wait_for_consistency(consistency(request.serializable)).await?;

@@ -15,8 +15,8 @@ use crate::proto::{
 };
 use crate::store::Consistency;
 
-/// Number of renewals of one stream that may be in progress. A client renews all its leases on one stream, and each
-/// renewal is a Raft proposal.
+/// Maximum number of concurrent lease renewals per keep-alive stream. They run concurrently because a client renews all
+/// its leases on one stream, and each renewal waits for a Raft commit.
 const MAX_PENDING_RENEWALS: usize = 256;
 
 pub async fn grant(call: &V3Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, V3Error> {

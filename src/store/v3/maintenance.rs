@@ -13,8 +13,8 @@ use crate::store::backup::live::LiveBackupError;
 use crate::store::http::ETCD_VERSION;
 use crate::store::{Consistency, StoreError};
 
-/// Unit to which `dbSize` is rounded. As in etcd, `dbSize` is never 0, because clients divide by it.
-const PAGE_BYTES: u64 = 4096;
+/// Page size to which the reported `dbSize` is rounded up. It reports at least one page, because clients divide by it.
+const DB_PAGE_BYTES: u64 = 4096;
 
 /// Size of one message of a snapshot, well below the 4 MiB that gRPC clients accept by default.
 const SNAPSHOT_MESSAGE_BYTES: usize = 64 << 10;
@@ -28,7 +28,7 @@ pub async fn status(call: &V3Call, _: proto::StatusRequest) -> Result<proto::Sta
         let replica = node.state().read();
         (replica.keyspace.v3().size_bytes(), replica.keyspace.v3().alarms())
     };
-    let db_size = size.max(1).next_multiple_of(PAGE_BYTES).cast_signed();
+    let db_size = size.max(1).next_multiple_of(DB_PAGE_BYTES).cast_signed();
     let (raft, leader) = (node.status(), node.healthy_leader());
     let alarm_text =
         |alarm: &proto::AlarmMember| format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().name());
@@ -64,7 +64,7 @@ pub async fn alarm(call: &V3Call, request: proto::AlarmRequest) -> Result<proto:
     Ok(proto::AlarmResponse { header: call.current_header(), alarms })
 }
 
-/// Has nothing to do: the keys are in memory, and a compaction frees their space at once.
+/// Serves `Defragment` as a no-op, because the keys are in memory and a compaction frees their space at once.
 pub async fn defragment(
     call: &V3Call,
     _: proto::DefragmentRequest,
@@ -109,7 +109,7 @@ pub async fn snapshot(
         auth.require_cluster_admin(&call.caller()?.principal(&auth)?)?;
         Ok(backup)
     };
-    let mut chunks = call.audited("backup", call.method.into(), starting).await?.into_stream();
+    let mut chunks = call.run_audited("backup", call.method.into(), starting).await?.into_stream();
     let (mut hash, mut length) = (Sha256::new(), 0);
     let message =
         |blob: Bytes, remaining_bytes| proto::SnapshotResponse { header: None, remaining_bytes, blob };
@@ -139,7 +139,7 @@ pub async fn move_leader(
             other => other.into(),
         })
     };
-    call.audited("v3 move-leader", format!("{:x}", request.target_id), moving).await?;
+    call.run_audited("v3 move-leader", format!("{:x}", request.target_id), moving).await?;
     Ok(proto::MoveLeaderResponse { header: call.current_header() })
 }
 

@@ -25,8 +25,8 @@ pub struct Method {
     pub(super) run: for<'a> fn(&'a V3Call, &'a mut RequestReader) -> BoxFuture<'a, Result<Reply, V3Error>>,
 }
 
-/// Declares a unary method. The handler's request type gives the gRPC path. With `in_pieces`, a large response is encoded
-/// while it is sent.
+/// Declares a unary method. The gRPC path is derived from the handler's request type. With `in_pieces`, a large
+/// response is encoded incrementally while it is sent.
 macro_rules! unary {
     (in_pieces $handler:path $(, $route:literal)*) => {
         unary!(@ $handler, pieces::reply $(, $route)*)
@@ -163,7 +163,7 @@ impl Method {
         METHODS.iter().find(|method| method.routes.contains(&route))
     }
 
-    /// Whether a call may last indefinitely. Such calls end at shutdown; the others are allowed to finish.
+    /// Whether a call of this method may last indefinitely. Shutdown cancels such calls and lets all others finish.
     pub fn is_long_running(&self) -> bool {
         self.kind != MethodKind::Unary
             || [proto::LockRequest::PATH, proto::CampaignRequest::PATH].contains(&self.path)

@@ -30,12 +30,12 @@ const CODE_LABELS: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// Calls that share a limit on how many may be in progress.
+/// Category of a v3 call. Each category has its own limit on concurrent calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallClass {
     Short,
     LongRunning,
-    /// Calls that need no credentials. Their own limit keeps them from crowding out the others.
+    /// Health checks and logins, which need no credentials. A separate limit keeps them from starving other calls.
     Anonymous,
 }
 
@@ -167,7 +167,7 @@ pub struct CallRecord {
 }
 
 impl CallRecord {
-    /// `labels` are the method's type, service and name.
+    /// Records the start of a call. `labels` are the gRPC method's type, service and name.
     pub fn begin(metrics: Arc<V3Metrics>, labels: [&'static str; 3], class: CallClass) -> Self {
         metrics.started.with_label_values(&labels).inc();
         metrics.calls_in_progress(class).inc();

@@ -1,4 +1,4 @@
-//! Turns the result of a unary call into a reply. A large one is encoded on low-priority threads while it is sent.
+//! Encodes the result of a unary call. A large result is encoded on low-priority threads while it is sent.
 
 use std::mem::take;
 
@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 
 use super::call::{Encoding, V3Call};
 use super::reply::Reply;
-use super::state::too_many_large_responses;
+use super::state::too_many_large_responses_error;
 use super::writer::{Field, MessageWriter, list_length};
 use crate::keyspace::v3::RangeSelection;
 use crate::proto::{
@@ -15,19 +15,19 @@ use crate::proto::{
 };
 use crate::store::limits::SMALL_RESPONSE_BYTES;
 
-/// Number of keys above which a response counts as large without being measured.
+/// A response with more keys than this is treated as large, without computing its encoded size.
 const MAX_SMALL_RESPONSE_KEYS: usize = 1024;
 
-const KEY_VALUES: Field = Field(2, "kvs");
-const PREVIOUS_KEY_VALUES: Field = Field(3, "prev_kvs");
-const TXN_RESPONSES: Field = Field(3, "responses");
+const KVS_FIELD: Field = Field(2, "kvs");
+const PREV_KVS_FIELD: Field = Field(3, "prev_kvs");
+const TXN_RESPONSES_FIELD: Field = Field(3, "responses");
 
-/// The result of a unary call that may hold any number of keys.
+/// Result of a unary call that can be encoded incrementally, because it may hold any number of keys.
 pub trait InPieces: Sized + Send + 'static {
     /// Returns the encoded response if it is small.
     fn encode_if_small(&self, encoding: Encoding) -> Option<Reply>;
 
-    /// Returns the memory that the result holds beyond what it shares with the keyspace.
+    /// Returns the result's memory use in bytes, excluding data that it shares with the keyspace.
     fn own_bytes(&self) -> usize;
 
     fn write(self, writer: &mut MessageWriter<'_>) -> impl Future<Output = Result<(), V3Error>> + Send;
@@ -51,7 +51,7 @@ pub async fn reply_whole(
 async fn reply_large(call: &V3Call, result: impl InPieces) -> Result<Reply, V3Error> {
     let result_memory = call.store.v3.reserve_result_memory(result.own_bytes())?;
     let piece_memory =
-        call.store.limits().reserve_response_memory().await.ok_or_else(too_many_large_responses)?;
+        call.store.limits().reserve_response_memory().await.ok_or_else(too_many_large_responses_error)?;
     let encoding = call.encoding;
     Ok(Reply::spawn(&call.store.runtimes().responses, |pieces| async move {
         let _reserved = (result_memory, piece_memory);
@@ -82,7 +82,7 @@ impl<T: Message + JsonMessage + 'static> InPieces for Indivisible<T> {
     }
 }
 
-/// A range response whose keys are still in the keyspace's form.
+/// Result of a range read whose keys have not been converted to protobuf messages yet.
 pub struct RangeResult {
     pub header: Option<ResponseHeader>,
     pub selection: RangeSelection,
@@ -109,7 +109,7 @@ impl InPieces for RangeResult {
     async fn write(self, writer: &mut MessageWriter<'_>) -> Result<(), V3Error> {
         let summary = RangeResponse { header: self.header, ..self.selection.summary() };
         writer
-            .begin_message(|| summary.encoded_len() + list_length(KEY_VALUES, self.selection.key_values()))?;
+            .begin_message(|| summary.encoded_len() + list_length(KVS_FIELD, self.selection.key_values()))?;
         write_range(writer, summary, self.selection.key_values()).await?;
         writer.end_message().await
     }
@@ -158,14 +158,14 @@ fn count_keys(txn: &TxnResponse) -> usize {
     keys.sum()
 }
 
-/// Writes the fields of a range response. `summary` holds all but the keys.
+/// Writes the fields of a range response. The keys come from `key_values`, and all other fields from `summary`.
 async fn write_range(
     writer: &mut MessageWriter<'_>,
     mut summary: RangeResponse,
     key_values: impl Iterator<Item = KeyValue>,
 ) -> Result<(), V3Error> {
     writer.write_fields(&RangeResponse { header: summary.header.take(), ..RangeResponse::default() });
-    writer.write_list(KEY_VALUES, key_values).await?;
+    writer.write_list(KVS_FIELD, key_values).await?;
     writer.write_fields(&summary);
     Ok(())
 }
@@ -176,7 +176,7 @@ async fn write_delete(
 ) -> Result<(), V3Error> {
     let previous = take(&mut delete.prev_kvs);
     writer.write_fields(&delete);
-    writer.write_list(PREVIOUS_KEY_VALUES, previous.into_iter()).await
+    writer.write_list(PREV_KVS_FIELD, previous.into_iter()).await
 }
 
 fn write_txn<'a>(
@@ -189,9 +189,9 @@ fn write_txn<'a>(
         if operations.is_empty() {
             return Ok(());
         }
-        writer.begin_list(TXN_RESPONSES);
+        writer.begin_list(TXN_RESPONSES_FIELD);
         for operation in operations {
-            writer.begin_item(TXN_RESPONSES, &operation);
+            writer.begin_item(TXN_RESPONSES_FIELD, &operation);
             if let Some(result) = operation.response {
                 write_txn_result(writer, result).await?;
             }

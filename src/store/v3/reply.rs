@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::call::{Encoding, GRPC_PREFIX_BYTES};
 use crate::proto::{Bytes, Code, JsonMessage, JsonStyle, Message, V3Error};
 
-/// Number of encoded pieces that a stream may hold for a client that has not read them yet.
+/// Maximum number of encoded response chunks that are queued for a client.
 const MAX_QUEUED_PIECES: usize = 1;
 
 /// The gateway wraps each message of a stream in this prefix and [`JSON_STREAM_SUFFIX`].
@@ -45,10 +45,10 @@ impl Reply {
     }
 }
 
-/// Encoded bytes that another task produces only as fast as they are read.
+/// Stream of encoded response chunks. A separate task produces them, no faster than the client reads them.
 pub struct ReplyStream {
     pieces: mpsc::Receiver<Bytes>,
-    /// `None` once its result has been returned.
+    /// Task that produces the chunks; `None` once the task's result has been returned.
     producer: Option<AbortOnDropHandle<Result<(), V3Error>>>,
 }
 
@@ -69,7 +69,7 @@ impl ReplyStream {
 pub struct PieceSender(mpsc::Sender<Bytes>);
 
 impl PieceSender {
-    /// Waits until the client has read enough of the earlier pieces.
+    /// Queues one chunk of the response. Waits while the queue is full.
     pub async fn send(&self, piece: Vec<u8>) -> Result<(), V3Error> {
         let gone = |_| V3Error::Other(Code::Cancelled, "context canceled".into());
         self.0.send(piece.into()).await.map_err(gone)
@@ -110,7 +110,7 @@ fn append_grpc_frame(out: &mut Vec<u8>, message: &impl Message) {
     message.encode_raw(out);
 }
 
-/// Appends the flag "not compressed" and the length of a message.
+/// Appends the prefix of a gRPC message: a zero byte for "not compressed", then the message's length.
 pub(super) fn append_grpc_prefix(out: &mut Vec<u8>, length: usize) {
     out.push(0);
     out.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());

@@ -13,14 +13,15 @@ use crate::proto::{Bytes, Code, JsonMessage, Message, V3Error};
 use crate::store::limits::{ResourcePermit, SMALL_BODY_BYTES};
 use crate::store::stall_timeout::MIN_BYTES_PER_SECOND;
 
-/// Amount by which a message may exceed `max_request_bytes` and still be decoded, as in etcd. Only writes are held to
-/// `max_request_bytes` exactly.
+/// Number of bytes by which a request may exceed `max_request_bytes` and still be decoded, as in etcd. Writes are
+/// checked against the exact limit afterwards.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
-/// The JSON form of a message may be this many times as large as the largest protobuf message.
-const JSON_SIZE_FACTOR: usize = 2;
+/// Size limit of a JSON request, as a multiple of the size limit of a protobuf request.
+const JSON_TO_PROTOBUF_SIZE_RATIO: usize = 2;
 
-/// Time that a client has to complete a message, in addition to the time its bytes take at the minimum transfer rate.
+/// Base timeout for receiving one request message. It is extended by the time that the received bytes would take at the
+/// minimum transfer rate.
 const MESSAGE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limits on discarding the rest of a rejected request.
@@ -30,7 +31,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Reads the messages of one call.
 #[derive(Default)]
 pub struct RequestReader {
-    /// `None` after the end of the body.
+    /// Unread chunks of the request body; `None` after its end.
     chunks: Option<BoxStream<'static, Result<Bytes, V3Error>>>,
     buffer: BytesMut,
     scanner: JsonScanner,
@@ -90,7 +91,7 @@ impl RequestReader {
         }
     }
 
-    /// Appends the next chunk of the body to the buffer. Without `has_timeout`, the client may stay silent forever.
+    /// Appends the next chunk of the body to the buffer. If `has_timeout` is false, waits for it indefinitely.
     async fn read_chunk(&mut self, call: &V3Call, has_timeout: bool) -> Result<(), V3Error> {
         if self.buffer.len() > SMALL_BODY_BYTES {
             Box::pin(self.reserve_memory(call)).await?;
@@ -116,9 +117,9 @@ impl RequestReader {
     /// hold memory could deadlock each other.
     async fn reserve_memory(&mut self, call: &V3Call) -> Result<(), V3Error> {
         let (limits, buffered) = (call.store.limits(), self.buffer.len());
-        let max = max_message_bytes(call) * JSON_SIZE_FACTOR;
+        let max = max_message_bytes(call) * JSON_TO_PROTOBUF_SIZE_RATIO;
         if buffered > max {
-            return Err(too_large(buffered, max));
+            return Err(message_too_large_error(buffered, max));
         }
         match &mut self.reservation {
             Some((_, reserved)) if *reserved >= buffered => {}
@@ -166,7 +167,7 @@ impl RequestReader {
     }
 }
 
-/// The messages of a call whose client streams.
+/// Stream of request messages in a client-streaming call.
 pub struct Requests<T>(RequestReader, PhantomData<T>);
 
 impl<T: Message + JsonMessage> Requests<T> {
@@ -184,7 +185,7 @@ fn max_message_bytes(call: &V3Call) -> usize {
     call.max_request_bytes().saturating_add(MESSAGE_OVERHEAD_BYTES)
 }
 
-fn too_large(bytes: usize, max: usize) -> V3Error {
+fn message_too_large_error(bytes: usize, max: usize) -> V3Error {
     V3Error::Other(
         Code::ResourceExhausted,
         format!("grpc: received message larger than max ({bytes} vs. {max})"),
@@ -201,7 +202,7 @@ fn grpc_frame_length(bytes: &[u8], max: usize) -> Result<Option<usize>, V3Error>
         ));
     }
     match u32::from_be_bytes([a, b, c, d]) as usize {
-        length if length > max => Err(too_large(length, max)),
+        length if length > max => Err(message_too_large_error(length, max)),
         length => Ok(Some(GRPC_PREFIX_BYTES + length).filter(|frame| *frame <= bytes.len())),
     }
 }
@@ -211,7 +212,7 @@ fn decode_json<T: Message + JsonMessage>(text: &[u8], max: usize) -> Result<T, V
     let value = serde_json::from_slice(text).map_err(|error| invalid(format!("invalid JSON: {error}")))?;
     let message = T::from_json(&value).map_err(|error| invalid(error.0))?;
     match message.encoded_len() {
-        length if length > max => Err(too_large(length, max)),
+        length if length > max => Err(message_too_large_error(length, max)),
         _ => Ok(message),
     }
 }
@@ -268,7 +269,7 @@ mod tests {
         assert_eq!(grpc_frame_length(b"\0\0\0\0", 2), Ok(None));
         assert_eq!(grpc_frame_length(b"\0\0\0\0\x02a", 2), Ok(None));
         assert_eq!(grpc_frame_length(b"\0\0\0\0\x02abc", 2), Ok(Some(7)));
-        assert_eq!(grpc_frame_length(b"\0\0\0\0\x03", 2), Err(too_large(3, 2)));
+        assert_eq!(grpc_frame_length(b"\0\0\0\0\x03", 2), Err(message_too_large_error(3, 2)));
         assert_eq!(grpc_frame_length(b"\x01\0\0\0\0", 2).unwrap_err().code(), Code::Unimplemented);
     }
 }

@@ -1,4 +1,4 @@
-//! What the v3 calls of one node share.
+//! State shared by all v3 calls on one node.
 
 use std::sync::Arc;
 
@@ -7,11 +7,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::watch::WatchHub;
 use crate::proto::{Code, V3Error};
 
-/// Memory budget for large responses that had to be built whole before they are sent.
-const RESULT_BUDGET_BYTES: u32 = 512 << 20;
+/// Memory budget for large v3 results that are held in memory in full while they are sent.
+const RESULT_MEMORY_BUDGET_BYTES: u32 = 512 << 20;
 
 pub struct V3NodeState {
-    /// Limit on v3 watches, and separately on long-running calls.
+    /// Maximum number of v3 watches. The same value separately limits the number of long-running calls.
     pub(super) max_watchers: u64,
     pub(super) hub: WatchHub,
     result_memory: Arc<Semaphore>,
@@ -19,19 +19,19 @@ pub struct V3NodeState {
 
 impl V3NodeState {
     pub fn new(max_watchers: u64) -> Self {
-        let result_memory = Arc::new(Semaphore::new(RESULT_BUDGET_BYTES as usize));
+        let result_memory = Arc::new(Semaphore::new(RESULT_MEMORY_BUDGET_BYTES as usize));
         Self { max_watchers, hub: WatchHub::default(), result_memory }
     }
 
     /// Counts a response of `bytes` toward the memory budget. Fails instead of waiting, as the memory is already
     /// allocated.
     pub(super) fn reserve_result_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, V3Error> {
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(RESULT_BUDGET_BYTES);
-        self.result_memory.clone().try_acquire_many_owned(bytes).map_err(|_| too_many_large_responses())
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(RESULT_MEMORY_BUDGET_BYTES);
+        self.result_memory.clone().try_acquire_many_owned(bytes).map_err(|_| too_many_large_responses_error())
     }
 }
 
-pub(super) fn too_many_large_responses() -> V3Error {
+pub(super) fn too_many_large_responses_error() -> V3Error {
     let text = "the request was executed, but too many large responses are in progress to send its result";
     V3Error::Other(Code::ResourceExhausted, text.into())
 }

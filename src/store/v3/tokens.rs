@@ -17,19 +17,19 @@ use crate::proto::{Code, V3Error};
 use crate::trust::TrustError;
 use crate::trust::jwt::{JwtKeys, equal_in_constant_time, hmac_sha256};
 
-/// Maximum number of simple (non-JWT) tokens whose last use a member tracks per token lifetime. Tokens beyond this
-/// limit are not extended by use.
+/// Maximum number of simple (non-JWT) tokens whose last use is recorded within one token TTL. Using a recorded token
+/// extends its validity; further tokens expire without that extension.
 const MAX_TRACKED_TOKENS: usize = 50_000;
 
 pub struct TokenProvider {
     ttl_nanos: i64,
-    /// `None` for simple tokens.
+    /// Keys that sign and verify JWTs; `None` if the node issues simple (non-JWT) tokens.
     jwt: Option<JwtKeys>,
     last_uses: Mutex<LastUses>,
 }
 
-/// Time of each simple token's last use on this member, on the cluster clock. The two maps rotate once per token
-/// lifetime, which drops old entries without a timer or a scan.
+/// Time at which each simple (non-JWT) token was last used on this member, on the cluster clock. Once per token TTL,
+/// `current` replaces `previous`, which drops old entries without a timer or a scan.
 #[derive(Default)]
 struct LastUses {
     current: HashMap<Vec<u8>, i64>,
@@ -44,7 +44,7 @@ struct JwtClaims {
     revision: u64,
     /// End of validity, in Unix seconds.
     exp: f64,
-    /// Missing in tokens that etcd or another issuer signed.
+    /// MAC that ties the token to the user's password. `None` in tokens that etcd or another issuer signed.
     #[serde(default)]
     proof: Option<String>,
 }
@@ -77,7 +77,8 @@ impl TokenProvider {
         })
     }
 
-    /// Returns the account that a valid token stands for, and prolongs a simple token. `now` is the cluster clock.
+    /// Verifies `token` and returns its account. Also extends the validity of a simple (non-JWT) token. `now` is the
+    /// time on the cluster clock.
     pub fn verify(&self, auth: &AuthStates, token: &str, now: i64) -> Option<Account> {
         if let Some(jwt) = &self.jwt {
             return verify_claims(auth, &serde_json::from_slice(&jwt.verify(token)?).ok()?);

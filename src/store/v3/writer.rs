@@ -1,4 +1,4 @@
-//! Encodes a message part by part and sends it in pieces, so that its whole encoding is never in memory.
+//! Encodes and sends a response message incrementally, so that its whole encoding is never in memory.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,8 @@ use crate::proto::{Code, JsonMessage, JsonStyle, Message, V3Error};
 use crate::store::limits::RESPONSE_CHUNK_BYTES;
 use crate::store::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
 
-/// Size up to which a message of a JSON stream is one HTTP chunk. Some clients parse each chunk as a message.
+/// Largest message of a JSON stream that is sent as a single HTTP chunk. Splitting is avoided because some clients
+/// parse each chunk as one message.
 const MAX_UNSPLIT_JSON_BYTES: usize = 4 << 20;
 
 /// Time that a client may stall, or fall behind the minimum transfer rate, while it reads a large response.
@@ -76,7 +77,7 @@ impl<'a> MessageWriter<'a> {
         Ok(())
     }
 
-    /// Ends a top-level message. Small gRPC messages share a piece, so call [`Self::flush`] after the last one.
+    /// Ends a top-level message. Small gRPC messages stay buffered, so call [`Self::flush`] after the last one.
     pub async fn end_message(&mut self) -> Result<(), V3Error> {
         self.close(b'}');
         if self.encoding == Encoding::Protobuf {
@@ -95,7 +96,7 @@ impl<'a> MessageWriter<'a> {
         self.end_message().await
     }
 
-    /// Adds the fields of `part` that are set to the current message.
+    /// Appends the non-default fields of `part` to the current message.
     pub fn write_fields(&mut self, part: &(impl Message + JsonMessage)) {
         if self.encoding == Encoding::Protobuf {
             return part.encode_raw(&mut self.buffer);
@@ -205,7 +206,7 @@ impl<'a> MessageWriter<'a> {
             return Ok(());
         }
         let Some(stall_timeout) = &mut self.stall_timeout else { return self.pieces.send(piece).await };
-        // Sending waits until the client has read an earlier piece, so allow time for one of the same size.
+        // The send blocks until the client reads an earlier chunk. Allow extra time for that, assuming equal sizes.
         let (began, bytes) = (Instant::now(), piece.len());
         let allowance = Duration::from_secs(bytes as u64 / u64::from(MIN_BYTES_PER_SECOND));
         let sending =

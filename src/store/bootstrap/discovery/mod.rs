@@ -118,7 +118,7 @@ pub async fn resolve_initial_cluster(settings: &StoreSettings) -> Result<StoreSe
         BootstrapMethod::Static => return Ok(resolved),
         BootstrapMethod::Srv(domain) => {
             let members = srv::initial_members(domain, &settings.name, &settings.advertise_peer_urls).await?;
-            // Other members know this node by the URL in its SRV record.
+            // Advertise the URL from this node's SRV record, because the other members use that URL.
             if let Some(urls) = members.get(&settings.name) {
                 resolved.advertise_peer_urls = urls.clone();
             }

@@ -313,7 +313,7 @@ impl DiscoveryRegistration {
             .collect();
         tracing::info!(
             %registry, cluster_size = registered.expected_size,
-            "discovery already has all initial members; this node is not one of them"
+            "all initial members have already registered for discovery; this node is not one of them"
         );
         Ok(DiscoveryResult::Full { size: registered.expected_size, client_urls })
     }

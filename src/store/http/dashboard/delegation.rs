@@ -67,23 +67,23 @@ impl DashboardCaller {
         if !self.is_node_ready() || certificate.is_some_and(|it| it.is_expired(wall_time().as_second())) {
             return None;
         }
-        self.delegate(certificate.and_then(|it| it.common_name.clone()), IdentityProof::AccessControlOff)
+        self.user_if_valid(certificate.and_then(|it| it.common_name.clone()), IdentityProof::AccessControlOff)
     }
 
     /// Returns the user that the caller's client certificate names, if that user exists.
     pub fn with_certificate(&self) -> Option<DelegatedUser> {
         let certificate = self.connection.certificate.clone()?;
-        self.delegate(Some(certificate.common_name.clone()?), IdentityProof::Certificate(certificate))
+        self.user_if_valid(Some(certificate.common_name.clone()?), IdentityProof::Certificate(certificate))
     }
 
     pub async fn with_password(&self, name: &str, password: &str) -> Option<DelegatedUser> {
         let auth = auth_state(&self.store);
         let hash_of = |name: &str| auth.user(name.as_bytes()).map(|(_, user)| user.hash.clone());
-        // For an unknown user, check against root's hash so that timing does not reveal which users exist. `delegate`
-        // then rejects the unknown user.
+        // For an unknown user, check against root's hash so that timing does not reveal which users exist.
+        // `user_if_valid` then rejects the unknown user.
         let hash = hash_of(name).or_else(|| hash_of(ROOT))?;
         let is_correct = self.store.passwords().verify(&hash, password.as_bytes()).await;
-        self.delegate(Some(name.into()), IdentityProof::Password(hash)).filter(|_| is_correct)
+        self.user_if_valid(Some(name.into()), IdentityProof::Password(hash)).filter(|_| is_correct)
     }
 
     /// Returns an identity that may read everything, for data that all pages share. The dashboard must check
@@ -92,7 +92,7 @@ impl DashboardCaller {
         DelegatedUser { store: self.store.clone(), name: Some(ROOT.into()), proof: IdentityProof::Node }
     }
 
-    fn delegate(&self, name: Option<String>, proof: IdentityProof) -> Option<DelegatedUser> {
+    fn user_if_valid(&self, name: Option<String>, proof: IdentityProof) -> Option<DelegatedUser> {
         Some(DelegatedUser { store: self.store.clone(), name, proof }).filter(DelegatedUser::is_valid)
     }
 }

@@ -27,8 +27,8 @@ use crate::trust::{Certificate, MaybeTlsStream};
 const MAX_CONNECTIONS: usize = 64;
 /// Time within which a connection must send its first request.
 const TICKET_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of bytes at the start of a connection that are searched for the secret ticket. Equals the size limit of a
-/// request head.
+/// Number of bytes at the start of a dashboard connection that are searched for its secret ticket. Equals the size
+/// limit of the request line plus headers.
 const MAX_TICKET_OFFSET_BYTES: usize = 32 << 10;
 
 /// A store client that acts as one user, over a private loopback port. Dropping it closes that port and its

@@ -34,7 +34,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     if *head.method != Method::GET {
         return method_not_allowed("GET");
     }
-    let (status, message) = match respond(api, head).await {
+    let (status, message) = match serve_journal_page(api, head).await {
         Ok(response) => return response,
         Err(Refusal::Invalid(problem)) => (StatusCode::BAD_REQUEST, problem),
         Err(Refusal::Denied) => (StatusCode::UNAUTHORIZED, "Insufficient credentials".into()),
@@ -58,7 +58,7 @@ impl AsRef<[u8]> for ReservedBody {
     }
 }
 
-async fn respond(api: &HandlerContext, head: RequestHead<'_>) -> Result<Response, Refusal> {
+async fn serve_journal_page(api: &HandlerContext, head: RequestHead<'_>) -> Result<Response, Refusal> {
     let mut query = parse_query(head.query).map_err(Refusal::Invalid)?;
     let mut access = authorization::authenticate(api, head).await.map_err(|_| Refusal::Denied)?;
     let journal = api.store.pending.journal.as_ref().ok_or(Refusal::Journal(JournalReadError::Disabled))?;

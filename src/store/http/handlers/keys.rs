@@ -24,14 +24,13 @@ use crate::store::http::response::{IndexHeaders, KeysApiError, method_not_allowe
 use crate::store::http::{HandlerContext, audit, authorization, body};
 use crate::store::{Consistency, LargeResponse, ProposalResult, ResponseContent, StoreError};
 
-/// Maximum length of a key, in bytes. This is twice as long as the longest key that fits in an HTTP request to etcd.
+/// Maximum length of a key, in bytes. It is twice the length that etcd's limit on HTTP requests allows.
 const MAX_KEY_BYTES: usize = 8 << 10;
 
-/// If the values in a write's response total fewer bytes than this, the response is encoded in one piece. Larger
-/// responses may be streamed.
+/// Total size of values below which the response to a write is encoded in one piece. Larger responses may be streamed.
 const SMALL_VALUE_BYTES: usize = 8 << 10;
 
-/// Maximum number of components in a key. Deeper keys do not fit in etcd's request line.
+/// Maximum number of path components in a key. etcd accepts no deeper keys, because it limits the request line.
 const MAX_KEY_COMPONENTS: usize = 2048;
 
 pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {

@@ -1,4 +1,5 @@
-//! Handlers for `/v2/members`, which validate in etcd's order, and for the member endpoints below `/muster/v1`.
+//! Handlers for `/v2/members` and for the member endpoints below `/muster/v1`. The v2 handlers validate requests in the
+//! same order as etcd.
 
 use serde::Serialize;
 use tokio_util::bytes::Bytes;

@@ -26,7 +26,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     for (key, value) in form_urlencoded::parse(head.query.as_bytes()) {
         match &*key {
             "user" => user = Some(value.into_owned()),
-            "key" => return own_permissions(api, RequestHead { path: value.as_bytes(), ..head }).await,
+            "key" => return serve_caller_permissions(api, RequestHead { path: value.as_bytes(), ..head }).await,
             "unit" => name = value.parse::<UnitName>().ok(),
             _ => {}
         }
@@ -61,7 +61,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
 }
 
 /// Responds with the caller's permissions on the key in `head.path`.
-async fn own_permissions(api: &HandlerContext, head: RequestHead<'_>) -> Response {
+async fn serve_caller_permissions(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     let read = authorization::authorize_key(api, head, false, false).await.is_ok();
     let write = authorization::authorize_key(api, head, false, true).await.is_ok();
     json(StatusCode::OK, serde_json::to_vec(&UnitPermissions { read, write }).unwrap_or_default().into())

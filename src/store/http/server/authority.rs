@@ -1,14 +1,16 @@
 //! Repairs the invalid `:authority` header that etcd's Go clients 3.4 and 3.5.0 send.
 //!
-//! For a call to one particular endpoint, such as `etcdctl endpoint status`, client 3.4 sends the whole URL as the
-//! authority. etcd accepts this, but the HTTP/2 library resets the stream. The filter changes `://` to `B--`, which has
-//! the same length with and without Huffman coding, so that frames and header tables keep their sizes (RFC 7541).
+//! Client 3.4 sends a whole URL as the authority when it calls one particular endpoint, as `etcdctl endpoint status`
+//! does. etcd accepts this, but Muster's HTTP/2 library resets the stream. This module therefore changes `://` to
+//! `B--`. Both strings have the same length, also when Huffman-coded, so frames and HPACK tables keep their sizes (RFC
+//! 7541).
 //!
-//! Client 3.5.0 sends `#initially=[URL;URL]` with every call. The filter overwrites each byte of that with an `X`. If the
-//! value is Huffman-coded, the server's table entry becomes smaller than the client's, which only delays its eviction.
+//! Client 3.5.0 sends the endpoint list `#initially=[URL;URL]` as the authority of every call. This module overwrites
+//! each byte of it with an `X`. If the value is Huffman-coded, the server's HPACK table entry becomes smaller than the
+//! client's. That is harmless: the server only evicts entries later.
 //!
-//! That client sends the value again whenever its header table has evicted it, so all its requests are examined. On other
-//! connections, only the first request is. The server never reads the authority.
+//! Client 3.5.0 repeats the value whenever its HPACK table has evicted it, so all of its requests are scanned. For
+//! other clients, only the first request of a connection is scanned. The server never uses the authority.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -16,35 +18,36 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-const PREFACE_BYTES: usize = 24;
+const HTTP2_PREFACE_BYTES: usize = 24;
 const FRAME_HEADER_BYTES: usize = 9;
-/// HTTP/2's default limit for a frame. The filter holds back at most one frame.
+/// HTTP/2's default maximum frame size. At most one frame is buffered while the `:authority` header is repaired.
 const MAX_FRAME_BYTES: usize = 16 << 10;
-const HEADERS_FRAME: u8 = 1;
+const HEADERS_FRAME_TYPE: u8 = 1;
 
 /// Huffman codes of `http` and `https`, with their lengths in bits.
 const SCHEME_HUFFMAN_CODES: [(u64, u32); 2] = [(0x27_4a6b, 22), (0x4e9_4d68, 27)];
 /// Huffman codes of `://` and `B--`.
 const SEPARATOR_HUFFMAN_CODE: u64 = 0x5_c618;
 const REPLACEMENT_HUFFMAN_CODE: u64 = 0x5_d596;
-const SEPARATOR_BITS: u32 = 19;
+const SEPARATOR_HUFFMAN_BITS: u32 = 19;
 /// Huffman code of `X`, which fills exactly one byte.
-const FILLER_CODE: u8 = 0xfc;
+const FILLER_HUFFMAN_CODE: u8 = 0xfc;
 
-/// A socket that passes everything on unchanged, except an invalid authority.
+/// Socket wrapper that repairs an invalid HTTP/2 `:authority` header and leaves all other data unchanged.
 pub struct AuthorityRepair<S> {
     socket: S,
     held: Vec<u8>,
-    /// Number of bytes that may be passed on before the next frame starts.
+    /// Number of upcoming input bytes that need no further scanning. The next HTTP/2 frame starts after them.
     checked: usize,
     is_done: bool,
-    /// Whether the client has sent an endpoint list as its authority.
+    /// Whether every request is scanned, not only the first. Set once the client sends an endpoint list as
+    /// `:authority`.
     checks_all_requests: bool,
 }
 
 impl<S> AuthorityRepair<S> {
     pub fn new(socket: S) -> Self {
-        Self { socket, held: Vec::new(), checked: PREFACE_BYTES, is_done: false, checks_all_requests: false }
+        Self { socket, held: Vec::new(), checked: HTTP2_PREFACE_BYTES, is_done: false, checks_all_requests: false }
     }
 
     fn scan_buffered_frames(&mut self) {
@@ -54,10 +57,10 @@ impl<S> AuthorityRepair<S> {
             let start = self.checked + FRAME_HEADER_BYTES;
             self.is_done = length > MAX_FRAME_BYTES;
             let Some(payload) = self.held.get_mut(start..start + length) else { return };
-            if kind == HEADERS_FRAME {
+            if kind == HEADERS_FRAME_TYPE {
                 if let Some((value, is_huffman_coded)) = find_authority(payload) {
                     self.checks_all_requests |= overwrite_endpoint_list(value, is_huffman_coded);
-                    replace_separator(value, is_huffman_coded);
+                    replace_scheme_separator(value, is_huffman_coded);
                 }
                 self.is_done = !self.checks_all_requests;
             }
@@ -66,21 +69,22 @@ impl<S> AuthorityRepair<S> {
     }
 }
 
-/// Finds the authority in headers of the form that Go writes: method, scheme and path come first.
+/// Returns the `:authority` value in an HPACK header block, and whether it is Huffman-coded. Supports only the header
+/// order of Go clients, which send method, scheme and path first.
 fn find_authority(block: &mut [u8]) -> Option<(&mut [u8], bool)> {
     let mut position = 0;
     loop {
         let (kind, prefix) = (*block.get(position)?, *block.get(position + 1)?);
         let (start, length) = (position + 2, usize::from(prefix & 0x7f));
         match kind {
-            // A header from a table. An index of 127 or more takes a second byte.
+            // An indexed HPACK header. An index of 127 or more takes a second byte.
             0x80..=0xfe => position += 1,
             0xff if prefix < 0x80 => position += 2,
-            // A value for the name `:path`. The length 0x7f would continue in the next byte.
+            // A literal `:path` header. Longer values, whose length takes several bytes, are not supported.
             0x44 | 0x45 if length < 0x7f => position = start + length,
-            // A value for the name `:authority`.
+            // A literal `:authority` header.
             0x41 => {
-                // RFC 7541, 5.1. Two more bytes suffice for any length that fits in a frame.
+                // Decode the length (RFC 7541, 5.1). Any length that fits in a frame needs at most two more bytes.
                 let (start, length) = match (length, block.get(start..)?) {
                     (..0x7f, _) => (start, length),
                     (_, &[low @ ..0x80, ..]) => (start + 1, length + usize::from(low)),
@@ -96,18 +100,18 @@ fn find_authority(block: &mut [u8]) -> Option<(&mut [u8], bool)> {
     }
 }
 
-/// Returns whether `value` was an endpoint list.
+/// Fills the `:authority` value with `X` if it is an endpoint list, which starts with `#`. Returns whether it did.
 fn overwrite_endpoint_list(value: &mut [u8], is_huffman_coded: bool) -> bool {
     match (is_huffman_coded, &*value) {
         (false, [b'#', ..]) => value.fill(b'X'),
         // The Huffman code of `#` is 0xffa.
-        (true, [0xff, 0xa0..=0xaf, ..]) => value.fill(FILLER_CODE),
+        (true, [0xff, 0xa0..=0xaf, ..]) => value.fill(FILLER_HUFFMAN_CODE),
         _ => return false,
     }
     true
 }
 
-fn replace_separator(value: &mut [u8], is_huffman_coded: bool) {
+fn replace_scheme_separator(value: &mut [u8], is_huffman_coded: bool) {
     if !is_huffman_coded {
         if let Some(prefix) =
             ["http://", "https://"].iter().find(|prefix| value.starts_with(prefix.as_bytes()))
@@ -119,8 +123,8 @@ fn replace_separator(value: &mut [u8], is_huffman_coded: bool) {
     let Some(start) = value.first_chunk_mut::<8>() else { return };
     let bits = u64::from_be_bytes(*start);
     for (scheme, scheme_bits) in SCHEME_HUFFMAN_CODES {
-        let shift = u64::BITS - scheme_bits - SEPARATOR_BITS;
-        if bits >> shift == (scheme << SEPARATOR_BITS) | SEPARATOR_HUFFMAN_CODE {
+        let shift = u64::BITS - scheme_bits - SEPARATOR_HUFFMAN_BITS;
+        if bits >> shift == (scheme << SEPARATOR_HUFFMAN_BITS) | SEPARATOR_HUFFMAN_CODE {
             *start = (bits ^ ((SEPARATOR_HUFFMAN_CODE ^ REPLACEMENT_HUFFMAN_CODE) << shift)).to_be_bytes();
         }
     }
@@ -196,7 +200,7 @@ mod tests {
             [&[0x83, 0x86, 0x45, 2, b'/', b'a', 0x41, authority.len() as u8 | huffman_flag], authority]
                 .concat();
         let frames = [0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, block.len() as u8, 1, 4, 0, 0, 0, 1];
-        [&[b'P'; PREFACE_BYTES][..], &frames, &block, b"http://"].concat()
+        [&[b'P'; HTTP2_PREFACE_BYTES][..], &frames, &block, b"http://"].concat()
     }
 
     #[tokio::test]
@@ -208,7 +212,7 @@ mod tests {
             (connection(b"http://a:1", 0), connection(b"httpB--a:1", 0)),
             (connection(b"http:2379", 0), connection(b"http:2379", 0)),
             (connection(b"#initially=[a:1]", 0), connection(&[b'X'; 16], 0)),
-            (connection(&[0xff, 0xa3, 0x54], 0x80), connection(&[FILLER_CODE; 3], 0x80)),
+            (connection(&[0xff, 0xa3, 0x54], 0x80), connection(&[FILLER_HUFFMAN_CODE; 3], 0x80)),
             (connection(&coded, 0x80), connection(&repaired, 0x80)),
         ] {
             for split in 0..sent.len() {
@@ -226,7 +230,7 @@ mod tests {
             // The path is entry 128 of the header table, and the authority's length is 127 + 3.
             let frame =
                 [&[0, 0, 137, 1, 4, 0, 0, 0, 1, 0x83, 0x86, 0xff, 1, 0x41, 0x7f, 3][..], authority].concat();
-            [&[b'P'; PREFACE_BYTES][..], &frame, &frame].concat()
+            [&[b'P'; HTTP2_PREFACE_BYTES][..], &frame, &frame].concat()
         };
         let (sent, mut received) = (two_requests(&[b'#'; 130]), Vec::new());
         AuthorityRepair::new(sent.as_slice()).read_to_end(&mut received).await.unwrap();

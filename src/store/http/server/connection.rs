@@ -36,7 +36,8 @@ use crate::trust::{self, Certificate, MaybeTlsStream};
 /// Limit on the request line plus headers.
 const MAX_REQUEST_HEAD_BYTES: usize = 32 << 10;
 
-/// Size of the first read on a connection. It holds a typical request, so detecting HTTP/2 costs no extra system call.
+/// Buffer size for the first read on a connection, which detects HTTP/2. A typical request fits, so the detection costs
+/// no extra system call.
 const FIRST_READ_BYTES: usize = 2 << 10;
 
 /// Maximum time to receive the request line and headers, measured from the first byte of the request. Idle connections

@@ -30,8 +30,8 @@ const MAX_STREAMS: u32 = 16_384;
 
 /// HTTP/2 flow control windows for request data, per stream and per connection.
 ///
-/// The HTTP/2 library allows one unread small frame per 512 bytes of the connection window, and closes the connection
-/// beyond that. These sizes avoid the limit in two cases: one stream fills its window with small messages, or each of
+/// The HTTP/2 library closes a connection that has more than one unread small frame per 512 bytes of connection window.
+/// These sizes stay below that limit even if one stream fills its window with small messages, or if each of
 /// [`MAX_STREAMS`] streams sends one request.
 const STREAM_WINDOW_BYTES: u32 = 192 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
@@ -117,7 +117,7 @@ fn respond(
     })
 }
 
-/// Returns whether `path` needs HTTP/1. It does if the response may be a v2 watch or listing, because those are written
+/// Returns whether `path` may respond with a v2 watch or listing. Those responses need HTTP/1, because they are written
 /// directly to the socket.
 fn needs_http1(path: &str) -> bool {
     percent_decode(path.as_bytes()).is_some_and(|path| path.starts_with(b"/v2/keys"))

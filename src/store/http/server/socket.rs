@@ -1,4 +1,4 @@
-//! The client socket as hyper sees it.
+//! Wraps the client socket for hyper: replays buffered input, rewrites request targets and tracks progress.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -46,8 +46,8 @@ impl<'a> HyperSocket<'a> {
         }
     }
 
-    /// Returns all client input that hyper has not parsed: first `parsed_last`, the rest of hyper's read buffer, and
-    /// then the bytes buffered in this wrapper.
+    /// Returns all client input that hyper has not parsed: `parsed_last` (the rest of hyper's read buffer), followed by
+    /// the bytes buffered in this wrapper.
     pub fn into_unread(self, parsed_last: &[u8]) -> Vec<u8> {
         [parsed_last, &*self.rewritten_input, &*self.raw_input].concat()
     }

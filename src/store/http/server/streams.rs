@@ -14,7 +14,7 @@ use tokio::task::coop::unconstrained;
 
 type StreamFuture = BoxFuture<'static, ()>;
 
-/// Collects the streams that hyper has accepted.
+/// Executor that queues hyper's new HTTP/2 streams for the connection's task instead of spawning them.
 #[derive(Clone, Default)]
 pub struct StreamExecutor(Arc<Mutex<Vec<StreamFuture>>>);
 

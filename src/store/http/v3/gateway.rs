@@ -33,7 +33,7 @@ pub fn requested_method(request: &Request<Incoming>) -> Option<&'static Method> 
 
 /// Returns 404 or 405 for an invalid gateway request, or `None` if `path` is outside the gateway. The body must not be
 /// "404 page not found", because clients such as APISIX then assume that there is no gateway.
-pub fn reject(path: &str) -> Option<Response> {
+pub fn invalid_request_response(path: &str) -> Option<Response> {
     Some(match Method::from_gateway_route(route(path)?) {
         Some(_) => plain_text_error_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
         None => plain_text_error_response(StatusCode::NOT_FOUND, "Not Found\n"),
@@ -54,11 +54,11 @@ pub async fn handle(
             record.finish(Code::Ok);
             return with_cors(with_content_type(StatusCode::OK, JSON_CONTENT_TYPE, body));
         }
-        // The headers wait for the first piece, so that an early error gets its HTTP status.
+        // Send the headers only after the first chunk is ready, so that an early error can still set the HTTP status.
         Ok(Reply::Stream(mut rest)) => match poll_fn(|context| rest.poll_piece(context)).await {
             Ok(first) => {
                 let mut response =
-                    warp::reply::stream(chunks(first, rest, record, is_stream)).into_response();
+                    warp::reply::stream(response_body_stream(first, rest, record, is_stream)).into_response();
                 response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON_CONTENT_TYPE));
                 return with_cors(response);
             }
@@ -75,8 +75,9 @@ pub async fn handle(
     with_cors(response)
 }
 
-/// Returns the chunks of a response body. An error becomes the last message of a stream, and aborts a unary response.
-fn chunks(
+/// Returns the chunks of a response body. On an error, a streaming call sends the error as its last message, and a
+/// unary call aborts the body.
+fn response_body_stream(
     mut first: Option<Bytes>,
     mut rest: ReplyStream,
     record: CallRecord,

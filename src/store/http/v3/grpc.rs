@@ -39,7 +39,7 @@ pub async fn handle(connection: V3Connection, request: Request<Incoming>) -> Res
     }
 }
 
-/// The messages of a response, followed by the trailers. Holds `None` once those have been returned.
+/// Body of a gRPC response: the messages, then the trailers. Holds `None` once the trailers have been returned.
 #[derive(Default)]
 pub struct GrpcBody(Option<(Reply, CallRecord)>);
 

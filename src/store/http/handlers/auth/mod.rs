@@ -150,7 +150,7 @@ async fn read_barrier(api: &HandlerContext, query: &str) -> Result<(), AuthReque
         RequestForm::parse(None, query).is_ok_and(|form| form.get(FormField::QUORUM) == Some(b"false"));
     let consistency = if local { Consistency::Local } else { Consistency::Linearizable };
     api.store.wait_for_consistency(consistency).await.map_err(|error| {
-        tracing::info!(%error, "cannot read users and roles");
+        tracing::info!(%error, "cannot catch up with the leader to read users and roles; the request fails");
         AuthRequestError::Server
     })
 }
