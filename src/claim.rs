@@ -135,8 +135,8 @@ pub async fn wait_until_id_available(
             Ok(Some(found)) => match &found.owner {
                 PresenceOwner::Unowned | PresenceOwner::ThisBoot => return Ok(Some(found)),
                 PresenceOwner::OtherBoot(other) => {
-                    // A v3 lease reports no fixed expiry time, so a refresh shows only as the lease outliving its TTL.
-                    // A Raft election also extends leases, so restart the detection in each new term.
+                    // A v3 lease reports no fixed expiry time, so a refresh is detected only when the lease outlives
+                    // its TTL. A Raft election also extends leases, so restart the detection in each new term.
                     let is_lease = client.api() == ClientApi::V3;
                     if is_lease && std::mem::replace(&mut last_term, found.raft_term) != found.raft_term {
                         detector.reset();

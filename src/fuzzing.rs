@@ -54,7 +54,7 @@ targets! {
 
 /// Splits `input` into chunks, each of which is preceded by a length byte. If the length is 255 or exceeds the remaining
 /// input, the chunk is all of the remaining input.
-pub fn pieces(input: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub fn split_into_chunks(input: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = input;
     std::iter::from_fn(move || {
         let (length, after) = rest.split_first()?;
@@ -66,7 +66,7 @@ pub fn pieces(input: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Splits a little-endian `u64` off the start of `input`, padding short input with zeros.
-pub fn number(input: &[u8]) -> (u64, &[u8]) {
+pub fn split_off_u64(input: &[u8]) -> (u64, &[u8]) {
     let (digits, rest) = input.split_at(input.len().min(8));
     (digits.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)), rest)
 }

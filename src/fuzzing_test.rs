@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::{FuzzTarget, pieces};
+use super::{FuzzTarget, split_into_chunks};
 
 /// Maximum mutations per target. A debug build runs a few thousand per second.
 const MAX_MUTATIONS: usize = 5000;
@@ -119,7 +119,7 @@ fn splice(input: &mut Vec<u8>, rng: &mut SplitMix64, inputs: &[Vec<u8>]) {
 
 #[test]
 fn input_is_split_by_length_prefixes() {
-    let cut = |input: &'static [u8]| pieces(input).collect::<Vec<_>>();
+    let cut = |input: &'static [u8]| split_into_chunks(input).collect::<Vec<_>>();
     assert_eq!(cut(b"\x01a\x00\x02bc"), [&b"a"[..], b"", b"bc"]);
     assert_eq!(cut(b"\x05abc"), [b"abc"]);
     assert_eq!(cut(b"\xff\x01a"), [b"\x01a"]);

@@ -103,7 +103,7 @@ impl<K: Ord + Clone> LogThrottle<K> {
             return entry.should_log_again(now, *interval);
         }
         if kinds.len() >= MAX_MESSAGE_KINDS {
-            // Evict expired kinds and move their suppressed counts to the shared entry.
+            // Evict message kinds whose interval has passed, and add their suppressed counts to the overflow entry.
             let mut suppressed = 0;
             kinds.retain(|_, entry| {
                 let keep = entry.is_recent(now, *interval);

@@ -23,7 +23,7 @@ pub fn is_next_version_simulated() -> bool {
 /// Returns whether the current encoding version predates the future release that upgrade tests simulate. Used with
 /// `skip_serializing_if` to omit that release's dummy fields.
 #[cfg(debug_assertions)]
-pub fn is_before_next<T>(_: &T) -> bool {
+pub fn is_encoding_before_next_version<T>(_: &T) -> bool {
     super::version::is_encoding_older_than(VERSION)
 }
 

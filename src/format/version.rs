@@ -49,7 +49,7 @@ impl fmt::Display for Version {
 
 thread_local! {
     /// Data format version in which this thread serializes values. Defaults to the oldest supported version.
-    static WRITTEN: Cell<Version> = const { Cell::new(MIN_VERSION) };
+    static ENCODING_VERSION: Cell<Version> = const { Cell::new(MIN_VERSION) };
 }
 
 /// Runs `work` so that everything it serializes on this thread uses the data format of `version`.
@@ -57,17 +57,17 @@ pub fn with_encoding_version<T>(version: Version, work: impl FnOnce() -> T) -> T
     struct RestoreVersionGuard(Version);
     impl Drop for RestoreVersionGuard {
         fn drop(&mut self) {
-            WRITTEN.set(self.0);
+            ENCODING_VERSION.set(self.0);
         }
     }
-    let _back = RestoreVersionGuard(WRITTEN.replace(version));
+    let _back = RestoreVersionGuard(ENCODING_VERSION.replace(version));
     work()
 }
 
 /// Returns whether this thread is encoding data for a version older than `version`. If so, the fields added in `version`
 /// must be omitted.
 pub fn is_encoding_older_than(version: Version) -> bool {
-    WRITTEN.get() < version
+    ENCODING_VERSION.get() < version
 }
 
 #[cfg(test)]

@@ -91,7 +91,7 @@ pub enum Command {
         version: Version,
         /// Dummy field that upgrade tests use to simulate a newer Muster version.
         #[cfg(debug_assertions)]
-        #[serde(default, skip_serializing_if = "crate::format::is_before_next")]
+        #[serde(default, skip_serializing_if = "crate::format::is_encoding_before_next_version")]
         remark: Option<String>,
     },
     Auth(Box<AuthCommand>),
@@ -147,7 +147,7 @@ pub enum Command {
     },
     /// Changes the v3 keyspace. Does not change the store index.
     V3(Box<V3Command>),
-    /// Attributes the following commands of the same batch to a user. Only the change journal uses the name; the
+    /// Names the user who sent the commands that follow in the same batch. Only the change journal uses the name; the
     /// keyspace does not change.
     Author {
         user: Option<String>,

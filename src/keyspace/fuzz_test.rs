@@ -11,7 +11,7 @@ use super::backup::{
 use super::{AppliedChange, Command, HistoryState, Key, Keyspace, KeyspaceRecord, batch};
 use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
 use crate::format::{self, CURRENT_VERSION, MIN_VERSION};
-use crate::fuzzing::pieces;
+use crate::fuzzing::split_into_chunks;
 
 /// History length, short enough that events get dropped.
 const HISTORY_EVENTS: u64 = 5;
@@ -29,7 +29,7 @@ pub fn command(input: &[u8]) {
         let written = batch::encode(&commands, CURRENT_VERSION).expect("commands can be written");
         assert_eq!(batch::decode(&written).expect("decode the encoded value"), commands);
     }
-    let steps: Vec<(i64, Command)> = pieces(input)
+    let steps: Vec<(i64, Command)> = split_into_chunks(input)
         .filter_map(|piece| {
             let (time, command) = piece.split_first()?;
             Some((
@@ -115,7 +115,7 @@ fn check_listing(keyspace: &Keyspace) {
 /// Fuzzes the backup reader. If `input` starts with `muster`, it is used as a complete backup file. Otherwise it is
 /// split into metadata and records, which are wrapped in a backup file with valid checksums.
 pub fn backup(input: &[u8]) {
-    let file = if input.starts_with(b"muster") { input.to_vec() } else { build_backup(pieces(input)) };
+    let file = if input.starts_with(b"muster") { input.to_vec() } else { build_backup(split_into_chunks(input)) };
     let read = read(&file, file.len().max(1));
     assert_eq!(self::read(&file, 5).ok(), read.as_ref().ok().cloned(), "the result depends on the read size");
     let Ok((summary, chunks)) = read else { return };

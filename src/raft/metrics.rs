@@ -85,19 +85,19 @@ impl RaftLayerMetrics {
                 "etcd_server_leader_changes_seen_total",
                 "Number of leader changes seen.",
             )?,
-            flush_duration: time_histogram(
+            flush_duration: new_duration_histogram(
                 r,
                 "etcd_disk_wal_fsync_duration_seconds",
                 "Duration of Raft log flushes.",
                 14,
             )?,
-            append_duration: time_histogram(
+            append_duration: new_duration_histogram(
                 r,
                 "muster_disk_append_duration_seconds",
                 "Time until a Raft log append is durable.",
                 14,
             )?,
-            appends_per_flush: size_histogram(
+            appends_per_flush: new_size_histogram(
                 r,
                 "muster_disk_flush_appends",
                 "Number of appends per Raft log flush.",
@@ -108,19 +108,19 @@ impl RaftLayerMetrics {
                 "etcd_disk_wal_write_bytes_total",
                 "Bytes of entries written to the Raft log.",
             )?,
-            commands_per_batch: size_histogram(
+            commands_per_batch: new_size_histogram(
                 r,
                 "muster_raft_batch_commands",
                 "Number of commands per Raft log entry.",
                 10,
             )?,
-            snapshot_save: time_histogram(
+            snapshot_save: new_duration_histogram(
                 r,
                 "etcd_debugging_snap_save_total_duration_seconds",
                 "Time taken to write a snapshot.",
                 16,
             )?,
-            snapshot_install: time_histogram(
+            snapshot_install: new_duration_histogram(
                 r,
                 "muster_snapshot_install_duration_seconds",
                 "Time taken to load a received snapshot.",
@@ -196,7 +196,7 @@ pub fn duration_histogram_options(
     Ok(HistogramOpts::new(name, help).buckets(exponential_buckets(0.001, 2.0, bucket_count)?))
 }
 
-fn time_histogram(
+fn new_duration_histogram(
     registry: &Registry,
     name: &str,
     help: &str,
@@ -205,7 +205,7 @@ fn time_histogram(
     register_metric(registry, Histogram::with_opts(duration_histogram_options(name, help, bucket_count)?)?)
 }
 
-fn size_histogram(
+fn new_size_histogram(
     registry: &Registry,
     name: &str,
     help: &str,

@@ -465,7 +465,7 @@ impl RaftNode {
     pub async fn stop(&self) {
         self.tasks.shutdown().await;
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "raft did not stop cleanly");
+            tracing::warn!(%error, "Raft did not stop cleanly; acknowledged writes are already durable");
         }
     }
 }

@@ -23,9 +23,8 @@ struct RevocationState {
     revoked: BTreeSet<AdmissionId>,
     /// CAs that the cluster manages itself. The list is empty if the cluster uses externally issued certificates.
     authorities: TrustedAuthorities,
-    /// Whether `authorities` lacks the CA that issued this node's own certificate, which shows that the list is
-    /// outdated. If so, another CA that the list lacks may simply be new, so its certificates are not treated as
-    /// revoked.
+    /// Whether the list of trusted CAs is outdated, because it lacks the issuer of this node's own certificate. While
+    /// this is set, certificates from unlisted CAs are not rejected, since those CAs may be new.
     is_ca_list_outdated: bool,
 }
 
@@ -51,8 +50,8 @@ async fn read_revocation_state(state: &StateMachine, dialer: &Dialer) -> Revocat
     RevocationState { is_ca_list_outdated: own.is_some_and(|own| latest.is_missing_own_ca(&own)), ..latest }
 }
 
-/// Reads the id by which `certificate` can be revoked from its organizational unit field. All certificates of one
-/// machine or user share this "admission id", including renewed ones.
+/// Reads the admission id from the certificate's organizational unit (OU) field. All certificates of one machine or
+/// user share this id, and are revoked by it.
 fn parse_admission_id(certificate: &Certificate) -> Option<AdmissionId> {
     certificate.organizational_unit.as_ref()?.parse().ok()
 }
@@ -100,9 +99,8 @@ impl CertificateRevocations {
         }
     }
 
-    /// Waits until this node gets a new certificate that changes `is_ca_list_outdated`. That flag says whether the
-    /// certificate's issuer is missing from the local list of trusted CAs. The certificate file is reread only after new
-    /// log entries have been applied.
+    /// Waits until `is_ca_list_outdated` must be updated because this node has a new certificate from a different CA.
+    /// The certificate file is reread only after new log entries have been applied.
     async fn wait_for_own_issuer_change(
         &self,
         state: &StateMachine,

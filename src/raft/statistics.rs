@@ -133,9 +133,9 @@ pub async fn track_leader_changes(raft: Raft, statistics: Arc<RaftStatistics>) {
             match leader {
                 Some(leader) => {
                     statistics.metrics.leader_changes.inc();
-                    tracing::info!(leader = format!("{leader:x}"), "leader found");
+                    tracing::info!(leader = format!("{leader:x}"), "this member has a new Raft leader");
                 }
-                None => tracing::info!("leader lost"),
+                None => tracing::info!("this member has no Raft leader; writes wait for an election"),
             }
             lock(&statistics.follower_latencies).clear();
             *lock(&statistics.leader_tenure) = LeaderTenure::starting_now(leader);

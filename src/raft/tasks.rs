@@ -72,7 +72,7 @@ impl NodeTasks {
                 biased;
                 () = stop.cancelled() => {}
                 () = work => {}
-                () = faults::panic_on_request(task_name) => {}
+                () = faults::panic_when_test_requests(task_name) => {}
             }
         });
     }

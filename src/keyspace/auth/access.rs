@@ -75,7 +75,7 @@ fn pattern_matches(pattern: &str, KeyAccess { path, recursive, write }: KeyAcces
     }
 }
 
-/// Whether `rest` has a path component other than `.` and `..`.
+/// Whether the path suffix `rest` has a component other than `.` and `..`.
 fn has_component(rest: &[u8]) -> bool {
     rest.split(|byte| *byte == b'/').any(|name| !matches!(name, b"" | b"." | b".."))
 }

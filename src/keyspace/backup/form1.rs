@@ -58,11 +58,11 @@ enum Format1Record {
 struct Format1Member {
     name: String,
     client_urls: Vec<String>,
-    #[serde(skip_deserializing, default = "version")]
+    #[serde(skip_deserializing, default = "converted_record_version")]
     version: Version,
 }
 
-fn version() -> Version {
+fn converted_record_version() -> Version {
     CONVERTED_RECORD_VERSION
 }
 

@@ -9,7 +9,7 @@ use crate::keyspace::{Deadline, Keyspace, TreeNode};
 
 const MUSTER_DIR: &[u8] = b"/muster";
 
-/// Holds the records of issued certificates, revocations and trusted CAs.
+/// Store directory that holds the records of issued certificates, revocations and trusted CAs.
 const CERTIFICATES_DIR: &[u8] = b"/muster/certificates";
 
 /// Key of the CA record, which exists only if the cluster has its own CA.

@@ -15,7 +15,7 @@ pub struct MemberAttributes {
     pub version: Version,
     /// Dummy field that upgrade tests use to simulate a newer Muster version.
     #[cfg(debug_assertions)]
-    #[serde(default, skip_serializing_if = "crate::format::is_before_next")]
+    #[serde(default, skip_serializing_if = "crate::format::is_encoding_before_next_version")]
     pub remark: Option<String>,
 }
 

@@ -27,8 +27,8 @@ pub struct Deadline {
     pub wall: i64,
 }
 
-/// The start of the year 2000, in nanoseconds since 1970. A huge TTL can overflow and produce an expiry time before this
-/// date. As in etcd, such a key never expires.
+/// As in etcd, a key never expires if its expiry time is before this date, the start of the year 2000. Such a time
+/// results when a huge TTL overflows.
 const MIN_EXPIRY_UNIX_NANOS: i64 = 946_684_800 * NANOS_PER_SECOND;
 
 impl Deadline {

@@ -1,11 +1,12 @@
-//! An item of the history: what one operation did to one or many keys.
+//! Items of the v3 history. Each item records what one operation did to one or many keys.
 
 use super::entry::KeyEntry;
 use super::key_range::KeyRange;
 use super::list::{ListItem, SharedList, Totals};
 use crate::proto::{Event, EventType, KeyValue};
 
-/// Memory that a put counts for in the history. Its entry counts toward the current keys until it is replaced.
+/// Bytes that each put adds to the size of the history, besides the value that it replaced. The new value is not
+/// included, because it is counted with the current keys.
 const PUT_OVERHEAD_BYTES: u64 = 32;
 
 #[derive(Clone, Debug)]
@@ -18,8 +19,8 @@ pub(super) enum Change {
         revision: i64,
         previous: KeyEntry,
     },
-    /// Deletion of many keys, sorted by key. It must behave exactly like one `Delete` per key, because a snapshot stores
-    /// it that way.
+    /// Deletion of many keys, sorted by key. A snapshot stores it as one `Delete` per key, so both forms must behave
+    /// alike.
     DeleteMany {
         revision: i64,
         previous: Box<SharedList<KeyEntry>>,

@@ -1,4 +1,4 @@
-//! Compaction: dropping old history on request, and when it outgrows its limit.
+//! Compacts the v3 history, either on request or when the history exceeds its size limit.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ pub const MAX_HISTORY_BYTES: u64 = 128 << 20;
 /// Automatic compaction shrinks the history to 1/64 below its limit, so that it does not run after every write.
 const COMPACTION_HEADROOM_DIVISOR: u64 = 64;
 
-/// Maximum number of events kept for watchers at the compact revision itself. If it has more, none are kept.
+/// Compaction at revision N keeps the events of N itself for watchers, but only if there are at most this many.
 pub(super) const MAX_EVENTS_AT_COMPACT_REVISION: usize = 1024;
 
 impl V3State {
@@ -42,8 +42,9 @@ impl V3State {
         }
     }
 
-    /// Makes `revision` the oldest readable revision. Changes at `revision` lose their previous values. Only the last
-    /// change of each key at `revision` is kept, because a snapshot could not replay earlier ones without those values.
+    /// Makes `revision` the oldest readable revision. The changes made at `revision` are kept without their previous
+    /// values. If a key changed several times at `revision`, only its last change is kept: loading a snapshot could not
+    /// replay the others without the previous values.
     fn drop_history_before(&mut self, revision: i64) {
         let view = &mut self.current;
         let (start, end) = (view.history_position(revision), view.history_position(revision + 1));

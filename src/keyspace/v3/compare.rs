@@ -5,7 +5,7 @@ use super::key_range::KeyRange;
 use super::list::SharedList;
 use crate::proto::{Compare, CompareOperand, CompareResult, CompareTarget, TxnOperation, TxnRequest};
 
-/// Returns whether all conditions of `txn` hold, and the operations of the branch that this selects.
+/// Returns whether all conditions of `txn` hold, and the operations to run: the success or the failure branch.
 pub(super) fn choose_branch<'a>(
     keys: &SharedList<KeyEntry>,
     txn: &'a TxnRequest,
@@ -15,7 +15,7 @@ pub(super) fn choose_branch<'a>(
     (succeeded, branch.iter().filter_map(|operation| operation.request.as_ref()))
 }
 
-/// Returns the number of keys that the conditions of `txn` cover with their ranges, not counting nested transactions.
+/// Counts the keys in the ranges that the conditions of `txn` compare. Ignores nested transactions.
 pub(super) fn compared_keys(keys: &SharedList<KeyEntry>, txn: &TxnRequest) -> usize {
     let count = |compare: &Compare| match compare.range_end.is_empty() {
         true => 1,

@@ -1,4 +1,4 @@
-//! One revision of one key, in one allocation.
+//! Stores one revision of a v3 key, with its value and metadata, in a single allocation.
 
 use std::sync::Arc;
 
@@ -11,11 +11,11 @@ use crate::proto::{Bytes, KeyValue};
 const KEY_LENGTH_BYTES: usize = 4;
 
 /// Memory that an entry needs besides its own bytes: reference counts, rounding and a slot in a list. All members must
-/// count alike, because the sum decides when the history is compacted.
+/// use the same value, because the history is compacted when its computed size reaches a limit.
 const ENTRY_OVERHEAD_BYTES: u64 = 48;
 
-/// A key with its value and metadata. The bytes are also its form in snapshots and backups: the key's length (32 bits,
-/// little endian), the key, the fields of [`EntryMetadata`] as varints, and the value.
+/// A key with its value and metadata. The same bytes are stored in memory, snapshots and backups: the key's length (32
+/// bits, little endian), the key, the fields of [`EntryMetadata`] as varints, and the value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyEntry(Arc<[u8]>);
 
@@ -76,7 +76,7 @@ impl KeyEntry {
         self.0.len() as u64 + ENTRY_OVERHEAD_BYTES
     }
 
-    /// Returns the entry as a message that shares its memory.
+    /// Converts the entry to a protobuf `KeyValue` without copying the key or the value.
     pub(super) fn to_key_value(&self) -> KeyValue {
         let (EntryMetadata { mod_revision, create_revision, version, lease }, value) =
             self.metadata_and_value();

@@ -65,7 +65,7 @@ impl V3Import {
         Ok(())
     }
 
-    /// Adds a lease, which has its whole TTL left.
+    /// Adds a lease with its full TTL remaining.
     pub fn add_lease(&mut self, id: i64, ttl_seconds: i64) {
         let ttl = ttl_seconds.clamp(MIN_LEASE_TTL_SECONDS, MAX_LEASE_TTL_SECONDS);
         self.state.leases.set(id, Lease::starting_at(0, ttl));

@@ -8,15 +8,15 @@ use super::entry::KeyEntry;
 use super::list::SharedList;
 use crate::clock::NANOS_PER_SECOND;
 
-/// Shorter TTLs are raised to this one. It is etcd's minimum with the default election timeout.
+/// Minimum TTL of a lease; shorter TTLs are rounded up. etcd has the same minimum with its default election timeout.
 pub const MIN_LEASE_TTL_SECONDS: i64 = 2;
 
-/// etcd's limit, about 285 years.
+/// Maximum TTL of a lease, as in etcd: about 285 years.
 pub const MAX_LEASE_TTL_SECONDS: i64 = 9_000_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// TTL in seconds that the grant and every keep-alive give the lease.
+    /// Full TTL of the lease in seconds. Each keep-alive resets the remaining time to this value.
     pub granted_ttl: i64,
     /// Time of expiry, in nanoseconds on the cluster clock.
     pub deadline: i64,
@@ -37,7 +37,7 @@ impl Lease {
 #[derive(Clone, Debug, Default)]
 pub struct LeaseTable {
     by_id: OrdMap<i64, Lease>,
-    /// Pairs of deadline and id.
+    /// All leases as `(deadline, lease id)`, earliest deadline first.
     by_deadline: OrdSet<(i64, i64)>,
     /// Current keys that have a lease, sorted by lease and key.
     attached: SharedList<KeyEntry>,
@@ -56,7 +56,7 @@ impl LeaseTable {
         self.by_id.is_empty()
     }
 
-    /// Returns the ids and leases, the one that expires first at the front.
+    /// Returns all leases with their ids, earliest deadline first.
     pub fn iter(&self) -> impl Iterator<Item = (i64, Lease)> {
         self.by_deadline.iter().filter_map(|(_, id)| Some((*id, self.get(*id)?)))
     }
@@ -66,7 +66,7 @@ impl LeaseTable {
         self.attached.range(self.attached_positions(id)).map(KeyEntry::key)
     }
 
-    /// Returns the first key of lease `id` that is not below `start`.
+    /// Returns the first key of lease `id` that sorts at or after `start`.
     pub(super) fn first_key_from(&self, id: i64, start: &[u8]) -> Option<&[u8]> {
         let first =
             self.attached.partition_point(|entry| (entry.metadata().lease, entry.key()) < (id, start));
@@ -108,7 +108,7 @@ impl LeaseTable {
         start..self.attached.partition_point(|entry| entry.metadata().lease <= id)
     }
 
-    /// Returns the place of `entry` in `attached`, or `None` if it has no lease.
+    /// Returns the position of `entry` in the sorted list of leased keys, or `None` if the entry has no lease.
     fn position_of(&self, entry: &KeyEntry) -> Option<usize> {
         let place = (entry.metadata().lease, entry.key());
         (place.0 != 0)

@@ -1,4 +1,4 @@
-//! A persistent list with access by position: a B-tree whose nodes know the totals of their items.
+//! A persistent list with access by position: a B-tree in which each node caches the count and size of its items.
 //!
 //! Unlike imbl's collections, it counts, measures, cuts out and removes a range of any length in logarithmic time. Range
 //! counts, large deletes and compaction depend on that.
@@ -6,7 +6,7 @@
 use std::ops::{Add, Range, Sub};
 use std::sync::Arc;
 
-const MAX_NODE_LEN: usize = 32;
+const MAX_ENTRIES_PER_NODE: usize = 32;
 
 /// Sums over the items of a list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl Sub for Totals {
 }
 
 pub(super) trait ListItem: Clone {
-    /// Returns this item's share of the totals, with `items` set to 1.
+    /// Returns what this item adds to the list's totals. The `items` field must be 1.
     fn totals(&self) -> Totals;
 }
 
@@ -87,7 +87,7 @@ impl<T: ListItem> SharedList<T> {
         self.leaf_from(position).first()
     }
 
-    /// Returns the number of leading items for which `is_before` holds. It must not hold for any later item.
+    /// Returns the position of the first item for which `is_before` is false, like `slice::partition_point`.
     pub fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> usize {
         let Some(mut subtree) = self.0.as_ref() else { return 0 };
         let mut position = 0;
@@ -103,7 +103,7 @@ impl<T: ListItem> SharedList<T> {
         }
     }
 
-    /// Returns the item that holds byte number `offset` of the list.
+    /// Returns the first item at which the cumulative size of the items exceeds `offset` bytes.
     pub fn item_at_byte(&self, mut offset: u64) -> Option<&T> {
         let mut holds_offset = |totals: Totals| {
             let is_inside = offset < totals.bytes;
@@ -211,17 +211,18 @@ fn locate<T>(children: &[Subtree<T>], position: &mut usize) -> usize {
     index
 }
 
-/// Inserts `item` into a node's vector. If the vector is full, splits it and returns the right part. With `is_append`,
-/// the left part stays full, which halves the memory of the history and of keys written in order.
+/// Inserts `item` into a node's vector. If the vector is full, splits it and returns the right part. If `is_append` is
+/// set, the left part stays full instead of half full. That halves the memory of lists that grow at the end, such as
+/// the history.
 fn insert_or_split<I>(items: &mut Vec<I>, index: usize, item: I, is_append: bool) -> Option<Vec<I>> {
-    if items.len() < MAX_NODE_LEN {
+    if items.len() < MAX_ENTRIES_PER_NODE {
         if items.len() == items.capacity() {
-            items.reserve_exact((MAX_NODE_LEN - items.len()).min(8));
+            items.reserve_exact((MAX_ENTRIES_PER_NODE - items.len()).min(8));
         }
         items.insert(index, item);
         return None;
     }
-    let middle = if is_append { MAX_NODE_LEN } else { MAX_NODE_LEN / 2 };
+    let middle = if is_append { MAX_ENTRIES_PER_NODE } else { MAX_ENTRIES_PER_NODE / 2 };
     let mut right = items.split_off(middle);
     if index < middle {
         items.insert(index, item);
@@ -294,7 +295,7 @@ impl<T: ListItem> Subtree<T> {
         old
     }
 
-    /// Removes some, but not all, items and returns their totals.
+    /// Removes the items at `positions` and returns their totals. At least one item must remain in this subtree.
     fn remove(&mut self, positions: Range<usize>) -> Totals {
         let removed = match Arc::make_mut(&mut self.node) {
             Node::Leaf(items) => {
@@ -325,7 +326,7 @@ impl<T: ListItem> Subtree<T> {
             (start, left) = (0, left - count);
         }
         for right in (first_changed.max(1)..=index.min(children.len() - 1)).rev() {
-            if children[right - 1].node.len() + children[right].node.len() <= MAX_NODE_LEN * 3 / 4 {
+            if children[right - 1].node.len() + children[right].node.len() <= MAX_ENTRIES_PER_NODE * 3 / 4 {
                 let sibling = children.remove(right);
                 children[right - 1].append(sibling);
             }

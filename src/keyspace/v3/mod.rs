@@ -48,8 +48,8 @@ use crate::proto::{
 use auth::V3AuthState;
 use selection::header;
 
-/// Memory that one lease counts for in [`V3State::size_bytes`].
-const LEASE_BYTES: u64 = 96;
+/// Estimated memory use of one lease, for [`V3State::size_bytes`].
+const BYTES_PER_LEASE: u64 = 96;
 
 /// Limit on raised alarms. It is needed because a client can raise an alarm for any member id.
 const MAX_ALARMS: usize = 256;
@@ -68,18 +68,19 @@ pub struct V3State {
     alarms: BTreeSet<(u64, i32)>,
     max_history_bytes: u64,
     auth: Arc<V3AuthState>,
-    /// Views from just before each compaction, kept until the next [`V3Announcement`] takes them.
+    /// Copies of the keys and history from just before each compaction. They move into the next [`V3Announcement`].
     before_compactions: Vec<V3View>,
 }
 
-/// State that a node announces to its services after it has applied a log entry or installed a snapshot.
+/// State that is passed to the v3 services, such as Watch, after a log entry is applied or a snapshot is installed.
 #[derive(Clone, Debug)]
 pub struct V3Announcement {
     pub revision: i64,
     pub compact_revision: i64,
     pub auth: Arc<V3AuthState>,
-    /// The view from just before each compaction since the last announcement, so that up-to-date watchers miss no
-    /// events. Dropping these views frees the compacted history, which must not happen on Raft's thread.
+    /// One view for each compaction since the last announcement, taken just before that compaction. Watchers read from
+    /// these views the events that they would otherwise miss. Dropping these views frees the compacted history, which
+    /// must not happen on Raft's thread.
     pub before_compactions: Vec<V3View>,
 }
 
@@ -98,7 +99,7 @@ impl Default for V3State {
 }
 
 impl V3State {
-    /// Returns the revision of the last change of a key; 1 if there was none.
+    /// Returns the current revision of the v3 keyspace; 1 if no key was ever written.
     pub fn revision(&self) -> i64 {
         self.current.revision()
     }
@@ -108,7 +109,8 @@ impl V3State {
         self.current.compact_revision()
     }
 
-    /// Returns the keys for a [small read](V3View::is_small_range) under the state lock.
+    /// Borrows the current keys and history. The caller holds the state lock, so use this only for [small
+    /// reads](V3View::is_small_range).
     pub fn current(&self) -> &V3View {
         &self.current
     }
@@ -144,9 +146,10 @@ impl V3State {
         self.alarms.iter().any(|(_, raised)| *raised == i32::from(alarm))
     }
 
-    /// Returns the approximate memory of keys, history and leases. It is equal on all members, and the quota limits it.
+    /// Returns the approximate memory use of keys, history and leases, which is the size that the storage quota limits.
+    /// All members compute the same value.
     pub fn size_bytes(&self) -> u64 {
-        self.current.keys.totals().bytes + self.history_bytes() + self.leases.len() as u64 * LEASE_BYTES
+        self.current.keys.totals().bytes + self.history_bytes() + self.leases.len() as u64 * BYTES_PER_LEASE
     }
 
     pub fn history_bytes(&self) -> u64 {
@@ -158,7 +161,8 @@ impl V3State {
         self.leases.earliest().map(|(deadline, _)| deadline)
     }
 
-    /// Revokes leases that have expired at `clock`, until about `max_work` leases and keys are gone.
+    /// Revokes the leases that have expired at cluster time `clock`. Stops after removing about `max_work` leases and
+    /// keys in total.
     pub(super) fn expire_leases(&mut self, clock: i64, max_work: usize) {
         let mut work = 0;
         while work < max_work

@@ -1,8 +1,8 @@
 //! The v3 state as records of a snapshot or backup.
 //!
-//! The records replay the history, so that loading shares each entry between keys and history again. After `Head` come
-//! the users and roles, the leases, the keys that no change in the history touches, and then the changes. If a
-//! change replaces an entry from before the history, that entry precedes it as a `Key`.
+//! Loading the records replays the history, so that the current keys and the history share their entries in memory.
+//! After `Head` come the users and roles, the leases, the keys that no change in the history touches, and then the
+//! changes. If a change replaces an entry from before the history, that entry precedes it as a `Key`.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ pub enum V3Record {
         granted_ttl: i64,
         deadline: i64,
     },
-    /// An entry that was written before the history begins.
+    /// A key and value that were written before the oldest change in the history.
     Key(KeyEntry),
     Put {
         entry: KeyEntry,
@@ -119,18 +119,18 @@ impl V3RecordValidator {
 }
 
 impl V3State {
-    /// Whether the state differs from that of a cluster that never received a v3 write.
-    pub fn is_used(&self) -> bool {
+    /// Whether the v3 state differs from the empty state of a new cluster.
+    pub fn was_ever_written(&self) -> bool {
         (self.revision(), self.compact_revision(), self.last_lease_id) != (1, -1, 0)
             || !self.leases.is_empty()
             || !self.alarms.is_empty()
             || *self.auth != V3AuthState::default()
     }
 
-    /// Returns the state as records; none if it [is not used](Self::is_used). A backup gets no key for
-    /// signing tokens.
+    /// Returns the v3 state as records, or no records unless it [was ever written](Self::was_ever_written). If
+    /// `is_backup` is set, the token signing key is omitted.
     pub(in crate::keyspace) fn records(&self, is_backup: bool) -> impl Iterator<Item = V3Record> {
-        let head = self.is_used().then(|| V3Record::Head {
+        let head = self.was_ever_written().then(|| V3Record::Head {
             revision: self.revision(),
             compact_revision: self.compact_revision(),
             last_lease_id: self.last_lease_id,
@@ -160,7 +160,7 @@ impl V3State {
             .chain(changes)
     }
 
-    /// Loads the next record into a default state.
+    /// Loads the next record of a snapshot or backup. Loading must start from an empty `V3State`.
     pub(in crate::keyspace) fn load_record(&mut self, record: V3Record) -> Result<(), &'static str> {
         match record {
             V3Record::Head { revision, compact_revision, last_lease_id, alarms } => {
@@ -205,9 +205,9 @@ impl V3State {
 
     /// Replaces this state with one from a backup. Returns the discarded states for the caller to free.
     ///
-    /// If this state has had key changes, clients may know its revisions, which must not be reused. The new revision is
-    /// then higher than that of both states, and the history is dropped, so that every watcher must read the keys
-    /// again.
+    /// If any key was ever written to this state, clients may have seen its revisions, so those must not be reused. The
+    /// revision is then set above those of both states. The history is dropped too, which makes every watcher read the
+    /// keys again.
     pub(in crate::keyspace) fn replace_with_restored(&mut self, restored: Self) -> [Self; 2] {
         let mut next = restored.clone();
         if self.revision() > 1 {

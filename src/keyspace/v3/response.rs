@@ -10,7 +10,8 @@ use crate::proto::{
     LeaseRevokeResponse, PutResponse, RangeRequest, ResponseHeader, TxnResponse, TxnResult, V3Error,
 };
 
-/// The answer to the [`V3Request`](super::V3Request) of the same name. Its header holds only the revision.
+/// Response to a [`V3Request`](super::V3Request), with one variant per request type. Only the revision is set in the
+/// response header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum V3Response {
     Put(PutResponse),
@@ -19,7 +20,7 @@ pub enum V3Response {
     Compact(CompactionResponse),
     LeaseGrant(LeaseGrantResponse),
     LeaseRevoke(LeaseRevokeResponse),
-    /// Has a TTL of 0 if the lease does not exist.
+    /// The TTL in this response is 0 if the lease does not exist.
     LeaseKeepAlive(LeaseKeepAliveResponse),
     Alarm(AlarmResponse),
     Auth(ResponseHeader),
@@ -31,10 +32,11 @@ pub enum V3Response {
 #[derive(Clone, Debug)]
 pub struct UnfinishedResponse(Arc<(V3Response, Vec<MissingPart>)>);
 
-/// Keys that are missing from a response.
+/// Keys that were left out of a response, to be filled in later outside Raft's thread.
 #[derive(Debug)]
 pub(super) struct MissingPart {
-    /// Indexes of the operation in the transaction and its nested transactions; empty outside a transaction.
+    /// Position of the operation that returns these keys, as one index per level of transaction nesting. Empty if the
+    /// request is not a transaction.
     pub path: Vec<usize>,
     pub source: PartSource,
 }
@@ -58,7 +60,8 @@ impl V3Response {
         if parts.is_empty() { self } else { Self::Unfinished(UnfinishedResponse(Arc::new((self, parts)))) }
     }
 
-    /// Fails if [`Self::finish`] would build too large a result. It may sort ranges, so it must not run on Raft's thread.
+    /// Fails if [`Self::finish`] would build too large a result. This check may sort many keys, so it must not run on
+    /// Raft's thread.
     pub fn check_result_size(&self) -> Result<(), V3Error> {
         let Self::Unfinished(unfinished) = self else { return Ok(()) };
         let (_, parts) = &*unfinished.0;

@@ -12,7 +12,7 @@ pub(super) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }
 
-/// The keys that answer a range request. It shares them with the keyspace and is cheap to clone.
+/// The keys selected by a range request. They are shared with the keyspace, so cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct RangeSelection {
     entries: SharedList<KeyEntry>,
@@ -102,7 +102,7 @@ impl RangeSelection {
     }
 }
 
-/// Whether the answer is simply the beginning of the range.
+/// Whether `request` asks for ascending key order and has no filter, so that its keys need no sorting or filtering.
 pub(super) fn is_in_key_order_without_filter(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Key
         && request.sort_order() != SortOrder::Descend

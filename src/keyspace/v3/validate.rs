@@ -1,4 +1,4 @@
-//! Checks of a request that need no state. They follow etcd's, in etcd's order.
+//! Stateless validation of v3 requests. The checks and their order are the same as in etcd.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,11 @@ use crate::proto::{
     Code, PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, TxnOperation, TxnRequest, V3Error,
 };
 
-/// Limit on the nesting of transactions. It keeps a log entry well within the depth that prost decodes.
+/// Limit on the nesting of transactions. It is well below the recursion limit of prost, which must decode the log
+/// entry.
 const MAX_TXN_DEPTH: usize = 32;
 
-/// Checks a write before it is proposed. `max_txn_ops` is the setting of that name.
+/// Checks a write before it is proposed. `max_txn_ops` limits the number of operations in a transaction.
 pub fn validate_request(request: &V3Request, max_txn_ops: usize) -> Result<(), V3Error> {
     match request {
         V3Request::Put(put) => validate_put(put),

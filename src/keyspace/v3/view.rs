@@ -16,7 +16,7 @@ use crate::proto::{
     TxnResponse, TxnResult, V3Error,
 };
 
-/// Number of keys that a read may visit and still count as small.
+/// Maximum number of keys that a read may visit while it holds the state lock.
 pub(super) const MAX_SMALL_READ_KEYS: usize = 256;
 
 /// Number of history items after which [`V3View::events`] returns, even if none of them matched.
@@ -170,8 +170,8 @@ impl V3View {
         }
     }
 
-    /// Checks the revision of a range inside a transaction. As in etcd, a negative revision fails there if it is below
-    /// the compact revision.
+    /// Checks the revision of a range inside a transaction. As in etcd, and unlike outside a transaction, even a
+    /// negative revision is rejected if it is below the compact revision.
     pub(super) fn check_revision_in_txn(&self, revision: i64) -> Result<(), V3Error> {
         if revision < self.compact_revision.min(0) {
             return Err(V3Error::Compacted);
@@ -213,7 +213,7 @@ impl V3View {
         self.history.range(self.history_position(revision)..self.history.len())
     }
 
-    /// Returns the first revision whose changes are in the history, or the next revision if it is empty.
+    /// Returns the oldest revision in the history, or the current revision plus one if the history is empty.
     pub(super) fn first_history_revision(&self) -> i64 {
         self.history.first().map_or(self.revision + 1, Change::revision)
     }

@@ -15,14 +15,15 @@ use crate::proto::{
     TxnOperation, TxnRequest, TxnResponse, TxnResult, V3Error,
 };
 
-/// Limit on the keys that the conditions of one writing transaction cover. They are evaluated on Raft's thread.
+/// Maximum number of keys that the conditions of one write transaction may compare. The limit exists because the
+/// comparisons run on Raft's thread.
 pub(super) const MAX_COMPARED_KEYS: usize = 1_000_000;
 
 /// Minimum number of keys for which a delete is stored in the history as one `DeleteMany` item.
 const MIN_KEYS_FOR_DELETE_MANY: usize = 32;
 
-/// The operations that a transaction runs, given the state before it. As in etcd, the conditions of nested transactions
-/// do not see earlier writes of the same request.
+/// The operations that a transaction will run, chosen by evaluating all its conditions before the first write. As in
+/// etcd, the conditions of nested transactions do not see earlier writes of the same request.
 struct TxnPlan<'a> {
     succeeded: bool,
     steps: Vec<TxnStep<'a>>,
@@ -160,7 +161,8 @@ impl V3State {
         PutResponse { header: header(revision), prev_kv }
     }
 
-    /// Stores `entry` as the current version of its key, which is at `positions`. Returns the replaced entry.
+    /// Stores `entry` as the current version of its key. `positions` locates the key in the sorted key list, and is
+    /// empty for a new key. Returns the replaced entry.
     pub(super) fn store_entry(
         &mut self,
         positions: std::ops::Range<usize>,

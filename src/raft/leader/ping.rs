@@ -60,7 +60,7 @@ pub async fn run(node: Arc<RaftNode>) {
         // now belong to other nodes.
         let me = node.identity.member;
         let others = members.iter().filter(|(id, _)| **id != me && members.contains_key(&me));
-        let pinging = join_all(others.map(|(id, peer)| keep_pinging(&node, *id, peer)));
+        let pinging = join_all(others.map(|(id, peer)| ping_periodically(&node, *id, peer)));
         let members_changed = async {
             while node.members() == members {
                 node.peers.round_trips().set_members(&members.keys().copied().collect(), node.voters());
@@ -76,7 +76,7 @@ pub async fn run(node: Arc<RaftNode>) {
     }
 }
 
-async fn keep_pinging(node: &RaftNode, id: u64, peer: &Peer) {
+async fn ping_periodically(node: &RaftNode, id: u64, peer: &Peer) {
     let mut state = node.ping_result(id).map(|result| classify_link(result, None, node.election_timeout));
     loop {
         let error = ping_and_record(node, id, peer).await;

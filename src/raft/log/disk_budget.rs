@@ -105,7 +105,7 @@ impl DiskBudget {
             segment,
         } = *usage;
         let snapshot = live_data + self.max_history_bytes();
-        // Reserve space for the existing snapshots plus the next one, and never for fewer than two snapshots.
+        // Reserve space for the existing snapshots plus the next one, and for at least two snapshots.
         let reserved = (complete_snapshots + partial_snapshots.max(snapshot)).max(2 * snapshot);
         // Allow for the preallocated segment and for writes that arrive before the limit takes effect.
         let margin = segment + self.fixed_bytes / 16;

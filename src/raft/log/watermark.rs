@@ -13,8 +13,8 @@ use super::filesystem::{Filesystem, SharedLogFile};
 
 const FILE_NAME: &str = "watermark";
 
-/// Size of one slot. The watermark file has two slots, which take turns storing the number of the last flushed record.
-/// Each slot fills one disk sector, so it is written atomically.
+/// Size of one slot. The watermark file has two slots, and the number of the last flushed record is written to them
+/// alternately. Each slot fills one disk sector, so it is written atomically.
 pub(super) const SLOT_BYTES: usize = 512;
 
 /// Format version of the watermark file. Each of the file's two slots holds a CRC-32, this version and the number of the
@@ -46,7 +46,7 @@ impl FlushWatermark {
         let mut slots = [0, 1].map(|slot| read_slot(&file, slot));
         if is_new_log && slots.iter().flatten().all(|record| *record == 0) {
             // Rewrite even valid slots: an earlier start may have crashed before syncing them.
-            initialize(fs, &file)?;
+            write_initial_slots(fs, &file)?;
             slots = [Some(0), Some(0)];
         }
         let (record, next_slot) = match slots {
@@ -87,7 +87,7 @@ impl FlushWatermark {
 }
 
 /// Writes and syncs a new watermark file at its full size, so that later updates need no additional disk space.
-fn initialize(fs: &dyn Filesystem, file: &SharedLogFile) -> io::Result<()> {
+fn write_initial_slots(fs: &dyn Filesystem, file: &SharedLogFile) -> io::Result<()> {
     file.write_all_at(&[encode_slot(0), encode_slot(0)].concat(), 0)?;
     file.sync_all()?;
     fs.sync_dir("")

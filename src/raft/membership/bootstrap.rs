@@ -112,8 +112,8 @@ pub async fn join_or_bootstrap(
     let data_dir_id = storage.data_dir_id;
     let accepted_proposal = join_record::accepted_proposal(&storage.metadata)?;
     let batch_id = BatchId { node: me, start_epoch: storage.start_epoch, seq: 1 };
-    // `batch_id` uses up the current start epoch, the number that identifies this start of the node. Allocate a higher
-    // epoch, so that later batches are not mistaken for duplicates.
+    // `batch_id` has the current start epoch, and the node's later batches restart their sequence numbers. Allocate a
+    // higher epoch for them, so that they are not mistaken for duplicates.
     storage.start_epoch = storage.metadata.next_start_epoch(batch_id.start_epoch)?;
     let identity = PeerIdentity {
         cluster: config.identity.cluster,

@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A learner is promoted to voter once it is at most this many entries behind the leader. Entries that are still in
-/// transit to the learner do not count.
+/// transit to the learner do not count as lag.
 const MAX_NEW_VOTER_LAG_ENTRIES: u64 = 200;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -18,8 +18,8 @@ use crate::raft::peer::wire::PeerRequest;
 /// node that is not isolated stops only if a majority reports this.
 const ELECTION_TIMEOUTS_UNTIL_ISOLATED: u32 = 20;
 
-/// Asks the peers whether they still accept this node whenever it loses contact with the cluster. Runs until Raft stops
-/// or the cluster rejects this node.
+/// Whenever this node loses contact with the cluster, asks the peers whether they still accept it. Runs until Raft
+/// stops or the cluster rejects this node.
 pub async fn run(node: Arc<RaftNode>) {
     let mut metrics = node.raft().server_metrics();
     let mut isolated_since: Option<Instant> = None;
@@ -32,7 +32,7 @@ pub async fn run(node: Arc<RaftNode>) {
         if !members.is_empty() {
             node.peers.update_members(&members);
         }
-        // A leader that was removed while unreachable still acts as leader, so on a leader check the quorum.
+        // A leader that was removed while unreachable still acts as leader, so a leader must check its quorum.
         let has_leader_contact = node.statistics().leader_contact_age()
             < HOUSEKEEPING_INTERVAL.max(node.timeouts().member_loss_timeout());
         let has_contact = if node.is_leader() { node.healthy_leader().is_some() } else { has_leader_contact };

@@ -74,7 +74,7 @@ struct TemporaryDirectory(PathBuf);
 impl Drop for TemporaryDirectory {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            tracing::warn!(path = %self.0.display(), %error, "cannot remove a temporary directory");
+            tracing::warn!(path = %self.0.display(), %error, "cannot remove a temporary copy of the metadata database");
         }
     }
 }

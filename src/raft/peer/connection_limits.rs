@@ -10,24 +10,24 @@ use super::snapshot_receiver::IncomingTransfers;
 use crate::repeats::LogThrottle;
 
 /// Limit on connections from one IP address that have not identified as a member.
-const MAX_ANONYMOUS_PER_ADDRESS: usize = 32;
+const MAX_ANONYMOUS_CONNECTIONS_PER_IP: usize = 32;
 const MAX_ANONYMOUS_CONNECTIONS: usize = 128;
 
 /// Maximum number of connections from one member. A member needs three: for control messages, log entries and snapshots.
 /// The rest allows for broken connections that have not timed out yet.
 const MAX_CONNECTIONS_PER_MEMBER: usize = 16;
 
-const MAX_MEMBER_CONNECTIONS: usize = 192;
+const MAX_TOTAL_MEMBER_CONNECTIONS: usize = 192;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum PeerLimitError {
-    #[error("reached the limit of {MAX_ANONYMOUS_PER_ADDRESS} anonymous connections per address")]
+    #[error("reached the limit of {MAX_ANONYMOUS_CONNECTIONS_PER_IP} anonymous connections per address")]
     Address,
     #[error("reached the limit of {MAX_ANONYMOUS_CONNECTIONS} anonymous connections")]
     Unknown,
     #[error("reached the limit of {MAX_CONNECTIONS_PER_MEMBER} connections per member")]
     Member,
-    #[error("reached the limit of {MAX_MEMBER_CONNECTIONS} member connections")]
+    #[error("reached the limit of {MAX_TOTAL_MEMBER_CONNECTIONS} member connections")]
     All,
 }
 
@@ -70,7 +70,7 @@ impl PeerConnections {
         if counts.anonymous.values().sum::<usize>() >= MAX_ANONYMOUS_CONNECTIONS {
             return Err(PeerLimitError::Unknown);
         }
-        if counts.anonymous.get(&from).is_some_and(|count| *count >= MAX_ANONYMOUS_PER_ADDRESS) {
+        if counts.anonymous.get(&from).is_some_and(|count| *count >= MAX_ANONYMOUS_CONNECTIONS_PER_IP) {
             return Err(PeerLimitError::Address);
         }
         *counts.anonymous.entry(from).or_default() += 1;
@@ -89,7 +89,7 @@ impl PeerPermit {
     /// caller must close the connection.
     pub fn assign_to_member(&mut self, member: u64) -> Result<(), PeerLimitError> {
         let mut counts = self.counts.lock().expect("peer connection counts lock poisoned");
-        if counts.members.values().sum::<usize>() >= MAX_MEMBER_CONNECTIONS {
+        if counts.members.values().sum::<usize>() >= MAX_TOTAL_MEMBER_CONNECTIONS {
             return Err(PeerLimitError::All);
         }
         if counts.members.get(&member).is_some_and(|count| *count >= MAX_CONNECTIONS_PER_MEMBER) {
@@ -140,7 +140,7 @@ mod tests {
     fn anonymous_connections_are_limited_per_address() {
         let callers = PeerConnections::default();
         let mut permits: Vec<PeerPermit> =
-            (0..MAX_ANONYMOUS_PER_ADDRESS).map(|_| callers.acquire(address(1)).unwrap()).collect();
+            (0..MAX_ANONYMOUS_CONNECTIONS_PER_IP).map(|_| callers.acquire(address(1)).unwrap()).collect();
         assert_eq!(callers.acquire(address(1)).unwrap_err(), PeerLimitError::Address);
         permits.push(callers.acquire(address(2)).unwrap());
         permits.remove(0);
@@ -168,7 +168,7 @@ mod tests {
         more.assign_to_member(8).unwrap();
         assert_eq!(callers.counts.lock().unwrap().members, BTreeMap::from([(7, 16), (8, 1)]));
         assert!(callers.counts.lock().unwrap().anonymous.is_empty());
-        for id in 100..100 + (MAX_MEMBER_CONNECTIONS - known.len() - 1) as u64 {
+        for id in 100..100 + (MAX_TOTAL_MEMBER_CONNECTIONS - known.len() - 1) as u64 {
             let mut permit = permit(0).unwrap();
             permit.assign_to_member(id).unwrap();
             known.push(permit);

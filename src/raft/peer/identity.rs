@@ -96,7 +96,7 @@ impl PeerIdentity {
             return Err(RejectionReason::OtherFolder);
         }
         // The peer's data directory is outdated if it lacks a start epoch that this member has seen. Check both known
-        // epochs, not just the higher one: that one may belong to the peer's current start and hide the missing epoch.
+        // epochs, because the higher one may be the peer's current epoch, which always passes.
         if let Some(forgotten) = known
             .start_epochs
             .iter()

@@ -10,7 +10,7 @@ use std::time::Duration;
 pub const MIN_RTT_FOR_PIPELINING: Duration = Duration::from_millis(5);
 
 /// Number of recent pings used to compute a member's median round-trip time.
-const MAX_SAMPLES: usize = 5;
+const MAX_RTT_SAMPLES: usize = 5;
 
 /// Round-trip time of a successful ping, or the error kind of a failed one.
 pub type PingResult = Result<Duration, ErrorKind>;
@@ -48,7 +48,7 @@ impl RoundTripTimes {
         history.latest_error = result.err();
         let Ok(round_trip) = result else { return };
         history.samples.push_front(round_trip);
-        history.samples.truncate(MAX_SAMPLES);
+        history.samples.truncate(MAX_RTT_SAMPLES);
         let mut sorted = Vec::from(history.samples.clone());
         sorted.sort_unstable();
         history.median = sorted[(sorted.len() - 1) / 2];

@@ -149,8 +149,8 @@ async fn read_handshake_request(source: &mut PeerFrameReader) -> io::Result<Opti
     wire::decode::<HandshakeRequest>(frame?)?.1.map(Some).map_err(io::Error::other)
 }
 
-/// Handles a connection with a revoked certificate. If the peer was removed from the cluster, it is told so and stops
-/// retrying. Any other peer gets no response.
+/// Handles a connection with a revoked certificate. A peer that was removed from the cluster gets a rejection, so that
+/// it stops retrying. Any other peer gets no response.
 async fn notify_if_removed(node: &RaftNode, stream: MaybeTlsStream) -> io::Result<()> {
     let (read, write) = stream.into_split();
     let hello = read_handshake_request(&mut FramedRead::new(read, wire::handshake_codec())).await?;

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Idle time before keepalive probes start. Probes unanswered for [`TCP_USER_TIMEOUT`] close the connection.
-const KEEP_ALIVE_IDLE: Duration = Duration::from_secs(10);
+const KEEP_ALIVE_IDLE_TIME: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sets `TCP_NODELAY`, keepalive and a user timeout. Without the timeout, TCP's retransmission backoff would delay
@@ -22,7 +22,7 @@ pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     let limit = u32::try_from(TCP_USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
     setsockopt(stream, sockopt::TcpUserTimeout, &limit)?;
     setsockopt(stream, sockopt::KeepAlive, &true)?;
-    setsockopt(stream, sockopt::TcpKeepIdle, &seconds(KEEP_ALIVE_IDLE))?;
+    setsockopt(stream, sockopt::TcpKeepIdle, &seconds(KEEP_ALIVE_IDLE_TIME))?;
     setsockopt(stream, sockopt::TcpKeepInterval, &seconds(KEEP_ALIVE_INTERVAL))?;
     Ok(())
 }

@@ -2,11 +2,11 @@
 
 use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
 use crate::format::{self, FileHeader, MIN_VERSION};
-use crate::fuzzing::pieces;
+use crate::fuzzing::split_into_chunks;
 use crate::keyspace::backup::frame::FrameHeader;
 use crate::keyspace::{Command, HistoryLimits, Keyspace};
 
-use super::snapshot::read_all;
+use super::snapshot::decode_snapshot;
 
 /// History limits large enough for any input.
 const HISTORY_LIMITS: HistoryLimits = HistoryLimits { events: 1000, bytes: 1 << 20 };
@@ -14,8 +14,8 @@ const HISTORY_LIMITS: HistoryLimits = HistoryLimits { events: 1000, bytes: 1 << 
 /// Fuzzes snapshot loading. If `input` starts like a snapshot file, it is loaded as is. Otherwise it is split into a
 /// header and records, which are given valid checksums.
 pub fn snapshot(input: &[u8]) {
-    let made = if input.starts_with(b"muster") { input.to_vec() } else { build_snapshot(pieces(input)) };
-    let Ok((meta, mut keyspace)) = read_all(&mut made.as_slice(), HISTORY_LIMITS) else { return };
+    let made = if input.starts_with(b"muster") { input.to_vec() } else { build_snapshot(split_into_chunks(input)) };
+    let Ok((meta, mut keyspace)) = decode_snapshot(&mut made.as_slice(), HISTORY_LIMITS) else { return };
     let written = format::encode(&meta).expect("encode the decoded value");
     assert_eq!(
         format::decode::<super::snapshot::SnapshotHeader>(&written).expect("decode the encoded value"),

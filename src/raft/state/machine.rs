@@ -225,7 +225,7 @@ impl StateMachine {
         let mut replica = self.write();
         let before = replica.keyspace.auth().clone();
         let members = replica.keyspace.member_list().version();
-        // Skip batches of removed members: no client waits for them, and their deduplication state is gone.
+        // Skip batches from removed members: no client waits for them, and duplicates can no longer be detected.
         let removed = replica.keyspace.member_list().is_removed(proposal.batch_id.node);
         let mut results = Vec::new();
         let mut replaced_after = None;

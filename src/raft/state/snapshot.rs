@@ -115,7 +115,7 @@ pub fn rename_durably(part: &Path, path: &Path) -> io::Result<()> {
 pub fn load(path: &Path, history: impl Into<HistoryLimits>) -> io::Result<(SnapshotHeader, Keyspace)> {
     let add_path = |e| error_with_path(path, e);
     let mut input = BufReader::new(File::open(path).map_err(add_path)?);
-    read_all(&mut input, history.into()).map_err(add_path)
+    decode_snapshot(&mut input, history.into()).map_err(add_path)
 }
 
 pub fn read_header(path: &Path) -> io::Result<SnapshotHeader> {
@@ -152,7 +152,7 @@ fn decode_header(input: &mut impl BufRead) -> io::Result<SnapshotHeader> {
     }
 }
 
-pub(super) fn read_all(
+pub(super) fn decode_snapshot(
     input: &mut impl BufRead,
     history: HistoryLimits,
 ) -> io::Result<(SnapshotHeader, Keyspace)> {
@@ -251,7 +251,7 @@ impl Drop for TransferGuard {
         let directory = self.snapshot_dir.clone();
         background::run_detached(move || {
             if let Err(error) = directory.remove_old_snapshots() {
-                tracing::warn!(%error, "cannot remove an old snapshot");
+                tracing::warn!(%error, "cannot remove an old snapshot; it keeps using disk space");
             }
         });
     }

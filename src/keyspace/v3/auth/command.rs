@@ -14,9 +14,9 @@ use crate::keyspace::auth::PasswordHash;
 pub enum V3Principal {
     #[default]
     Anonymous,
-    /// Has the rights of the v3 user of this name, or none if there is no such user.
+    /// A client with the rights of the named v3 user. It has no rights if that user does not exist.
     User(String),
-    /// A member acting on its own, or a v2 user with the root role.
+    /// A sender with all rights: a store member that issues the request itself, or a v2 user with the root role.
     Unrestricted,
 }
 

@@ -24,7 +24,7 @@ pub enum UserSource {
     V3 = 3,
 }
 
-/// A logged-in user, tied to the password that was valid at login.
+/// A logged-in user and the password hash at the time of login. A password change invalidates the login.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
     pub source: UserSource,
@@ -40,7 +40,7 @@ pub enum ClientIdentity {
     Anonymous,
     /// Common name of a client certificate. It stands for the user of that name in both APIs.
     Certificate(String),
-    /// Proven by a password or token.
+    /// A user who authenticated with a password or token.
     Account(Account),
 }
 
@@ -69,12 +69,13 @@ impl AuthStates {
         Some(Account { source, name: name.into(), hash, password_revision })
     }
 
-    /// Returns the users called `name`, in the order in which a password is tried.
+    /// Returns the v2 user and then the v3 user called `name`, if they exist. A login tries them in this order.
     pub fn accounts(&self, name: &str) -> impl Iterator<Item = Account> {
         [UserSource::V2, UserSource::V3].map(|source| self.account(source, name)).into_iter().flatten()
     }
 
-    /// Returns the principal for a request of `identity`, made for the user `on_behalf_of` if that is given.
+    /// Returns the principal whose rights apply to a request from `identity`. A cluster administrator can set
+    /// `on_behalf_of` to act as another user.
     ///
     /// # Errors
     /// `InvalidAuthToken` if the account has changed its password or no longer exists. `PermissionDenied` if a client

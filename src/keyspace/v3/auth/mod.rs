@@ -105,7 +105,7 @@ impl V3AuthState {
             C::AddUser { name, .. } if name.is_empty() => return Err(V3Error::UserEmpty),
             C::AddUser { name, .. } if self.users.contains_key(name) => return Err(V3Error::UserExists),
             C::AddUser { name, hash } => {
-                self.check_room_for(command)?;
+                self.check_size_limit(command)?;
                 let user =
                     V3User { hash: hash.clone(), roles: BTreeSet::new(), password_revision: next_revision };
                 self.users.insert(name.clone(), user);
@@ -127,7 +127,7 @@ impl V3AuthState {
                 if role != ROOT && !self.roles.contains_key(role) {
                     return Err(V3Error::RoleNotFound);
                 }
-                self.check_room_for(command)?;
+                self.check_size_limit(command)?;
                 self.user_mut(user)?.roles.insert(role.clone());
             }
             C::RevokeRole { user, role } if self.enabled && user == ROOT && role == ROOT => {
@@ -139,12 +139,12 @@ impl V3AuthState {
             C::AddRole { name } if name.is_empty() => return Err(V3Error::RoleEmpty),
             C::AddRole { name } if self.roles.contains_key(name) => return Err(V3Error::RoleExists),
             C::AddRole { name } => {
-                self.check_room_for(command)?;
+                self.check_size_limit(command)?;
                 self.roles.insert(name.clone(), Arc::default());
             }
             C::DeleteRole { name } => self.delete_role(name)?,
             C::GrantPermission { role, permission } => {
-                self.check_room_for(command)?;
+                self.check_size_limit(command)?;
                 self.grant_permission(role, permission)?;
             }
             C::RevokePermission { role, key, range_end } => self.revoke_permission(role, key, range_end)?,
@@ -205,7 +205,7 @@ impl V3AuthState {
         users.chain(roles).map(|bytes| bytes + RECORD_OVERHEAD_BYTES).sum()
     }
 
-    fn check_room_for(&self, command: &V3AuthCommand) -> Result<(), V3Error> {
+    fn check_size_limit(&self, command: &V3AuthCommand) -> Result<(), V3Error> {
         if self.approx_bytes() + command.approx_bytes() <= MAX_AUTH_BYTES {
             return Ok(());
         }

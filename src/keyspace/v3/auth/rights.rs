@@ -7,7 +7,7 @@ use crate::keyspace::v3::command::V3Request;
 use crate::keyspace::v3::lease::LeaseTable;
 use crate::proto::{DeleteRangeRequest, PutRequest, TxnOperation, TxnRequest, V3Error};
 
-/// Rights of one principal under one version of the users and roles.
+/// What a client may do in the v3 API, according to the users and roles at the time of the check.
 #[derive(Clone, Copy, Debug)]
 pub enum V3Rights<'a> {
     All,
@@ -19,7 +19,7 @@ pub enum V3Rights<'a> {
 }
 
 impl V3AuthState {
-    /// Returns the rights of `principal`. They are limited if auth is enabled for either API.
+    /// Returns the rights of `principal`. The rights are unlimited unless auth is enabled for the v2 or the v3 API.
     pub fn rights(&self, principal: &V3Principal, is_v2_auth_enabled: bool) -> V3Rights<'_> {
         match principal {
             _ if !self.enabled && !is_v2_auth_enabled => V3Rights::All,

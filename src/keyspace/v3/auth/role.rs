@@ -1,4 +1,4 @@
-//! Roles: lists of permissions on key ranges, and the merged ranges that checks search.
+//! v3 roles. A role is a list of permissions on key ranges; the ranges are merged to speed up access checks.
 
 use serde::{Deserialize, Serialize};
 
@@ -135,7 +135,8 @@ pub(super) fn covers_keys<'a, 'k>(
     true
 }
 
-/// Returns whether `roles` together allow `access` to every key of a range. An empty range counts as its first key.
+/// Returns whether `roles` together allow `access` to every key of a range. If the range is empty, only `key` is
+/// checked.
 pub(super) fn covers<'a>(
     roles: impl Iterator<Item = &'a V3Role> + Clone,
     access: RangeAccess,

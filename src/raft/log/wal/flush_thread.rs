@@ -61,7 +61,7 @@ impl FlushThread {
     /// Starts the thread, which exits when the returned sender is dropped.
     pub fn start(self) -> io::Result<mpsc::Sender<WriteJob>> {
         let (jobs, queue) = mpsc::channel();
-        let run = if faults::acknowledges_early() { Self::run_with_early_acks } else { Self::run };
+        let run = if faults::should_ack_before_flush() { Self::run_with_early_acks } else { Self::run };
         crate::raft::tasks::spawn_essential_thread("log-flush", move || run(self, &queue))?;
         Ok(jobs)
     }
@@ -180,7 +180,7 @@ impl FlushThread {
                 }
             }
             let file = self.files.lock().expect("open segments lock poisoned").remove(number);
-            // Only open segments count toward the disk usage. Leftovers from an earlier start were never counted.
+            // Subtract only open segments from the disk usage. Files left by an earlier start were never added to it.
             if let Some(length) = file.and_then(|file| file.length().ok()) {
                 self.disk_limit.subtract(length);
             }

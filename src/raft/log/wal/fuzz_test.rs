@@ -10,7 +10,7 @@ use super::flush_thread::WriteJob;
 use super::record::{self, RecordInfo, RecordKind};
 use super::recover::{EntryLocation, RecoveredLog, encode_segment_start, recover};
 use super::{PendingRecords, WalState};
-use crate::fuzzing::{number, pieces};
+use crate::fuzzing::{split_into_chunks, split_off_u64};
 use crate::raft::log::filesystem::{Filesystem, LogFile, SharedLogFile};
 
 /// Segment size in bytes, small enough that inputs span several segments.
@@ -49,7 +49,7 @@ impl Contents {
 /// Checks that recovery yields a prefix of the written log. The first chunk of `input` describes the corruption, the
 /// others the writes.
 fn recover_corrupted(input: &[u8]) {
-    let mut pieces = pieces(input);
+    let mut pieces = split_into_chunks(input);
     let damage = pieces.next().unwrap_or_default();
     let (jobs, queue) = mpsc::channel();
     let log = recover(&Disk::default(), &[]).expect("recover an empty log");
@@ -119,7 +119,7 @@ fn recover_forged(input: &[u8]) {
     let mut disk = Disk::default();
     let mut counted = 1;
     let mut bytes = Vec::new();
-    for piece in pieces(input).chain([&[][..]]) {
+    for piece in split_into_chunks(input).chain([&[][..]]) {
         let Some((kind, rest)) = piece.split_first() else {
             bytes.resize(bytes.len().next_multiple_of(8) + usize::from(bytes.len() % 2 == 0) * 64, 0);
             let size = bytes.len() as u64;
@@ -140,8 +140,8 @@ fn recover_forged(input: &[u8]) {
         ];
         let kind =
             if bytes.is_empty() { RecordKind::SegmentStart } else { kinds[usize::from(*kind) % kinds.len()] };
-        let (index, rest) = number(rest);
-        let (durable, payload) = number(rest);
+        let (index, rest) = split_off_u64(rest);
+        let (durable, payload) = split_off_u64(rest);
         let begin = encode_segment_start(0, Some(payload), None);
         let payload = if bytes.is_empty() { &begin } else { payload };
         let info =

@@ -7,7 +7,7 @@ pub const HEADER_BYTES: usize = 56;
 
 pub const TRAILER_BYTES: usize = 16;
 
-const MAGIC: u32 = 0x4c57_534d;
+const HEADER_MAGIC: u32 = 0x4c57_534d;
 const TRAILER_MAGIC: u32 = 0x544c_534d;
 
 /// Record alignment in bytes.
@@ -75,7 +75,7 @@ impl RecordHeader {
     fn parse(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..HEADER_BYTES)?;
         let (body, checksum) = bytes.split_at(HEADER_BYTES - 4);
-        if u32_at(bytes, 0) != MAGIC || crc32fast::hash(body) != u32_at(checksum, 0) {
+        if u32_at(bytes, 0) != HEADER_MAGIC || crc32fast::hash(body) != u32_at(checksum, 0) {
             return None;
         }
         Some(Self {
@@ -117,7 +117,7 @@ pub fn write(out: &mut Vec<u8>, info: RecordInfo, payload: &[u8]) {
     let start = out.len();
     // The request size limit keeps entries, the largest payloads, far below 4 GiB.
     let length = u32::try_from(payload.len()).expect("entries are bounded");
-    out.extend_from_slice(&MAGIC.to_le_bytes());
+    out.extend_from_slice(&HEADER_MAGIC.to_le_bytes());
     out.extend_from_slice(&info.kind.code().to_le_bytes());
     for number in [info.index, info.number, info.last_durable_record, info.committed] {
         out.extend_from_slice(&number.to_le_bytes());
