@@ -27,7 +27,7 @@ pub struct UnitMove {
     pub generation: u64,
 }
 
-/// Parses a machine's assignment records. `managed` are the units whose files the agent has installed.
+/// Parses a machine's assignment records. `managed` lists the units whose files the agent has installed.
 pub fn parse_assignments(assignments: &DirectoryTree, managed: &BTreeSet<UnitName>) -> MachineAssignments {
     let mut desired = MachineAssignments::default();
     let mut mentioned = BTreeSet::new();

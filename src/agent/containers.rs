@@ -16,7 +16,7 @@ use super::files::AgentFiles;
 const MAX_PULL_ERROR_CHARS: usize = 400;
 
 /// Returns the service for a Quadlet text, or `None` if the text is an ordinary unit file.
-pub(super) async fn convert(unit: &UnitName, text: &str) -> Result<Option<ContainerService>, GeneratorError> {
+pub(super) async fn convert_quadlet(unit: &UnitName, text: &str) -> Result<Option<ContainerService>, GeneratorError> {
     let Ok(Some(files)) = QuadletFiles::parse(text) else { return Ok(None) };
     // Validate again: a client other than `muster` may have stored the text, and its file names become local paths.
     quadlet::check(unit, text).map_err(GeneratorError::Rejected)?;
@@ -29,8 +29,7 @@ pub(super) async fn convert(unit: &UnitName, text: &str) -> Result<Option<Contai
 /// cannot run podman, and only systemd can provide the container's credentials. If `cancel` fires, stops the pull and
 /// returns `Ok`.
 ///
-/// # Errors
-/// Returns the message for the unit's state.
+/// The pull failed. The error is the message to publish in the unit's state.
 pub(super) async fn pull_images(
     systemd: &Systemd,
     files: &AgentFiles,

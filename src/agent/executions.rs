@@ -151,7 +151,7 @@ impl RunExecution {
         // machine.
         let Some(RunProgress { run, .. }) = self.read_progress().await.filter(|it| it.has_work_for(&self.me))
         else {
-            // Delay the return, because a new task is spawned at once while the assignment exists.
+            // Sleep to avoid a busy loop: while the assignment exists, a new task is spawned as soon as this one ends.
             sleep(RETRY_DELAY).await;
             return;
         };
@@ -164,9 +164,9 @@ impl RunExecution {
             ExecutionClaim::Start(execution, index) => (execution, index, true),
             ExecutionClaim::Resume(execution, index) => (execution, index, false),
         };
-        // Read the run again, because it may have been stopped or may have failed before the claim was written. The
-        // store cannot make that write conditional on other keys. If the run is stopped after this read, the claim is
-        // already visible, so the stop includes this machine.
+        // Check again that the command may start: it may have been stopped, or have failed elsewhere, just before this
+        // machine claimed it. The store cannot check that as part of the claim's write. A stop that comes after this
+        // read sees the claim, and therefore also stops the command here.
         if is_new_claim && !self.read_progress().await.is_some_and(|progress| progress.may_start(&self.me)) {
             return self.withdraw_claim(index).await;
         }
@@ -182,7 +182,7 @@ impl RunExecution {
             }
             Ok(()) => tokio::select! {
                 outcome = self.wait_for_exit(&bus) => outcome,
-                // A stop request is final.
+                // Record the command as stopped without waiting for its exit status.
                 Ok(_) = stop.wait_for(|stop| *stop) => ExecutionOutcome::Stopped,
             },
         };
@@ -274,7 +274,7 @@ impl RunExecution {
                             let text = response.node.value.unwrap_or_default();
                             return match serde_json::from_str::<ExecutionRecord>(&text) {
                                 Ok(found) if found.is_finished() => ExecutionClaim::Finished,
-                                // The response to an earlier attempt was lost.
+                                // This task's earlier write created the record, but the response was lost.
                                 Ok(found) if may_have_claimed && found.agent_instance == self.claimant_id => {
                                     ExecutionClaim::Start(found, index)
                                 }

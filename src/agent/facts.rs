@@ -151,10 +151,10 @@ impl PodmanProbe {
     /// Returns podman's version. Returns `None` if the Quadlet generator is not installed, and `unknown` if it does not
     /// print a version in time.
     pub async fn version(&mut self) -> Option<String> {
-        self.version_in(&GENERATOR_DIRECTORIES).await
+        self.version_from_generator_dirs(&GENERATOR_DIRECTORIES).await
     }
 
-    async fn version_in(&mut self, directories: &[impl AsRef<Path>]) -> Option<String> {
+    async fn version_from_generator_dirs(&mut self, directories: &[impl AsRef<Path>]) -> Option<String> {
         let generator = find_quadlet_generator(directories)?;
         if self.cached.as_ref().is_none_or(|(cached, _)| *cached != generator) {
             let version = read_generator_version(&generator.path).await.unwrap_or_else(|| {
@@ -310,15 +310,15 @@ mod tests {
         let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let [high, low] = [0, 1].map(|index| directories[index].path().join(QUADLET_GENERATOR_NAME));
         let mut probe = PodmanProbe::default();
-        assert_eq!(probe.version_in(&directories).await, None);
+        assert_eq!(probe.version_from_generator_dirs(&directories).await, None);
         std::os::unix::fs::symlink("/bin/false", &low).unwrap();
-        assert_eq!(probe.version_in(&directories).await.as_deref(), Some("unknown"));
+        assert_eq!(probe.version_from_generator_dirs(&directories).await.as_deref(), Some("unknown"));
         // echo prints its argument, which stands in for a version.
         std::os::unix::fs::symlink("/bin/echo", &high).unwrap();
-        assert_eq!(probe.version_in(&directories).await.as_deref(), Some("-version"));
+        assert_eq!(probe.version_from_generator_dirs(&directories).await.as_deref(), Some("-version"));
         std::fs::remove_file(&high).unwrap();
         std::os::unix::fs::symlink("/dev/null", &high).unwrap();
-        assert_eq!(probe.version_in(&directories).await, None, "the generator is masked");
+        assert_eq!(probe.version_from_generator_dirs(&directories).await, None, "the generator is masked");
     }
 
     #[tokio::test]

@@ -181,7 +181,7 @@ impl AgentFiles {
         std::fs::read_to_string(self.unit_path(unit)).is_ok_and(|text| unitfile::hash(&text) != hash)
     }
 
-    /// Returns the text from which the unit was installed: the Quadlet for a container, and otherwise the unit file.
+    /// Returns the unit's source text: the original Quadlet file for a container, otherwise the installed unit file.
     pub fn read_source(&self, unit: &UnitName) -> std::io::Result<String> {
         match self.read_quadlet_origin(unit) {
             Some(origin) => Ok(origin.source),
@@ -270,8 +270,8 @@ impl AgentFiles {
             text.push_str(&trigger::initial_timer_directives(&source()?));
         }
         if stop_within.is_some() {
-            // Add the check that asks the store before every start, even a start by a timer or an operator. If the unit
-            // file cannot be parsed, the check is still added and runs inside the unit's sandbox.
+            // Add an `ExecCondition=` that asks the store for permission before every start, even one by a timer or an
+            // operator. If the unit file cannot be parsed, assume that it has no sandbox options.
             text.push_str(&start_check::drop_in_directives(&unitfile::parse(&source()?).unwrap_or_default()));
             text.push_str(&format!("[Unit]\nBindsTo={0}\nAfter={0}\n", partition::LEASE_GUARD_SERVICE));
         }
@@ -341,10 +341,10 @@ fn remove_if_exists(path: &Path) -> Result<(), AgentFileError> {
 }
 
 fn write_atomically(path: &Path, text: &str) -> Result<(), AgentFileError> {
-    // A counter keeps temporary names unique among concurrent writes. A suffix on the unit name could exceed the length
-    // limit.
-    static WRITTEN: AtomicU64 = AtomicU64::new(0);
-    let temp_path = path.with_file_name(format!(".new{}", WRITTEN.fetch_add(1, Ordering::Relaxed)));
+    // Name the temporary file after a counter, which is unique among concurrent writes. The unit name plus a suffix
+    // could exceed the maximum length of a file name.
+    static TEMP_FILE_COUNTER: AtomicU64 = AtomicU64::new(0);
+    let temp_path = path.with_file_name(format!(".new{}", TEMP_FILE_COUNTER.fetch_add(1, Ordering::Relaxed)));
     let fill = |mut file: std::fs::File| file.write_all(text.as_bytes());
     let written = std::fs::File::create(&temp_path).and_then(fill).map_err(file_error("cannot write", path));
     let written =

@@ -32,7 +32,7 @@ pub async fn track_members(client: Client, configured: Vec<Url>, stop: Cancellat
                 Err(error) => {
                     tracing::warn!(
                         error = format_error_chain(&error),
-                        "cannot update the store endpoints in the configuration"
+                        "cannot update the store endpoints in the configuration; retrying"
                     )
                 }
             }

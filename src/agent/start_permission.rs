@@ -70,8 +70,8 @@ pub async fn request_start(
         DesiredUnitState::Loaded => assignment.may_be_triggered,
         DesiredUnitState::Inactive => false,
     };
-    // Check early, to avoid writing a state for a revoked assignment. Only the second check, after the write, permits
-    // the start.
+    // This first check only avoids writing a state for a revoked assignment. The start is permitted by the second
+    // check, which follows the write.
     check_assignment(client, me, unit, generation, may_start).await?;
     let put = PutOptions {
         value: serde_json::to_string(&placeholder_state()).ok(),

@@ -160,13 +160,14 @@ pub fn plan_steps(
                     && running
                     && (is_fetched || !request.launched)
                 {
-                    // Stop the unit before replacing its file. If it is to run again, first wait for the new file.
+                    // Stop the unit before replacing its file. A unit that will restart is stopped only once the new
+                    // file is fetched.
                     jobs.push(UnitStep::Stop { unit, request: None });
                 } else if is_fetched {
                     let (hash, generation, stop_within) = (hash.clone(), request.generation, *stop_within);
                     files.push(UnitStep::Write { unit: unit.clone(), hash, generation, stop_within });
-                    // Timers, paths, sockets and automounts always need a daemon-reload. Otherwise systemd does not look
-                    // up the unit that they activate again.
+                    // Timers, paths, sockets and automounts always need a daemon-reload, which makes systemd look up
+                    // the unit that they activate.
                     reload |=
                         actual.loaded || matches!(unit.suffix(), "automount" | "path" | "socket" | "timer");
                     jobs.extend(step_for_request(unit, request, running, actual.completed));
@@ -202,7 +203,7 @@ fn waits_for_socket(
             }
             _ => false,
         };
-        // A socket that cannot start now does not block its service.
+        // Wait only for a socket that has a job in progress or can start now.
         is_new && (actual.has_job || !actual.busy && actual.is_running != Some(true))
     };
     match job {
@@ -247,7 +248,7 @@ fn recovery_step(
         RecoveryAction::RunProgram => {
             Some(UnitStep::RunRecoveryProgram { unit: unit.clone(), request: *request })
         }
-        // A later round starts the unit again.
+        // Only stop the unit here; the next reconciliation starts it again.
         RecoveryAction::Restart => running.then(|| UnitStep::Stop { unit: unit.clone(), request: None }),
     }
 }
@@ -263,8 +264,8 @@ fn step_for_request(
     if completed == Some(request) {
         return None;
     }
-    // Restart or reload a running unit only if this machine has handled an earlier request for it. Otherwise leave the
-    // unit running.
+    // Restart or reload a running unit only if this machine has completed an earlier request for it. Without one, the
+    // unit is new on this machine and is left running.
     let needs_job = !request.job_type.is_start()
         && completed.is_some_and(|completed| completed.request < request.request);
     Some(match (request.launched, running) {

@@ -54,7 +54,7 @@ pub async fn run(files: &AgentFiles) -> Result<(), AgentFileError> {
         let query_succeeded =
             !timeout.is_zero() && try_collect_units_to_stop(files, timeout, &mut orphans).await?;
         orphans.retain(|unit, orphan| {
-            // If the unit was started again, a new lease guard protects it.
+            // Do not kill a newer invocation of the unit, which runs under a new lease guard.
             systemctl::invocation_id(unit).is_none_or(|invocation| invocation == orphan.invocation)
                 && !systemctl::cgroup_processes(&orphan.cgroup).is_empty()
         });

@@ -84,8 +84,8 @@ pub fn plan_assignments_for_units<'a>(
             cluster.assignments.iter().filter(|(_, units)| units.contains_key(unit)).map(|(id, _)| id);
         pairs
             .extend(assigned.chain(cluster.reported_by.get(unit).into_iter().flatten()).map(|id| (id, unit)));
-        // These cases affect other units. A socket needs its service template on the same machine, and a timer, path or
-        // socket can change its target's `triggered` flag.
+        // Changes to triggers and templates affect other units: a socket needs its service template on the same
+        // machine, and a timer, path or socket can change its target's `triggered` flag.
         if is_trigger(unit) || unit.is_template() || cluster.unreadable_units.contains(unit) {
             return None;
         }
@@ -338,7 +338,7 @@ fn is_needed_by_trigger(
     let follows = |one: &UnitName, other: &UnitName| {
         cluster.units.get(one).is_some_and(|record| record.options.machine_of.contains(other))
     };
-    // A later request, such as a stop, must still take effect.
+    // Keep the unit only if its assignment reflects the latest user request, so that a stop still takes effect.
     let is_current = assigned
         .zip(cluster.units.get(unit))
         .is_some_and(|(assigned, record)| assigned.unit_generation == record.generation);

@@ -74,7 +74,7 @@ impl<'a> Balancer<'a> {
     /// fits on a less loaded machine.
     fn next_move(&mut self) -> Option<PlacementAction> {
         let planner = &mut self.planner;
-        // With a difference below two, a move would not improve the balance.
+        // A move improves the balance only if the two machines' loads differ by at least two units.
         let lowest = planner.loads.retain_lowest(&mut planner.machines.schedulable.clone());
         for load in (lowest + 2..=planner.loads.upper_bound()).rev() {
             let sources = planner

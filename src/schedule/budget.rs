@@ -52,7 +52,8 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
         if !patterns.matches(unit) && !record.options.budgets.iter().any(|known| known == name) {
             continue;
         }
-        // Skip the temporary replicas of `MaxSurge=`, or the budget could block their removal or a revert.
+        // Skip the temporary replicas of `MaxSurge=`. Otherwise the budget could block removing them or reverting the
+        // update.
         if is_extra_replica(&cluster.units, unit) {
             continue;
         }
@@ -305,7 +306,7 @@ async fn update_budget(
         match client.put(&key, &put).await {
             Ok(_) => return Ok(true),
             Err(error) if error.is_compare_failed() || error.is_not_found() => {}
-            // The next read shows whether the write was applied. Existing slots are not reserved twice.
+            // The write may have been applied. Retrying is safe, because a slot that exists is not reserved again.
             Err(ClientError::UnknownOutcome { .. }) => {}
             Err(error) => return Err(error.into()),
         }

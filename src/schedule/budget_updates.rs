@@ -158,7 +158,7 @@ fn required_budget_slot(
     let is_running = cluster.machines.contains_key(from) && is_unit_running(cluster, unit);
     is_running.then(|| BudgetSlot {
         unit_or_machine: unit.to_string(),
-        // Use an expiring `Stop` slot for a preempted unit, because the unit may never run again.
+        // A preempted unit may never run again, so it gets a `Stop` slot, which expires, instead of a `Move` slot.
         cause: if action.is_preemption() { DisruptionCause::Stop } else { DisruptionCause::Move },
         machine: Some(from.clone()),
         since: now,
@@ -191,7 +191,7 @@ fn can_release_slot(
         DisruptionCause::Stop => slot_age >= STOP_GRACE_PERIOD,
         DisruptionCause::Run => {
             let machine = slot.machine.as_ref();
-            // An absent machine counts as down even without a slot.
+            // An absent machine needs no slot, because budgets count it as unavailable anyway.
             let is_idle = |id: &MachineId| !runs.has_disruptive_run_on(id);
             let unit = slot
                 .unit_or_machine

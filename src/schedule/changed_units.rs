@@ -35,7 +35,7 @@ impl ClusterState {
         };
         for (unit, changed_machines) in changed {
             copy(entries.units, model::unit_record_key(unit), &mut units);
-            // The unit may be a replica, which depends on its template's records being valid.
+            // Also copy the template's keys, because a replica's record is derived from them.
             if let Some(template) = unit.template() {
                 copy(entries.units, model::unit_record_key(&template), &mut units);
                 copy(entries.placements, model::placement_key(&template), &mut placements);
@@ -73,20 +73,20 @@ impl ClusterState {
     /// Replaces all data about `unit` with the data in the newly parsed state `partial`. The caller must update the
     /// `starting` field itself.
     fn replace_unit(&mut self, unit: &UnitName, partial: &mut Self) {
-        fn put<T>(unit: &UnitName, from: &mut BTreeMap<UnitName, T>, to: &mut BTreeMap<UnitName, T>) {
+        fn move_entry<T>(unit: &UnitName, from: &mut BTreeMap<UnitName, T>, to: &mut BTreeMap<UnitName, T>) {
             to.remove(unit);
             to.extend(from.remove_entry(unit));
         }
         self.unreadable_units.remove(unit);
         self.unreadable_units.extend(partial.unreadable_units.take(unit));
-        put(unit, &mut partial.units, &mut self.units);
-        put(unit, &mut partial.placements, &mut self.placements);
-        put(unit, &mut partial.running, &mut self.running);
-        put(unit, &mut partial.finished, &mut self.finished);
-        put(unit, &mut partial.job_states, &mut self.job_states);
-        put(unit, &mut partial.failed, &mut self.failed);
-        put(unit, &mut partial.refused, &mut self.refused);
-        put(unit, &mut partial.reported_by, &mut self.reported_by);
+        move_entry(unit, &mut partial.units, &mut self.units);
+        move_entry(unit, &mut partial.placements, &mut self.placements);
+        move_entry(unit, &mut partial.running, &mut self.running);
+        move_entry(unit, &mut partial.finished, &mut self.finished);
+        move_entry(unit, &mut partial.job_states, &mut self.job_states);
+        move_entry(unit, &mut partial.failed, &mut self.failed);
+        move_entry(unit, &mut partial.refused, &mut self.refused);
+        move_entry(unit, &mut partial.reported_by, &mut self.reported_by);
         self.assignments.retain(|_, units| {
             units.remove(unit);
             !units.is_empty()

@@ -48,7 +48,7 @@ pub(super) fn machines_with_copy<'a>(
     cluster.reported_by.get(unit).into_iter().flatten().filter(move |id| Some(*id) != preempted)
 }
 
-/// Returns the claims of a non-global unit, each with its machine.
+/// Returns the CPU and memory that a non-global unit claims on each machine.
 pub(super) fn claims_of_unit(cluster: &ClusterState, unit: &UnitName) -> Vec<(MachineId, ResourceAmounts)> {
     let record = cluster
         .units
@@ -127,9 +127,9 @@ impl<'a> ResourceStartGate<'a> {
         Self { cluster, machines_with_preempted_copy: OnceCell::new() }
     }
 
-    /// Returns whether the assignment `wanted` must be delayed. Only the start of a unit file that is new on the
-    /// machine is delayed: until the scheduler has reserved the unit's full claim, and until preempted units there have
-    /// stopped.
+    /// Returns whether the assignment `wanted` must be delayed. This applies only if it starts a unit file that is new
+    /// on the machine. Such a start waits until the placement records the unit's full CPU and memory claim, and until
+    /// preempted units on the machine have stopped.
     pub fn must_wait(&self, id: &MachineId, unit: &UnitName, wanted: &AssignmentRecord) -> bool {
         let cluster = self.cluster;
         let record = cluster.units.get(unit).filter(|record| record.options.resources.requires_room());

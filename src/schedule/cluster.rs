@@ -107,7 +107,7 @@ impl ClusterState {
         let (Some(record), Some(placement)) = (self.units.get(unit), self.placements.get(unit)) else {
             return false;
         };
-        // The machine's report counts even before the placement records it.
+        // A completion that the machine reports counts even before the scheduler records it in the placement.
         let is_reported = self.finished.get(unit).is_some_and(|(machine, unit_generation)| {
             *unit_generation == record.generation && placement.machine.as_ref() == Some(machine)
         });
@@ -218,7 +218,7 @@ impl ClusterState {
                 }
             }
         }
-        // A machine may be starting a newly placed unit without having reported it.
+        // Count a newly placed unit as starting even if its machine has not reported a state for it yet.
         for (unit, placement) in &self.placements {
             let Some(id) = &placement.machine else { continue };
             let is_unreported = self.reported_by.get(unit).is_none_or(|machines| !machines.contains(id));

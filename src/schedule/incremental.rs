@@ -194,7 +194,7 @@ impl IncrementalPlanner {
             .or_else(|| machines.next().filter(|_| !resources.enforced))
     }
 
-    /// Replaces the claims of a unit. Returns whether they have changed.
+    /// Replaces the CPU and memory claims of a unit. Returns whether they have changed.
     fn set_claims(&mut self, unit: &UnitName, claims: Vec<(MachineId, ResourceAmounts)>) -> bool {
         let (previous, none) = (self.claims.remove(unit).unwrap_or_default(), ResourceAmounts::default());
         let released = previous.iter().map(|(id, claim)| (id, claim, &none));

@@ -71,7 +71,7 @@ pub(super) fn plan_jobs(cluster: &ClusterState, replanned: &BTreeSet<UnitName>, 
             plan.steps.push((unit.clone(), JobStep::Clear));
             continue;
         }
-        let job = Job { cluster, unit, record, placement, now }.next_state();
+        let job = JobPlanner { cluster, unit, record, placement, now }.next_state();
         plan.recheck_after = plan.recheck_after.into_iter().chain(time_to_next_check(&job, now)).min();
         if placement.job.as_ref() != Some(&job) {
             let starts = job.current.is_some() && current_run(placement).is_none();
@@ -90,13 +90,14 @@ pub(super) fn apply_step(previous: &PlacementRecord, step: JobStep, generation: 
         JobStep::Start(mut job) => {
             let generation = generation.max(previous.generation.saturating_add(1));
             job.current.iter_mut().for_each(|run| run.generation = generation);
-            // Clear any old `finished_generation`, or a reboot would treat the job as finished and not wait.
+            // Clear `finished_generation`. Otherwise a reboot would consider the job finished and not wait for this
+            // run.
             PlacementRecord { job: Some(*job), generation, finished_generation: None, ..previous.clone() }
         }
     }
 }
 
-/// Adapts the assignment of a job: `launched` during a run, and `loaded` otherwise.
+/// Sets the desired state in a scheduled job's assignment: `launched` during a run, and `loaded` otherwise.
 pub(super) fn job_assignment(placement: &PlacementRecord, assigned: AssignmentRecord) -> AssignmentRecord {
     let idle =
         AssignmentRecord { desired: DesiredUnitState::Loaded, job_type: UnitJobType::Start, ..assigned };
@@ -116,7 +117,7 @@ pub(super) fn job_assignment(placement: &PlacementRecord, assigned: AssignmentRe
 pub(super) fn log_job_change(unit: &UnitName, before: &PlacementRecord, after: &JobState) {
     match (current_run(before), &after.current, after.history.last()) {
         (None, Some(run), _) => {
-            tracing::info!(%unit, run = run.start.number, machine = %run.start.machine, "starting a run of the job");
+            tracing::info!(%unit, run = run.start.number, machine = %run.start.machine, "starting a run of a scheduled job");
         }
         (Some(_), None, Some(run)) => {
             tracing::info!(%unit, run = run.start.number, outcome = ?run.outcome, exit = run.exit, "scheduled job finished a run");
@@ -137,7 +138,7 @@ fn time_to_next_check(job: &JobState, now: Timestamp) -> Option<Duration> {
 }
 
 /// One job, with everything that its next step depends on.
-struct Job<'a> {
+struct JobPlanner<'a> {
     cluster: &'a ClusterState,
     unit: &'a UnitName,
     record: &'a UnitRecord,
@@ -145,7 +146,7 @@ struct Job<'a> {
     now: Timestamp,
 }
 
-impl Job<'_> {
+impl JobPlanner<'_> {
     fn next_state(&self) -> JobState {
         let mut job = self.placement.job.clone().unwrap_or_default();
         let calendars = &self.record.options.job.schedule;
@@ -167,8 +168,8 @@ impl Job<'_> {
         job
     }
 
-    /// Returns whether a user has stopped the job since version `unit_generation` of its record. If the job was already
-    /// stopped, every request except `run-now` counts as a stop, because the record does not tell them apart.
+    /// Returns whether a user has stopped the job since its record had the generation `unit_generation`. The record
+    /// does not show which request was made, so any later request except `run-now` counts if the job is now stopped.
     fn was_stopped_after(&self, unit_generation: u64) -> bool {
         self.record.desired < DesiredUnitState::Launched
             && self.record.generation != unit_generation
@@ -176,7 +177,7 @@ impl Job<'_> {
     }
 
     /// Returns the state that the job's machine reports.
-    fn state(&self) -> Option<&UnitState> {
+    fn reported_state(&self) -> Option<&UnitState> {
         let (machine, state) = self.cluster.job_states.get(self.unit)?;
         (self.placement.machine.as_ref() == Some(machine)).then_some(state)
     }
@@ -184,7 +185,7 @@ impl Job<'_> {
     /// Returns the job's machine if a run can start there at once: the machine has loaded the current unit file, and no
     /// other machine still has the job.
     fn ready_machine(&self) -> Option<(&MachineId, &str)> {
-        let (id, state) = (self.placement.machine.as_ref()?, self.state()?);
+        let (id, state) = (self.placement.machine.as_ref()?, self.reported_state()?);
         let machine = self.cluster.machines.get(id)?;
         let is_loaded = !state.refused
             && state.generation == self.placement.generation
@@ -245,7 +246,7 @@ impl Job<'_> {
             problem: problem.into(),
             log: Vec::new(),
         };
-        let idle = self.state().filter(|state| is_idle(state));
+        let idle = self.reported_state().filter(|state| is_idle(state));
         if let Some(state) = idle.filter(|state| state.generation == run.generation) {
             return Some(with_reported_result(ended(RunOutcome::Failed, &state.error), state));
         }
@@ -257,13 +258,13 @@ impl Job<'_> {
             let problem = if is_absent { "its machine was lost" } else { &self.placement.reason };
             return Some(ended(RunOutcome::Interrupted, problem));
         }
-        // If the machine has not started the run yet, it cannot do so once the unit file has been replaced.
+        // The machine has not started the run. The run can no longer start if its unit file has been replaced.
         let state = idle?;
         if run.hash != self.record.hash {
             return Some(ended(RunOutcome::Interrupted, "its unit file was replaced before it started"));
         }
-        // Apply no start timeout at generation 0. The machine is then restarting the run after a reboot or an outage,
-        // so `elapsed` does not measure this attempt.
+        // Skip the start timeout if the machine reports generation 0. It is then starting the run again after a reboot
+        // or an outage, and `elapsed` includes the earlier attempt.
         let is_stuck = !state.error.is_empty() && state.generation != 0 && elapsed >= START_TIMEOUT.as_secs();
         is_stuck.then(|| ended(RunOutcome::Failed, &state.error))
     }

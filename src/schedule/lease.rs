@@ -52,7 +52,7 @@ pub(super) async fn maintain_lease(
         tracing::info!("acquired the scheduler lease; this machine schedules units");
         let ended = tokio::select! {
             () = stop.cancelled() => true,
-            () = lease.renew(&lease_sender, acquired) => false,
+            () = lease.renew_until_lost(&lease_sender, acquired) => false,
         };
         lease_sender.send_replace(None);
         if ended {
@@ -161,7 +161,7 @@ impl LeaseClient {
     }
 
     /// Renews the lease until it is lost.
-    async fn renew(&mut self, lease_sender: &watch::Sender<Option<HeldLease>>, acquired: HeldLease) {
+    async fn renew_until_lost(&mut self, lease_sender: &watch::Sender<Option<HeldLease>>, acquired: HeldLease) {
         let mut until = acquired.expires_at;
         // Count the interval from when the last renewal was sent, so that latency is not added to it.
         let lead_time = self.ttl - self.ttl / 3;

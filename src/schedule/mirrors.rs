@@ -179,7 +179,7 @@ impl StoreMirrors {
             for (key, file) in &tree.files {
                 let Some(assignment_id) = parse_run_assignment_key(key) else { continue };
                 snapshot.indexes.insert(key.clone(), file.modified_index);
-                // An invalid run assignment still counts as an assignment.
+                // Use default values for an assignment that cannot be parsed, so that it is not treated as missing.
                 snapshot
                     .runs
                     .assignments

@@ -102,7 +102,7 @@ fn placed_version(cluster: &ClusterState, unit: &UnitName) -> Option<PlacedVersi
     Some(PlacedVersion { id: record.version_id()?, withdrawn: withdrawn.cloned() })
 }
 
-/// Returns the claim to record when the unit is placed on `machine`.
+/// Returns the CPU and memory claim to record when the unit is placed on `machine`.
 fn claim_for_placement(
     cluster: &ClusterState,
     unit: &UnitName,
@@ -110,7 +110,7 @@ fn claim_for_placement(
 ) -> Option<ResourceAmounts> {
     match machine {
         Some(_) => cluster.units.get(unit).map(|record| record.options.resources.claim),
-        // A copy that keeps running on the previous machine still has the previous claim.
+        // The unit has no new machine. Keep its previous claim, because it may still run on the old one.
         None => cluster.placements.get(unit).map(|previous| previous.claim),
     }
 }

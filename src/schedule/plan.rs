@@ -48,7 +48,7 @@ pub enum PlacementAction {
     },
     /// Take a unit off its machine and stop it there, to free room for a unit of higher priority.
     Preempt { unit: UnitName, preemption: Preemption, reason: String },
-    /// Record the changed claim of a unit that stays on its machine.
+    /// Record the changed CPU and memory claim of a unit that stays on its machine.
     Resize { unit: UnitName, claim: ResourceAmounts },
     /// Record that a `oneshot` service has run to completion.
     Finish { unit: UnitName },
@@ -86,12 +86,12 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
     let mut unplaced = planner.keep_valid_placements();
     planner.add_global_units();
     unplaced.extend(planner.evict_if_global_unit_missing());
-    unplaced.extend(planner.evict_outgrown_units());
+    unplaced.extend(planner.evict_units_that_no_longer_fit());
     let mut actions = plan_placement_deletions(cluster, &planner);
     let mut preemptor = Preemptor::default();
     actions.extend(planner.place_units(&mut unplaced, &mut preemptor));
     if actions.iter().any(PlacementAction::is_preemption) {
-        // The next plan places units in the freed room, so do not record pending reasons yet.
+        // Do not record why units are pending yet: the next plan may place them where units were just preempted.
         return actions;
     }
     // A finished unit that fits nowhere else keeps its placement.
@@ -177,8 +177,8 @@ impl<'a> Planner<'a> {
         Some(PlacementAction::Retry { unit: unit.clone(), machine: id.clone(), reason, failures })
     }
 
-    /// Places the units that fit on a machine, and removes them from `unplaced`. Frees room for the others if they may
-    /// preempt.
+    /// Places the units that fit on a machine, and removes them from `unplaced`. For a unit that fits nowhere and has
+    /// `Preempt=yes`, preempts units of lower priority.
     fn place_units(
         &mut self,
         unplaced: &mut UnplacedUnits,
@@ -193,8 +193,8 @@ impl<'a> Planner<'a> {
                 let Some(choice) =
                     self.best_machine(unit, self.eligible_machines(unit), &self.failed_machines(unit))
                 else {
-                    if let Some((machine, victims)) = preemptor.free_room_for(self, unit) {
-                        actions.extend(victims.into_iter().map(|victim| self.preempt(victim, machine, unit)));
+                    if let Some((machine, victims)) = preemptor.choose_preemption_for(self, unit) {
+                        actions.extend(victims.into_iter().map(|victim| self.preempt_action(victim, machine, unit)));
                         return false;
                     }
                     // Try the unit again in the next pass only if it has `MachineOf=`. Placing other units cannot
@@ -210,7 +210,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn preempt(&self, victim: usize, machine: usize, by: usize) -> PlacementAction {
+    fn preempt_action(&self, victim: usize, machine: usize, by: usize) -> PlacementAction {
         let preemption =
             Preemption { machine: self.machines.ids[machine].clone(), by: self.units[by].name.clone() };
         let reason = explain::preemption_message(self.cluster, &preemption);

@@ -34,7 +34,7 @@ pub(super) struct UnitRetry<'a> {
 pub(super) fn failed_unit_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
     cluster.failed.iter().filter_map(|(unit, failure)| {
         let (record, placement) = (cluster.units.get(unit)?, cluster.placements.get(unit)?);
-        // If the unit still runs on a previous machine, prefer that machine to the one where it failed.
+        // If the unit failed on its new machine and still runs on its old one, prefer to move it back.
         let runs_elsewhere = cluster
             .running
             .get(unit)

@@ -248,7 +248,7 @@ fn steps_for_assigned_machines(
             Some(_) if progress.run.stop_requested && !assigned.is_some_and(|assignment| assignment.stop) => {
                 steps.push(step(RunStep::Stop));
             }
-            // Assign the run again to an abandoned machine that has returned.
+            // The machine is still executing the command, so recreate its assignment if that is missing.
             Some(_) => steps.extend(assigned.is_none().then(|| step(RunStep::Assign))),
             None if progress.forbids_new_starts() || has_gone => {
                 steps.extend(assigned.map(|_| step(RunStep::Unassign)))

@@ -29,9 +29,9 @@ pub(super) fn create_link(directory: &Path, file: &Path) -> Result<(), BusError>
     std::os::unix::fs::symlink(file, &link).map_err(file_error("create", &link))
 }
 
-/// Corrects the symlink `link`, which systemd has just created while enabling `files`. If it enables another unit
-/// through `Also=`, removes it. If it is an alias, points it at the entry in `directory` that has the unit's primary
-/// name, because systemd 252 would load an alias with another target as a separate unit.
+/// Corrects the symlink `link`, which systemd has just created while enabling `files`. A link that enables another unit
+/// through `Also=` is removed. An alias is changed to point at the unit's primary name in `directory`, because systemd
+/// 252 would otherwise load the alias as a separate unit.
 pub(super) fn fix_enabled_link(
     directory: &Path,
     files: &[PathBuf],

@@ -32,11 +32,11 @@ pub async fn generate(
     generator: &Path,
     files: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, String>, GeneratorError> {
-    static PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_GENERATORS);
-    let _permit = PERMITS.acquire().await;
+    static GENERATOR_PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_GENERATORS);
+    let _permit = GENERATOR_PERMITS.acquire().await;
     let directory = WorkDirectory::create(files).map_err(GeneratorError::Io)?;
     let mut command = Command::new(generator);
-    command.arg("-no-kmsg-log").arg(directory.output()).env("QUADLET_UNIT_DIRS", directory.input());
+    command.arg("-no-kmsg-log").arg(directory.output_dir()).env("QUADLET_UNIT_DIRS", directory.input_dir());
     let run = command.stdin(Stdio::null()).kill_on_drop(true).output();
     let result = tokio::time::timeout(GENERATOR_TIMEOUT, run).await;
     let output = result.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(GeneratorError::Io)?;
@@ -46,7 +46,7 @@ pub async fn generate(
         return Ok(services);
     }
     let log =
-        String::from_utf8_lossy(&output.stderr).replace(&format!("{}/", directory.input().display()), "");
+        String::from_utf8_lossy(&output.stderr).replace(&format!("{}/", directory.input_dir().display()), "");
     Err(match error_messages(&log) {
         messages if messages.is_empty() => GeneratorError::Io(io::Error::other(output.status.to_string())),
         messages => GeneratorError::Rejected(messages),
@@ -65,26 +65,26 @@ struct WorkDirectory(PathBuf);
 impl WorkDirectory {
     fn create(files: &BTreeMap<String, String>) -> io::Result<Self> {
         let directory = Self(nix::unistd::mkdtemp(&std::env::temp_dir().join("muster-quadlet-XXXXXX"))?);
-        std::fs::create_dir(directory.input())?;
-        std::fs::create_dir(directory.output())?;
+        std::fs::create_dir(directory.input_dir())?;
+        std::fs::create_dir(directory.output_dir())?;
         for (name, text) in files {
-            std::fs::write(directory.input().join(name), text)?;
+            std::fs::write(directory.input_dir().join(name), text)?;
         }
         Ok(directory)
     }
 
-    fn input(&self) -> PathBuf {
+    fn input_dir(&self) -> PathBuf {
         self.0.join("in")
     }
 
-    fn output(&self) -> PathBuf {
+    fn output_dir(&self) -> PathBuf {
         self.0.join("out")
     }
 
     /// Reads the generated services. Skips the links that the generator makes for `[Install]`.
     fn read_services(&self) -> io::Result<BTreeMap<String, String>> {
         let mut services = BTreeMap::new();
-        for entry in std::fs::read_dir(self.output())? {
+        for entry in std::fs::read_dir(self.output_dir())? {
             let entry = entry?;
             if entry.file_type()?.is_file() {
                 let name = entry.file_name().to_string_lossy().into_owned();

@@ -89,10 +89,10 @@ pub(super) async fn listen_for_signals(
             },
             () = closed.closed() => {}
         }
-        tracing::warn!("lost the connection to the system bus");
+        tracing::warn!("lost the connection to the system bus; reconnecting");
         connection_sender.send_replace(None);
         jobs.handle_connection_loss();
-        // systemd drops a client's references when it disconnects.
+        // systemd releases all `RefUnit` references of a client when that client disconnects.
         referenced.lock().expect("unit references lock poisoned").clear();
         let mut delay = MIN_RECONNECT_DELAY;
         signals = loop {

@@ -67,13 +67,13 @@ pub async fn run(bus: &Bus, command: &TransientCommand) -> Result<TransientOutco
     // Omit the arguments, which may be confidential.
     let what = format!("running {}", command.argv.first().map_or("nothing", String::as_str));
     // Spawn a task, so that the unit is released even if the caller is cancelled.
-    let running = tokio::spawn(run_to_end(bus, command, what.clone()));
+    let running = tokio::spawn(run_and_release_unit(bus, command, what.clone()));
     running.await.unwrap_or(Err(BusError::ConnectionLost { what }))
 }
 
-async fn run_to_end(bus: Bus, command: TransientCommand, what: String) -> Result<TransientOutcome, BusError> {
-    static COUNT: AtomicU64 = AtomicU64::new(0);
-    let count = COUNT.fetch_add(1, Ordering::Relaxed);
+async fn run_and_release_unit(bus: Bus, command: TransientCommand, what: String) -> Result<TransientOutcome, BusError> {
+    static NEXT_UNIT_NUMBER: AtomicU64 = AtomicU64::new(0);
+    let count = NEXT_UNIT_NUMBER.fetch_add(1, Ordering::Relaxed);
     let unit = format!("muster-run-{}-{}-{count}.service", command.purpose, std::process::id());
     let connection = bus.connection().await?;
     let job = start_and_wait(&connection, &unit, &what, &command).await?;

@@ -15,7 +15,7 @@ pub async fn keep_alive(other_runtimes: Vec<Handle>) {
     faults::hang_on_signal(&other_runtimes);
     loop {
         for runtime in &other_runtimes {
-            // Completes once that runtime has a free thread. An error means that it is shutting down, not hung.
+            // The empty task completes once the other runtime has a free thread. An error means a shutdown, not a hang.
             let _ = runtime.spawn(std::future::ready(())).await;
         }
         notify::ping_watchdog();

@@ -122,7 +122,7 @@ impl StoreClients {
                 return Err(AgentApiError::new(StatusCode::FORBIDDEN, reason));
             }
         };
-        // Deny the logs to machine users, although they may read all unit records. No daemon needs the logs.
+        // Machines and store nodes may read all unit records but are denied the logs, which no daemon needs.
         let is_machine =
             [MACHINE_USER_PREFIX, STORE_USER_PREFIX].iter().any(|prefix| name.starts_with(prefix));
         for unit in units {

@@ -110,7 +110,7 @@ impl UnitDriver {
         else {
             return;
         };
-        // Include units with a stop time of 0, because systemd forgets the stop time when it unloads a unit.
+        // A stop timestamp of 0 also counts, because systemd forgets the timestamp when it unloads a unit.
         let stopped_with_guard = |unit: &UnitName| {
             let status = self.statuses.get(unit).filter(|status| !status.is_running());
             status.is_some_and(|status| {
@@ -156,8 +156,7 @@ impl UnitDriver {
             UnitStep::Stop { unit, request } => self.spawn_job(unit, request, false),
             UnitStep::RunRecoveryProgram { unit, request } => self.run_recovery_program(unit, request),
             UnitStep::MarkCompleted { unit, request } => {
-                // Request a status refresh explicitly. Normally the end of a job does that, but a unit that is only
-                // loaded runs no job.
+                // Request a status refresh. The end of a systemd job normally does so, but this step runs no job.
                 if self.statuses.get(&unit).is_none_or(|status| status.load == "not-found") {
                     self.stale_statuses.insert(unit.clone());
                 }
@@ -312,12 +311,12 @@ impl UnitDriver {
         }
     }
 
-    /// Filters `units`, which were stopped for removal, to those that are still stopped and whose files can be deleted.
+    /// Returns those of `units` that are still stopped, so that their files can be deleted.
     ///
     /// Only `OnPartition=stop` units are checked with systemd again, in case a timer, path or socket has just started
     /// one. They cannot start after this check: each start needs the store to confirm that the unit is assigned to this
     /// machine, and it no longer is.
-    async fn keep_stopped_units(&mut self, units: Vec<UnitName>) -> Vec<UnitName> {
+    async fn filter_still_stopped(&mut self, units: Vec<UnitName>) -> Vec<UnitName> {
         let is_guarded =
             |unit: &UnitName| self.managed.get(unit).is_some_and(|installed| installed.stop_within.is_some());
         let (guarded, mut stopped): (Vec<_>, Vec<_>) = units.into_iter().partition(is_guarded);
@@ -343,7 +342,7 @@ impl UnitDriver {
 
     /// Removes the files of stopped units.
     async fn remove_units(&mut self, units: Vec<UnitName>) {
-        let units = self.keep_stopped_units(units).await;
+        let units = self.filter_still_stopped(units).await;
         if units.is_empty() {
             return;
         }
@@ -394,7 +393,7 @@ impl UnitDriver {
         for unit in units {
             match self.context.systemd.unlink(std::slice::from_ref(&unit)).await {
                 Err(error) if !error.is_no_such_unit() => self.defer_unit(unit, format_error_chain(&error)),
-                // Unlinked now, or already disabled.
+                // Either the unlink succeeded, or systemd does not know the unit.
                 _ => unlinked.push(unit),
             }
         }

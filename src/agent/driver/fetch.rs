@@ -41,7 +41,7 @@ impl UnitDriver {
     pub(super) fn spawn_fetch(&mut self, unit: UnitName, hash: String) {
         let (client, name) = (self.context.client.clone(), unit.clone());
         let (systemd, files) = (self.context.systemd.clone(), self.context.files.clone());
-        // Pull images in advance only for an update. Otherwise the service pulls them, which saves a podman command.
+        // Pull images in advance only if an old version is running. Otherwise the service pulls them when it starts.
         let is_update = self.managed.get(&unit).is_some_and(|installed| installed.hash != hash)
             && self.statuses.get(&unit).is_some_and(UnitStatus::is_running);
         let cancel = CancellationToken::new();
@@ -57,7 +57,7 @@ impl UnitDriver {
                 let text = unit_text::fetch_unit_file(&client, &unit, &hash).await;
                 let text = text.map_err(FetchOutcome::ReadFailed)?;
                 let service =
-                    containers::convert(&unit, &text).await.map_err(FetchOutcome::ConversionFailed)?;
+                    containers::convert_quadlet(&unit, &text).await.map_err(FetchOutcome::ConversionFailed)?;
                 if let Some(service) = service.as_ref().filter(|_| is_update) {
                     let pulled = containers::pull_images(&systemd, &files, &unit, service, &cancel).await;
                     pulled.map_err(FetchOutcome::PullFailed)?;

@@ -250,7 +250,7 @@ impl UnitDriver {
                 self.restore_completion_record(&unit);
                 self.defer_unit(unit, problem);
             }
-            // The job was replaced by another one; `spawn_task` catches panics.
+            // The task was aborted because a newer job replaced it. It cannot be a panic: `spawn_task` catches those.
             Err(_) => {}
         }
     }
@@ -302,7 +302,7 @@ impl UnitDriver {
             Err(error) if error.is_job_type_unsupported() => {
                 "cannot reload: the unit has no ExecReload=; run `muster unit restart` instead".into()
             }
-            // systemd completes the job, and the unit's state shows the outcome.
+            // Not an error: systemd still runs the queued job, and the unit's state will show the outcome.
             Err(BusError::ConnectionLost { .. }) if ended.queued => String::new(),
             Err(error) => format_error_chain(error),
         };

@@ -231,8 +231,8 @@ impl UnitDriver {
         if !holds_id {
             retry_at = retry_at.or(Some(now + RETRY_DELAY));
         }
-        // Call this even while the machine is unregistered. Otherwise the first state published after an outage would
-        // report an interrupted run as complete, and the scheduler would not repeat the run.
+        // Do this even while the machine is unregistered. Otherwise, after an outage, the agent would report a job that
+        // was stopped by the lease loss as complete, and the scheduler would not repeat that job.
         self.restart_after_guard_failure();
         if let Some(desired) = desired.filter(|_| holds_id) {
             // Stop retrying units that are neither assigned nor installed here.
@@ -303,7 +303,7 @@ impl UnitDriver {
         if self.stale_statuses.is_empty() {
             return None;
         }
-        // For units being removed, the active state is enough.
+        // Units that are being removed need only the cheaper query for their active state.
         let is_being_removed = |unit: &UnitName| {
             self.managed.contains_key(unit) && desired.is_some_and(|desired| !desired.contains_key(unit))
         };

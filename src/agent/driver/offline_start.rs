@@ -33,7 +33,7 @@ impl UnitDriver {
         for (unit, SavedUnit { assignment: assigned, text }) in missing {
             let (hash, generation, request) =
                 (unitfile::hash(text), assigned.generation, assigned.unit_generation);
-            let outcome = match containers::convert(unit, text).await {
+            let outcome = match containers::convert_quadlet(unit, text).await {
                 Ok(service) => FetchOutcome::Ready(text.clone(), service),
                 Err(error) => FetchOutcome::ConversionFailed(error),
             };

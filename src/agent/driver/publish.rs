@@ -36,8 +36,8 @@ impl UnitDriver {
             let output = self.failure_output.get(unit);
             let is_pending =
                 self.stale_statuses.contains(unit) || output.is_some_and(|(_, lines)| lines.is_none());
-            // Also keep the previous state until the result of a running start job is recorded, so that the new state
-            // names the right request.
+            // Also keep the old state if the unit is already active or not loaded while its start job runs. Until the
+            // job's result is recorded, a new state would carry the generation numbers of the previous request.
             let starts = self.running_jobs.get(unit).is_some_and(|job| job.is_start);
             let awaits_job = starts && (status.active == "active" || status.load == "not-found");
             match before.get(unit) {

@@ -18,7 +18,7 @@ const RECOVERY_PROGRAM_TIMEOUT: Duration = Duration::from_secs(300);
 impl UnitDriver {
     /// Runs the `OnHeartbeatLost=` program in the background. A failure appears in the unit's state.
     pub(super) fn run_recovery_program(&mut self, unit: UnitName, request: UnitRequest) {
-        // A later round retries, after the previous program has exited.
+        // The unit's previous recovery program is still running. A later reconciliation tries again.
         if self.recovering.contains(&unit) {
             return;
         }

@@ -1,5 +1,5 @@
-//! Reads the output of a scheduled job's run once it has ended. The unit's state carries the lines to the scheduler,
-//! which records them with the result.
+//! Reads the last output lines of a scheduled job after each run. The agent publishes them in the unit's state, and the
+//! scheduler stores them with the run's result.
 
 use std::os::unix::fs::MetadataExt;
 

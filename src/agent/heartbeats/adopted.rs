@@ -124,7 +124,7 @@ impl AdoptionObserver {
         });
         for (unit, observed) in &mut self.units {
             let mut state = match statuses.iter().find(|status| status.name == *unit) {
-                Some(status) => report::unit_state(status, None, None, load_problem(&status.load)),
+                Some(status) => report::unit_state(status, None, None, describe_load_error(&status.load)),
                 None => report::unknown_state(""),
             };
             state.unit_generation = observed.record_index;
@@ -212,7 +212,7 @@ impl AdoptionObserver {
             let monitors = self.units.values_mut().filter_map(|unit| unit.health.as_mut()).collect();
             tokio::select! {
                 () = wait_for_any_health_change(monitors) => return,
-                // A restore from a backup reloads the records, and may have reverted the reports too.
+                // The store may have been restored from a backup, so read the stored reports again too.
                 () = self.records.changed() => break,
                 () = self.id_claim.changed() => break,
                 change = self.changes.recv(), if has_units => match change {
@@ -233,7 +233,7 @@ fn records_by_unit(tree: &DirectoryTree) -> BTreeMap<UnitName, VersionedValue> {
 }
 
 /// Describes a load state in which systemd cannot start the unit. Returns an empty string for other states.
-fn load_problem(load: &str) -> &'static str {
+fn describe_load_error(load: &str) -> &'static str {
     match load {
         "not-found" => "the machine has no such unit",
         "masked" => "the unit is masked",

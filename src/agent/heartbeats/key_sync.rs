@@ -61,7 +61,7 @@ impl HeartbeatKeys {
                 (UnitHealth::Healthy, Some(stored))
                     if stored.value == entry.value && stored.ttl.is_some() == entry.has_own_ttl =>
                 {
-                    // Keys that are nearly due join this batch, so that they need no round of their own.
+                    // Refresh a key early if it is nearly due, so that refreshes are sent in fewer batches.
                     let is_fresh = stored.ttl == Some(entry.ttl)
                         && stored.written_at.is_some_and(|at| now < at + entry.refresh_interval() / 4 * 3);
                     (entry.has_own_ttl && !is_fresh).then(|| refresh(entry.ttl))

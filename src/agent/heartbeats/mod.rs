@@ -40,7 +40,7 @@ use super::presence::UnitStates;
 use super::report;
 pub(super) use adopted::AdoptionObserver;
 use key_sync::{DesiredHeartbeat, HeartbeatKeys};
-use run_history::{RunHistory, UnitRun};
+use run_history::{RunHistory, InvocationKey};
 
 /// Maximum time between two updates of the unit heartbeats. This limits the delay if a change notification is missed.
 const MAX_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
@@ -54,7 +54,7 @@ pub struct UnitHeartbeatSender {
     id_claim: MachineIdClaim,
     /// The states of the units that the agent runs.
     states: watch::Receiver<UnitStates>,
-    /// This machine's assignments, which say when an update takes a unit out of service discovery.
+    /// Mirror of this machine's assignments. They mark the units that an update has taken out of service discovery.
     assignments: Mirror,
     files: AgentFiles,
     /// Local, non-cluster units for which the agent also sends heartbeats.
@@ -62,7 +62,7 @@ pub struct UnitHeartbeatSender {
     /// Reports lost heartbeats to the driver.
     lost_heartbeats: watch::Sender<LostHeartbeats>,
     /// Tracks how long each unit has been unhealthy. The time resets when the unit restarts.
-    unhealthy: FirstSeenTracker<(UnitName, UnitRun)>,
+    unhealthy: FirstSeenTracker<(UnitName, InvocationKey)>,
     epoch: Instant,
 }
 
@@ -100,7 +100,7 @@ impl UnitHeartbeat {
     }
 }
 
-fn current_invocation(state: &UnitState) -> UnitRun {
+fn current_invocation(state: &UnitState) -> InvocationKey {
     (state.main_pid, if state.main_pid.is_some() { 0 } else { state.generation })
 }
 
@@ -162,7 +162,7 @@ impl UnitHeartbeatSender {
 
     /// Reports the units that have been unhealthy for so long that their heartbeat counts as lost. Returns the time
     /// until the next check.
-    fn report_losses_and_get_delay(
+    fn report_lost_heartbeats(
         &mut self,
         states: &UnitStates,
         heartbeats: &mut UnitHeartbeats,
@@ -172,7 +172,7 @@ impl UnitHeartbeatSender {
             let timeout = heartbeat.loss_timeout(state, self.presence_ttl)?;
             Some(((unit.clone(), current_invocation(state)), timeout))
         };
-        let timeout: BTreeMap<(UnitName, UnitRun), Duration> = states.iter().filter_map(timeout).collect();
+        let timeout: BTreeMap<(UnitName, InvocationKey), Duration> = states.iter().filter_map(timeout).collect();
         let unhealthy = self.unhealthy.update(timeout.keys().cloned().collect(), self.epoch.elapsed());
         let (mut losses, mut next) = (LostHeartbeats::new(), MAX_UPDATE_INTERVAL);
         for (unit_run, time) in unhealthy {
@@ -337,8 +337,8 @@ impl UnitHeartbeatSender {
             machine_heartbeat_key(&self.me, &name)
         };
         let unhealthy_seconds = match &heartbeat.health {
-            // A failed health check is noticed late, so count from the last successful one. systemd reports a unit's
-            // exit at once.
+            // If a health check fails, count from the last successful check, because the failure may be older than its
+            // detection. If the unit has exited, count from now, because systemd reports exits at once.
             Some(health) if !is_healthy && systemd_health == UnitHealth::Healthy => {
                 health.unhealthy_for().as_secs()
             }
@@ -457,17 +457,17 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
             wanted.insert(key, entry);
         }
         let has_adoptions_loaded = adopted.observe(&mut wanted, sender.epoch.elapsed()).await;
-        let next = Instant::now() + interval.min(sender.report_losses_and_get_delay(&states, heartbeats));
-        // Send no requests while this machine does not own its machine id. Each retry then only checks the ownership
-        // again.
+        let next = Instant::now() + interval.min(sender.report_lost_heartbeats(&states, heartbeats));
+        // Contact the store only while this machine owns its machine id. Until then, each retry only checks for that
+        // ownership.
         let is_valid = has_adoptions_loaded && sender.id_claim.is_valid();
         *keys_loaded = *keys_loaded || is_valid && sender.load_keys(keys).await;
         if is_valid && *keys_loaded && sender.write_keys(keys, &wanted).await && adopted.publish().await {
             backoff.reset();
             return keys.next_refresh(&wanted).map_or(next, |due| next.min(sender.epoch + due));
         }
-        // Cap the retry delay. The backoff is derived from the TTL of the machine's registration, and a heartbeat's TTL
-        // may be shorter.
+        // Retry within a third of the shortest refresh interval. The backoff alone could outlast a heartbeat with a
+        // short TTL, because the backoff is scaled to the TTL of the machine's registration.
         next.min(Instant::now() + backoff.next_delay().min(interval / 3))
     }
 

@@ -1,4 +1,5 @@
-//! Decides from a unit's earlier runs when failing health checks count as a lost heartbeat. Does no I/O.
+//! Decides how long a unit may fail its health checks before its heartbeat counts as lost. The limit depends on the
+//! unit's earlier invocations. Does no I/O.
 
 use std::time::Duration;
 
@@ -6,20 +7,20 @@ use serde::{Deserialize, Serialize};
 
 /// Identifies one invocation of a unit, as `(main PID, placement generation)`. The generation tells invocations apart
 /// only if the unit has no main process. Otherwise it is set to 0.
-pub type UnitRun = (Option<u32>, u64);
+pub type InvocationKey = (Option<u32>, u64);
 
 /// Health history of one unit. The serialized fields survive an agent restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunHistory {
     /// The most recent invocation of the unit that became healthy.
     #[serde(rename = "began")]
-    last_healthy_run: Option<UnitRun>,
+    last_healthy_run: Option<InvocationKey>,
     /// Longest time that the unit has needed to become healthy after a start, in seconds.
     #[serde(rename = "warm_up")]
     max_warm_up_seconds: u64,
     /// The unit's current invocation, and the monotonic time at which the agent first saw it.
     #[serde(skip)]
-    current_run: Option<(UnitRun, Duration)>,
+    current_run: Option<(InvocationKey, Duration)>,
     /// The heartbeat was lost and the unit has not been healthy since.
     #[serde(skip)]
     is_lost: bool,
@@ -28,7 +29,7 @@ pub struct RunHistory {
 impl RunHistory {
     /// Records whether the unit invocation `run` is healthy at monotonic time `now`. Returns true if the history has
     /// changed and must be saved to disk.
-    pub fn record_health(&mut self, run: UnitRun, is_healthy: bool, now: Duration) -> bool {
+    pub fn record_health(&mut self, run: InvocationKey, is_healthy: bool, now: Duration) -> bool {
         let since = match self.current_run {
             Some((known, since)) if known == run => since,
             _ => now,
@@ -47,7 +48,7 @@ impl RunHistory {
     ///
     /// An invocation that has never been healthy is still starting, so it has no limit (`None`). The exception is a
     /// restart after a lost heartbeat, which gets a limited time to become healthy.
-    pub fn loss_timeout(&self, run: UnitRun, ttl: Duration) -> Option<Duration> {
+    pub fn loss_timeout(&self, run: InvocationKey, ttl: Duration) -> Option<Duration> {
         if self.last_healthy_run == Some(run) {
             return Some(ttl);
         }

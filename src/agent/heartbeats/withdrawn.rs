@@ -7,8 +7,8 @@ use crate::model;
 use crate::model::tree::{DirectoryTree, VersionedValue};
 use crate::model::unit::AssignmentRecord;
 
-/// Returns the units in this machine's `assignments` that an update has taken out of service discovery, each with a
-/// unit file hash. The agent sends no heartbeat for such a unit while it runs with that file.
+/// Returns the units that an update has taken out of service discovery, each with the hash of its outgoing unit file.
+/// The agent sends no heartbeat for such a unit while it still runs that file.
 pub(super) fn units_withdrawn_from_discovery(assignments: &DirectoryTree) -> BTreeMap<UnitName, String> {
     let withdrawn = |(key, file): (&String, &VersionedValue)| {
         let hash = serde_json::from_str::<AssignmentRecord>(&file.value).ok()?.withdrawn?;

@@ -179,7 +179,7 @@ impl MachinePresence {
                 }
                 event = watched => if let Err(error) = event {
                     is_restored |= matches!(error, ClientError::HistoryCleared { .. });
-                    // The next refresh starts a new watch.
+                    // Drop the failed watch. A new one is started after the next refresh of the registration.
                     info_watch = None;
                 },
                 () = sleep_until(retry_at), if outcome.is_err() || is_restored => {}

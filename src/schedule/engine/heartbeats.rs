@@ -31,7 +31,7 @@ impl ActiveScheduler<'_> {
         let heartbeats = self.slot_heartbeats.get_or_insert_with(open);
         let (machines, heartbeats) = (self.mirrors.units.machines.lock(), heartbeats.lock());
         if let Some((machines, heartbeats)) = machines.tree().zip(heartbeats.tree()) {
-            waiting.retain(|(unit, id)| !read_report(machines, heartbeats, unit, id).has_heartbeat);
+            waiting.retain(|(unit, id)| !read_replica_report(machines, heartbeats, unit, id).has_heartbeat);
         }
         if waiting.is_empty() {
             return None;
@@ -45,7 +45,7 @@ impl ActiveScheduler<'_> {
 
 /// Looks up the state and heartbeat of `unit` on machine `id`. The heartbeat may be in either `machines`
 /// (`/muster/machines`) or `heartbeats` (`/muster/heartbeats`).
-pub(super) fn read_report(
+pub(super) fn read_replica_report(
     machines: &DirectoryTree,
     heartbeats: &DirectoryTree,
     unit: &UnitName,

@@ -251,7 +251,7 @@ impl<'a> ActiveScheduler<'a> {
         recheck_at: Option<Instant>,
     ) -> Option<Instant> {
         let (began, metrics) = (Instant::now(), &self.scheduler.metrics);
-        if !self.add_ages_and_lock_holders(cluster) {
+        if !self.complete_cluster_state(cluster) {
             return recheck_at;
         }
         metrics.update_gauges(cluster);
@@ -279,8 +279,8 @@ impl<'a> ActiveScheduler<'a> {
         let steps_written = self.write_run_steps(steps, &mut snapshot.indexes).await;
         let retry = (!placed || !assigned || !steps_written).then(|| Instant::now() + RETRY_DELAY);
         if retry.is_some() {
-            // A write has failed, possibly because a cached index is outdated. The cache is not notified when a key is
-            // rewritten with the same value.
+            // A write has failed, so parse everything again. A cached `modifiedIndex` may be stale, because the cache
+            // is not notified when a key is rewritten with the same value.
             self.cache.invalidate();
         }
         let wait =
@@ -294,7 +294,7 @@ impl<'a> ActiveScheduler<'a> {
             .min();
         self.incremental_planner =
             if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
-        // Add `jobs_at` only now, so that a job's future due time does not disable the incremental planner.
+        // Add the next due time of scheduled jobs last. Any time in `next` disables the incremental planner.
         next.into_iter().chain(jobs_at).min()
     }
 
@@ -313,7 +313,7 @@ impl<'a> ActiveScheduler<'a> {
         };
         let Some(action) = balance::next_move(cluster) else {
             if let Some(index) = request {
-                // The requester waits for this key to be deleted.
+                // Delete the request key, which tells the waiting client that rebalancing has ended.
                 let mut read_indexes = ModifiedIndexes::from([(REBALANCE_REQUEST_KEY.into(), index)]);
                 let delete = vec![(REBALANCE_REQUEST_KEY.into(), None)];
                 let written =
@@ -414,7 +414,7 @@ impl<'a> ActiveScheduler<'a> {
 
     /// Adds to `cluster` how long each machine's lease key has been missing, how old each unit failure is, which machines
     /// hold reboot locks, and the budgets. Returns false if the lease keys have not loaded yet.
-    fn add_ages_and_lock_holders(&mut self, cluster: &mut ClusterState) -> bool {
+    fn complete_cluster_state(&mut self, cluster: &mut ClusterState) -> bool {
         for (unit, message) in &self.cache.record_errors {
             if !self.logged_unreadable_units.contains(unit) {
                 tracing::error!(%unit, error = %message, "invalid unit record or placement; the unit is left unchanged");

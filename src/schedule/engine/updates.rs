@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::ActiveScheduler;
-use super::heartbeats::read_report;
+use super::heartbeats::read_replica_report;
 use crate::client::Mirror;
 use crate::ids::UnitName;
 use crate::model::HEARTBEATS_DIR;
@@ -77,7 +77,7 @@ impl ActiveScheduler<'_> {
         Some(updates::plan_updates(
             cluster,
             timers,
-            |unit, id| read_report(machines, heartbeats, unit, id),
+            |unit, id| read_replica_report(machines, heartbeats, unit, id),
             now,
         ))
     }

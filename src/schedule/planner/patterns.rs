@@ -77,13 +77,13 @@ impl PatternIndex {
 
     /// Returns the machines that host a unit with a pattern that matches the name of `unit`. `self` holds either the
     /// `Conflicts=` or the `Replaces=` patterns.
-    pub fn machines_with_pattern_for(&self, unit: usize) -> MachineSet {
+    pub fn machines_with_unit_targeting(&self, unit: usize) -> MachineSet {
         machines_with_nonzero_count(&self.declaring_unit_counts, &self.patterns_by_unit[unit].matching)
     }
 
     /// Returns the machines that host a unit whose name matches `unit`'s `Conflicts=` (or `Replaces=`, depending on the
     /// index).
-    pub fn machines_with_match_for(&self, unit: usize) -> MachineSet {
+    pub fn machines_with_unit_targeted_by(&self, unit: usize) -> MachineSet {
         machines_with_nonzero_count(&self.matching_unit_counts, &self.patterns_by_unit[unit].declared)
     }
 }

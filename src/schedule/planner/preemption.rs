@@ -1,4 +1,4 @@
-//! Chooses the units that give way to a unit with `Preempt=yes`.
+//! Chooses the units to evict (the victims), so that a unit with `Preempt=yes` fits on a machine.
 //!
 //! A unit preempts only units of strictly lower priority, so preemptions cannot form a cycle. A plan only takes the
 //! victims off their machine. The next plan places the waiting unit like any other, and before its victims because of its
@@ -33,7 +33,7 @@ pub struct Preemptor<'a> {
     /// Cache of the searches that found no victims, each with the reason. Replicas with the same inputs reuse the
     /// result.
     failed_searches: BTreeMap<SearchKey, String>,
-    /// For each unit that has found no victims, the reason.
+    /// For each unit whose search for victims has failed, the reason.
     pub obstacles: BTreeMap<usize, String>,
 }
 
@@ -59,7 +59,7 @@ struct BudgetAllowance<'a> {
 impl<'a> Preemptor<'a> {
     /// Chooses units to preempt so that the unplaced `unit` fits on a machine. Returns that machine and the victims. No
     /// other unit is placed on the machine in this plan.
-    pub fn free_room_for(&mut self, planner: &mut Planner<'a>, unit: usize) -> Option<(usize, Vec<usize>)> {
+    pub fn choose_preemption_for(&mut self, planner: &mut Planner<'a>, unit: usize) -> Option<(usize, Vec<usize>)> {
         let planned = &planner.units[unit];
         let options = &planned.record.options.resources;
         let may_preempt = options.preempt
@@ -85,11 +85,11 @@ impl<'a> Preemptor<'a> {
             full_machines: full,
             copy_claim: planned.copy_claim,
             copies: planned.copies.clone(),
-            updated_template: updated_template(planned),
+            updated_template: replica_template(planned),
         };
         let result = match self.failed_searches.get(&key) {
             Some(obstacle) => Err(obstacle.clone()),
-            None => self.search(planner, unit, &key.full_machines),
+            None => self.find_victims(planner, unit, &key.full_machines),
         };
         match result {
             Ok((machine, victims)) => {
@@ -108,7 +108,7 @@ impl<'a> Preemptor<'a> {
 
     /// Chooses one of the `full` machines and the units to preempt on it. Prefers the machine whose highest victim
     /// priority is lowest, and then the machine with the fewest victims.
-    fn search(
+    fn find_victims(
         &self,
         planner: &Planner<'a>,
         unit: usize,
@@ -119,7 +119,7 @@ impl<'a> Preemptor<'a> {
         }
         let (mut victims_by_machine, mut blocking_budget) = (BTreeMap::new(), None);
         for machine in full.iter() {
-            match self.victims_on(planner, unit, machine) {
+            match self.choose_victims_on(planner, unit, machine) {
                 Ok(victims) => drop(victims_by_machine.insert(machine, victims)),
                 Err(budget) => blocking_budget = blocking_budget.or(budget),
             }
@@ -143,23 +143,22 @@ impl<'a> Preemptor<'a> {
 
     /// Returns a minimal set of units to preempt on `machine` so that `unit` fits there.
     ///
-    /// # Errors
-    /// There are no such units. The value names a budget if the search would have succeeded without budgets.
-    fn victims_on(
+    /// No set of victims frees enough. If only a disruption budget prevents it, the error has that budget's name.
+    fn choose_victims_on(
         &self,
         planner: &Planner<'a>,
         unit: usize,
         machine: usize,
     ) -> Result<Vec<usize>, Option<&'a str>> {
         #[cfg(test)]
-        super::rules::EVALUATIONS.set(super::rules::EVALUATIONS.get() + 1);
+        super::rules::RULE_EVALUATIONS.set(super::rules::RULE_EVALUATIONS.get() + 1);
         let shortfalls = Resource::ALL.map(|resource| planner.shortfall(unit, machine, resource));
         let is_lacking = |victims: &[usize], resource: Resource| {
             let freed = victims.iter().map(|victim| i128::from(planner.units[*victim].claim().get(resource)));
             freed.sum::<i128>() < shortfalls[resource as usize]
         };
         let is_enough = |victims: &[usize]| !Resource::ALL.into_iter().any(|it| is_lacking(victims, it));
-        let candidates = self.candidates_on(planner, unit, machine);
+        let candidates = self.preemptible_units_on(planner, unit, machine);
         if !is_enough(&candidates) {
             return Err(None);
         }
@@ -177,7 +176,7 @@ impl<'a> Preemptor<'a> {
         if !is_enough(&victims) {
             return Err(blocking_budget);
         }
-        // Drop victims that later, larger ones have made unnecessary, starting with the highest priority.
+        // Spare each victim that is not needed because the others free enough. Try the highest priority first.
         for position in (0..victims.len()).rev() {
             let spared = victims.remove(position);
             if !is_enough(&victims) {
@@ -190,17 +189,17 @@ impl<'a> Preemptor<'a> {
     /// Returns the units on `machine` that `unit` may preempt, lowest priority first. Within a priority, stopped units
     /// come first, then the most recently placed. Omits units linked by `MachineOf=`, because the linked units would
     /// have to stop too.
-    fn candidates_on(&self, planner: &Planner<'a>, unit: usize, machine: usize) -> Vec<usize> {
+    fn preemptible_units_on(&self, planner: &Planner<'a>, unit: usize, machine: usize) -> Vec<usize> {
         let colocated = self.colocated.get_or_init(|| finished::colocated_units(planner.cluster));
         // Replicas of one template never preempt each other, or an update could exceed `MaxUnavailable=`.
-        let template = updated_template(&planner.units[unit]);
+        let template = replica_template(&planner.units[unit]);
         let may_give_way = |other: &usize| {
             let other = &planner.units[*other];
             other.priority() < planner.units[unit].priority()
                 && other.record.options.resources.requires_room()
                 && other.is_on_stored_machine()
                 && !colocated.contains(other.name)
-                && (template.is_none() || updated_template(other) != template)
+                && (template.is_none() || replica_template(other) != template)
         };
         let mut candidates: Vec<usize> =
             planner.units_by_machine[machine].iter().copied().filter(may_give_way).collect();
@@ -227,7 +226,7 @@ impl<'a> Preemptor<'a> {
 }
 
 /// Returns the template of a replica that takes part in updates.
-fn updated_template(unit: &PlannedUnit<'_>) -> Option<UnitName> {
+fn replica_template(unit: &PlannedUnit<'_>) -> Option<UnitName> {
     unit.record.update.as_ref().and_then(|_| unit.name.template())
 }
 

@@ -12,7 +12,7 @@ impl Planner<'_> {
     pub(super) fn shortfall(&self, unit: usize, machine: usize, resource: Resource) -> i128 {
         let planned = &self.units[unit];
         let growth =
-            planned.claim().get(resource).saturating_sub(planned.copy_claim_on(machine).get(resource));
+            planned.claim().get(resource).saturating_sub(planned.leftover_claim_on(machine).get(resource));
         let free = self.room.free[machine].filter(|_| growth > 0);
         free.map_or(0, |free| (i128::from(growth) - free.get(resource)).max(0))
     }
@@ -55,7 +55,7 @@ impl Planner<'_> {
 
     /// Removes each unit whose new unit file claims more than its machine has left. Returns these units, each with the
     /// cause. A unit whose claim has not grown always stays, however full its machine is.
-    pub fn evict_outgrown_units(&mut self) -> Vec<(usize, Option<String>)> {
+    pub fn evict_units_that_no_longer_fit(&mut self) -> Vec<(usize, Option<String>)> {
         let mut evicted = Vec::new();
         for unit in 0..self.units.len() {
             if let Some(machine) = self.machine_too_small_for(unit) {
@@ -73,7 +73,8 @@ impl Planner<'_> {
         let machine = planned.machines.first()?;
         let (free, admitted) = (self.room.free[machine]?, planned.stored?.claim);
         let is_outgrown = |it: Resource| planned.claim().get(it) > admitted.get(it) && free.get(it) < 0;
-        // Keep a unit whose file is already assigned: older schedulers assigned units without recording claims.
+        // Never evict a unit whose current file is already assigned to the machine. Its claim may only seem to have
+        // grown, because older schedulers recorded no claims.
         let must_leave = Resource::ALL.into_iter().any(is_outgrown)
             && !claims::is_assigned(cluster, id, planned.name, &planned.record.hash)
             && !cluster.is_finished(planned.name)

@@ -30,7 +30,7 @@ impl RoomIndex {
             let mut thresholds: Vec<_> =
                 amounts.into_iter().map(|amount| (amount, MachineSet::default())).collect();
             for (machine, free) in known_machines() {
-                if let Some(highest) = count_thresholds_within(&thresholds, free.get(resource)).checked_sub(1)
+                if let Some(highest) = count_thresholds_up_to(&thresholds, free.get(resource)).checked_sub(1)
                 {
                     thresholds[highest].1.insert(machine);
                 }
@@ -52,7 +52,7 @@ impl RoomIndex {
         free.replace_claim(old, new);
         for (resource, thresholds) in Resource::ALL.into_iter().zip(&mut self.thresholds) {
             let [before, after] =
-                [previous, *free].map(|free| count_thresholds_within(thresholds, free.get(resource)));
+                [previous, *free].map(|free| count_thresholds_up_to(thresholds, free.get(resource)));
             for (_, machines) in &mut thresholds[before.min(after)..before.max(after)] {
                 if after > before { machines.insert(machine) } else { machines.remove(machine) }
             }
@@ -72,6 +72,6 @@ impl RoomIndex {
     }
 }
 
-fn count_thresholds_within(thresholds: &[(u64, MachineSet)], free: i128) -> usize {
+fn count_thresholds_up_to(thresholds: &[(u64, MachineSet)], free: i128) -> usize {
     thresholds.partition_point(|(amount, _)| i128::from(*amount) <= free)
 }

@@ -44,7 +44,7 @@ impl<'a> RuleOutcome<'a> {
         }
     }
 
-    fn require(&mut self, rule: PlacementRule<'a>, machines: &MachineSet) {
+    fn keep_only(&mut self, rule: PlacementRule<'a>, machines: &MachineSet) {
         self.exclude(rule, &self.allowed.difference(machines));
     }
 }
@@ -60,7 +60,7 @@ pub(super) enum PlacementKind {
 #[cfg(test)]
 thread_local! {
     /// Number of placement rule evaluations on this thread. Tests use it to measure the planner's work.
-    pub(super) static EVALUATIONS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    pub(super) static RULE_EVALUATIONS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 impl<'a> Planner<'a> {
@@ -107,7 +107,7 @@ impl<'a> Planner<'a> {
         let machine = self.machines.states[number];
         let outcome = self.apply_rules(unit, &planned.machines, PlacementKind::Existing);
         let unmet = outcome.excluded.first().and_then(|(rule, _)| self.unmet_constraint(unit, *rule, number));
-        // Do not evict a starting unit: its work could be done twice.
+        // Let a starting unit finish before it leaves a draining machine. Otherwise its work could be done twice.
         let is_starting = || {
             cluster.starting.contains(&(planned.name.clone(), id.clone()))
                 && !cluster.is_finished(planned.name)
@@ -151,20 +151,20 @@ impl<'a> Planner<'a> {
     /// Filters `machines` by the placement rules that apply to both global and ordinary units.
     fn apply_common_rules(&self, unit: usize, machines: &MachineSet) -> RuleOutcome<'a> {
         #[cfg(test)]
-        EVALUATIONS.set(EVALUATIONS.get() + 1);
+        RULE_EVALUATIONS.set(RULE_EVALUATIONS.get() + 1);
         let options = &self.units[unit].record.options;
         let mut outcome = RuleOutcome { allowed: machines.clone(), excluded: Vec::new() };
         if let Some(name) = &options.machine_id {
-            outcome.require(PlacementRule::MachineId(name), &self.machines.machines_matching_name(name));
+            outcome.keep_only(PlacementRule::MachineId(name), &self.machines.machines_matching_name(name));
         }
         for (key, values) in &options.machine_metadata {
-            outcome.require(PlacementRule::Metadata(key, values), &self.machines.with_metadata(key, values));
+            outcome.keep_only(PlacementRule::Metadata(key, values), &self.machines.with_metadata(key, values));
         }
         if options.quadlet {
-            outcome.require(PlacementRule::Quadlet, &self.machines.with_quadlet);
+            outcome.keep_only(PlacementRule::Quadlet, &self.machines.with_quadlet);
         }
-        let mut conflicting = self.conflicts.machines_with_pattern_for(unit);
-        conflicting.insert_all(&self.conflicts.machines_with_match_for(unit));
+        let mut conflicting = self.conflicts.machines_with_unit_targeting(unit);
+        conflicting.insert_all(&self.conflicts.machines_with_unit_targeted_by(unit));
         outcome.exclude(PlacementRule::Conflicts, &conflicting);
         outcome
     }
@@ -197,18 +197,18 @@ impl<'a> Planner<'a> {
             match self.find_unit_by_name(name) {
                 // Global units are not in the plan yet, so `evict_if_global_unit_missing` checks this rule later.
                 Some(target) if target.record.options.global && kind == PlacementKind::Existing => break,
-                Some(target) => outcome.require(PlacementRule::MachineOf(name), &target.machines),
+                Some(target) => outcome.keep_only(PlacementRule::MachineOf(name), &target.machines),
                 None => outcome.exclude(PlacementRule::MachineOf(name), machines),
             }
         }
-        let mut replaced = self.replaces.machines_with_pattern_for(unit).intersection(&outcome.allowed);
+        let mut replaced = self.replaces.machines_with_unit_targeting(unit).intersection(&outcome.allowed);
         // Two units that replace each other may share a machine. Check the machines where that is possible one by one.
-        let mutual = replaced.intersection(&self.replaces.machines_with_match_for(unit));
+        let mutual = replaced.intersection(&self.replaces.machines_with_unit_targeted_by(unit));
         replaced.remove_all(
             &mutual.iter().filter(|machine| self.replacing_unit_index(unit, *machine).is_none()).collect(),
         );
         outcome.exclude(PlacementRule::Replaces, &replaced);
-        // A placed unit stays on a full machine; `evict_outgrown_units` handles a claim that has grown.
+        // A placed unit stays on a full machine; `evict_units_that_no_longer_fit` handles a claim that has grown.
         if kind == PlacementKind::New && options.resources.requires_room() {
             for resource in Resource::ALL {
                 let rule = PlacementRule::Room(resource, options.resources.claim.get(resource));
@@ -240,7 +240,7 @@ impl<'a> Planner<'a> {
         machine: usize,
     ) -> Option<UnmetConstraint> {
         #[cfg(test)]
-        EVALUATIONS.set(EVALUATIONS.get() + 1);
+        RULE_EVALUATIONS.set(RULE_EVALUATIONS.get() + 1);
         Some(match rule {
             PlacementRule::MachineId(name) => UnmetConstraint::OtherMachine { wanted: name.into() },
             PlacementRule::Metadata(key, values) => constraints::missing_metadata_reason(key, values),

@@ -63,14 +63,14 @@ impl PlannedUnit<'_> {
             && self.stored.is_some_and(|stored| stored.machine.as_ref() == self.placed_on)
     }
 
-    /// Returns whether the unit is a scheduled job with a run in progress. The run keeps its unit file, so the claim of a
-    /// new file is neither checked nor recorded until the run has ended.
+    /// Returns whether the unit is a scheduled job with a run in progress. A run keeps using the unit file that it
+    /// started with, so the CPU and memory claim of a newer file is ignored until the run ends.
     pub fn is_running_job(&self) -> bool {
         let job = self.stored.and_then(|stored| stored.job.as_ref());
         self.record.options.job.is_scheduled() && job.is_some_and(|job| job.current.is_some())
     }
 
-    pub(super) fn copy_claim_on(&self, machine: usize) -> ResourceAmounts {
+    pub(super) fn leftover_claim_on(&self, machine: usize) -> ResourceAmounts {
         if self.copies.contains(machine) { self.copy_claim } else { ResourceAmounts::default() }
     }
 }
@@ -205,7 +205,7 @@ impl<'a> Planner<'a> {
         let single = MachineSet::from_iter([machine]);
         self.loads.update(&single, change);
         self.conflicts.update(unit, &single, change);
-        let (claim, copy_claim) = (self.units[unit].claim(), self.units[unit].copy_claim_on(machine));
+        let (claim, copy_claim) = (self.units[unit].claim(), self.units[unit].leftover_claim_on(machine));
         match change {
             CountChange::Increment => self.room.replace_claim(machine, &copy_claim, &claim),
             CountChange::Decrement => self.room.replace_claim(machine, &claim, &copy_claim),

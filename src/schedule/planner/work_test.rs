@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::rules::EVALUATIONS;
+use super::rules::RULE_EVALUATIONS;
 use crate::model::resources::ResourceAmounts;
 use crate::schedule::placement::placement_record;
 use crate::schedule::{ClusterState, MachineState, PlacementAction, balance, plan};
@@ -48,9 +48,9 @@ fn running_cluster() -> ClusterState {
 
 #[track_caller]
 fn within_evaluations<T>(limit: usize, work: impl FnOnce() -> T) -> T {
-    EVALUATIONS.set(0);
+    RULE_EVALUATIONS.set(0);
     let result = work();
-    assert!((1..=limit).contains(&EVALUATIONS.get()), "{} evaluations", EVALUATIONS.get());
+    assert!((1..=limit).contains(&RULE_EVALUATIONS.get()), "{} evaluations", RULE_EVALUATIONS.get());
     result
 }
 

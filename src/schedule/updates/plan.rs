@@ -98,8 +98,8 @@ pub(in crate::schedule) fn plan_updates(
         timers.insert(key, own_timers);
         let (extra, regular): (Vec<_>, Vec<_>) =
             observed.into_iter().partition(|replica| update::is_extra_replica(&cluster.units, &replica.name));
-        let update = Update { record, request, progress, regular, extra };
-        let (next, steps) = update.advance();
+        let update = TemplateUpdate { record, request, progress, regular, extra };
+        let (next, steps) = update.plan_next_steps();
         plan.is_advancing |= next.phase != UpdatePhase::Canary
             && !request.paused
             && record.desired == DesiredUnitState::Launched;
@@ -121,7 +121,7 @@ fn initial_update_progress(
     before: Option<&UpdateProgress>,
 ) -> UpdateProgress {
     let stable = update::stable_version(request, before);
-    // A return to the last healthy unit file needs no verification.
+    // An update back to the last healthy unit file needs no health verification.
     let is_stable =
         request.previous.iter().any(|version| version.id == stable && version.hash == record.hash);
     UpdateProgress {
@@ -134,10 +134,10 @@ fn initial_update_progress(
     }
 }
 
-type Steps = Vec<(UnitName, UpdateStep)>;
+type ReplicaSteps = Vec<(UnitName, UpdateStep)>;
 
 /// One template's update and the state of its replicas.
-struct Update<'a> {
+struct TemplateUpdate<'a> {
     record: &'a UnitRecord,
     request: &'a UpdateRequest,
     progress: &'a UpdateProgress,
@@ -148,25 +148,25 @@ struct Update<'a> {
 
 /// Limits on how many replicas may begin to change their version now.
 struct StepLimits {
-    /// Replicas that must remain available.
+    /// Number of replicas that must remain available.
     min_available: usize,
     max_new_steps: usize,
 }
 
-impl Update<'_> {
+impl TemplateUpdate<'_> {
     fn policy(&self) -> &UpdatePolicy {
         &self.request.policy
     }
 
-    fn all(&self) -> impl Iterator<Item = &Replica> {
+    fn all_replicas(&self) -> impl Iterator<Item = &Replica> {
         self.regular.iter().chain(&self.extra)
     }
 
-    fn count(&self) -> u32 {
+    fn replica_count(&self) -> u32 {
         u32::try_from(self.regular.len()).unwrap_or(u32::MAX)
     }
 
-    fn advance(&self) -> (UpdateProgress, Steps) {
+    fn plan_next_steps(&self) -> (UpdateProgress, ReplicaSteps) {
         let mut next = UpdateProgress { waiting_for: String::new(), ..self.progress.clone() };
         let steps = match next.phase {
             UpdatePhase::Failed => self.restore_withdrawn_replicas(),
@@ -184,28 +184,28 @@ impl Update<'_> {
         (next, steps)
     }
 
-    fn restore_withdrawn_replicas(&self) -> Steps {
-        self.all()
+    fn restore_withdrawn_replicas(&self) -> ReplicaSteps {
+        self.all_replicas()
             .filter(|it| it.replaced_file_hash.is_some())
             .map(|it| (it.name.clone(), UpdateStep::Restore))
             .collect()
     }
 
     /// Moves the replicas to the target version, and ends the update once they are verified or one fails.
-    fn roll_out(&self, next: &mut UpdateProgress) -> Steps {
-        let (target, policy, count) = (self.request.id, self.policy(), self.count());
-        let updated = || self.all().filter(|replica| replica.version == target);
-        if let Some(failure) = updated().find_map(Replica::failure).or_else(|| self.surge_blocked_reason()) {
+    fn roll_out(&self, next: &mut UpdateProgress) -> ReplicaSteps {
+        let (target, policy, count) = (self.request.id, self.policy(), self.replica_count());
+        let updated = || self.all_replicas().filter(|replica| replica.version == target);
+        if let Some(failure) = updated().find_map(Replica::failure_reason).or_else(|| self.surge_blocked_reason()) {
             next.failure = failure;
             (next.phase, next.waiting_for) = match policy.reverts_on_failure() {
                 true => (UpdatePhase::Reverting, "the scheduler".into()),
                 false => (UpdatePhase::Failed, String::new()),
             };
-            return Steps::new();
+            return ReplicaSteps::new();
         }
         if self.regular.iter().all(|replica| replica.version == target && replica.is_verified) {
             (next.phase, next.stable, next.waiting_for) = (UpdatePhase::Done, target, "the scheduler".into());
-            return Steps::new();
+            return ReplicaSteps::new();
         }
         let is_canary = policy.strategy == UpdateStrategy::Canary && !self.request.promoted;
         let surge = if is_canary { policy.max_surge(count).min(1) } else { policy.max_surge(count) };
@@ -219,11 +219,11 @@ impl Update<'_> {
         let step_size = (policy.max_unavailable(count) + policy.max_surge(count)).max(1) as usize;
         let max_new_steps = match (self.request.paused, is_canary) {
             (true, _) => 0,
-            (_, true) => usize::from(!self.all().any(|it| it.is_withdrawn || it.version == target)),
-            _ => step_size.saturating_sub(self.all().filter(is_changing).count()),
+            (_, true) => usize::from(!self.all_replicas().any(|it| it.is_withdrawn || it.version == target)),
+            _ => step_size.saturating_sub(self.all_replicas().filter(is_changing).count()),
         };
         let min_available = count.saturating_sub(policy.max_unavailable(count)) as usize;
-        let steps = self.change_versions(target, self.all(), StepLimits { min_available, max_new_steps });
+        let steps = self.change_versions(target, self.all_replicas(), StepLimits { min_available, max_new_steps });
         next.waiting_for = match next.phase {
             UpdatePhase::Canary => "muster unit resume".into(),
             _ if self.request.paused => "muster unit resume".into(),
@@ -234,25 +234,25 @@ impl Update<'_> {
 
     /// Returns an error message if the update needs the extra replicas of `MaxSurge=`, but they cannot be created.
     fn surge_blocked_reason(&self) -> Option<String> {
-        let needs_surge = self.policy().max_unavailable(self.count()) == 0 && self.progress.surge > 0;
+        let needs_surge = self.policy().max_unavailable(self.replica_count()) == 0 && self.progress.surge > 0;
         (needs_surge && self.extra.is_empty()).then(|| {
             format!(
                 "MaxSurge= needs instance {}, which was started by name; destroy it or set MaxUnavailable=1",
-                self.count() + 1
+                self.replica_count() + 1
             )
         })
     }
 
     /// Moves all replicas to the stable version without verifying them, then removes the extra replicas.
-    fn converge_to_stable_version(&self, next: &mut UpdateProgress) -> Steps {
-        let (stable, count) = (self.progress.stable, self.count());
+    fn converge_to_stable_version(&self, next: &mut UpdateProgress) -> ReplicaSteps {
+        let (stable, count) = (self.progress.stable, self.replica_count());
         let is_launched = self.record.desired == DesiredUnitState::Launched;
         let is_settled = |it: &Replica| it.version == stable && !it.is_withdrawn;
         if !self.regular.iter().all(is_settled) {
             let max_unavailable = self.policy().max_unavailable(count).max(1) as usize;
             // Do not wait for replicas that fail even with the stable version, because they may never recover.
             let broken =
-                self.regular.iter().filter(|it| it.version == stable && it.failure().is_some()).count();
+                self.regular.iter().filter(|it| it.version == stable && it.failure_reason().is_some()).count();
             let is_paused = self.request.paused && next.phase == UpdatePhase::Done;
             let limits = StepLimits {
                 min_available: self.regular.len().saturating_sub(max_unavailable + broken),
@@ -262,10 +262,10 @@ impl Update<'_> {
             next.waiting_for = self.describe_wait(stable, &steps);
             return steps;
         }
-        let is_awaited = |it: &&Replica| it.health != ReplicaHealth::Healthy && it.failure().is_none();
+        let is_awaited = |it: &&Replica| it.health != ReplicaHealth::Healthy && it.failure_reason().is_none();
         if is_launched && self.regular.iter().any(|it| is_awaited(&it)) {
-            next.waiting_for = self.describe_wait(stable, &Steps::new());
-            return Steps::new();
+            next.waiting_for = self.describe_wait(stable, &ReplicaSteps::new());
+            return ReplicaSteps::new();
         }
         let in_service = || self.extra.iter().filter(|it| it.has_heartbeat || it.is_withdrawn);
         if in_service().any(|replica| !replica.is_drained) {
@@ -277,7 +277,7 @@ impl Update<'_> {
         if next.phase == UpdatePhase::Reverting {
             next.phase = UpdatePhase::Reverted;
         }
-        Steps::new()
+        ReplicaSteps::new()
     }
 
     /// Returns whether a replica counts as available. A replica with the new version counts only after it has been
@@ -296,17 +296,18 @@ impl Update<'_> {
         version: u64,
         replicas: impl Iterator<Item = &'a Replica>,
         mut limits: StepLimits,
-    ) -> Steps {
+    ) -> ReplicaSteps {
         let previous = self.request.previous.iter().find(|previous| previous.id == version);
         let hash = previous.map_or(&self.record.hash, |previous| &previous.hash);
-        let mut available = self.all().filter(|replica| self.is_available(replica)).count();
+        let mut available = self.all_replicas().filter(|replica| self.is_available(replica)).count();
         let mut replicas: Vec<&Replica> = replicas.filter(|replica| replica.is_placed).collect();
         replicas.sort_by_key(|replica| self.is_available(replica));
         let mut step_for = |replica: &Replica| {
             if replica.version == version {
                 return replica.is_withdrawn.then_some(UpdateStep::Restore);
             }
-            // The replica may still run an older, withdrawn file while its machine pulls the next image.
+            // While its machine pulls the next image, the replica may still run a unit file that an earlier step took
+            // out of service discovery. That file must stay out.
             let keeps_withdrawn =
                 replica.runs_withdrawn_copy && replica.replaced_file_hash.as_ref() != Some(hash);
             let restart = UpdateStep::Switch { version, restarts: true, keeps_withdrawn };
@@ -317,7 +318,8 @@ impl Update<'_> {
                 return replica.is_drained.then_some(restart);
             }
             let is_available = self.is_available(replica);
-            // Wait for the machine to handle the latest request. Until then, budgets see the replica as down.
+            // Do not stop a replica before its machine has handled the latest request. Until then, disruption budgets
+            // count the replica as already unavailable and would not protect it.
             let is_unprotected = is_available && !replica.has_latest_request;
             if limits.max_new_steps == 0
                 || is_unprotected
@@ -333,11 +335,11 @@ impl Update<'_> {
     }
 
     /// Completes the sentence "waiting for …" while the replicas move to `version`.
-    fn describe_wait(&self, version: u64, steps: &Steps) -> String {
-        if let Some(replica) = self.all().find(|replica| replica.is_withdrawn) {
+    fn describe_wait(&self, version: u64, steps: &ReplicaSteps) -> String {
+        if let Some(replica) = self.all_replicas().find(|replica| replica.is_withdrawn) {
             return format!("{} to leave service discovery", replica.name);
         }
-        let mut unavailable: Vec<&Replica> = self.all().filter(|it| !self.is_available(it)).collect();
+        let mut unavailable: Vec<&Replica> = self.all_replicas().filter(|it| !self.is_available(it)).collect();
         unavailable.sort_by_key(|replica| replica.version != version);
         match (steps.first(), unavailable.first()) {
             (Some((unit, _)), _) => format!("the update of {unit} to begin, if budgets allow"),

@@ -17,7 +17,7 @@ const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Clone, Debug, Default)]
 pub(in crate::schedule) struct ReplicaReport {
     pub state: Option<UnitState>,
-    /// The replica has a heartbeat, which is from its current main process.
+    /// Whether the store has a heartbeat from the replica's current main process.
     pub has_heartbeat: bool,
 }
 
@@ -51,9 +51,9 @@ pub(super) struct Replica {
     pub has_heartbeat: bool,
     /// Whether the update has taken the replica's current version out of service discovery.
     pub is_withdrawn: bool,
-    /// Hash of the unit file with which the replica must stay out of service discovery, if any.
+    /// Hash of the outgoing unit file, if any. The replica stays out of service discovery while it runs that file.
     pub replaced_file_hash: Option<String>,
-    /// The machine still reports the unit file `replaced_file_hash`.
+    /// Whether the replica's machine still reports the outgoing unit file, whose hash is `replaced_file_hash`.
     pub runs_withdrawn_copy: bool,
     /// The machine has handled the latest generation of the template's record.
     pub has_latest_request: bool,
@@ -150,7 +150,7 @@ impl Replica {
         let placement = cluster.placements.get(unit);
         let health = match placement {
             _ if cluster.is_finished(unit) => ReplicaHealth::Healthy,
-            Some(placement) if placement.machine.is_some() => placed_health(record, placement, report),
+            Some(placement) if placement.machine.is_some() => health_of_placed_replica(record, placement, report),
             Some(placement) => ReplicaHealth::Pending(format!("is pending: {}", placement.reason)),
             None => ReplicaHealth::Pending("is not placed yet".into()),
         };
@@ -174,7 +174,7 @@ impl Replica {
 
     /// Returns an error message if the replica has failed or has not become healthy in time. Such a replica makes the
     /// update fail.
-    pub fn failure(&self) -> Option<String> {
+    pub fn failure_reason(&self) -> Option<String> {
         let name = &self.name;
         let limit = self.exceeded_limit.map(humantime::format_duration);
         match (&self.health, limit) {
@@ -190,7 +190,7 @@ impl Replica {
     }
 }
 
-fn placed_health(record: &UnitRecord, placement: &PlacementRecord, report: &ReplicaReport) -> ReplicaHealth {
+fn health_of_placed_replica(record: &UnitRecord, placement: &PlacementRecord, report: &ReplicaReport) -> ReplicaHealth {
     let Some(state) = &report.state else {
         return ReplicaHealth::Pending("has not been reported by its machine".into());
     };

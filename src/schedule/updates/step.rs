@@ -8,11 +8,11 @@ use crate::schedule::cluster::ClusterState;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpdateStep {
-    /// Take the running copy out of service discovery.
+    /// Take the running replica out of service discovery.
     Withdraw,
     /// Undo `Withdraw`.
     Restore,
-    /// Run another version.
+    /// Switch the replica to another version of its template.
     Switch {
         version: u64,
         /// Whether the replica must restart. This is false if both versions have the same unit file.

@@ -182,7 +182,8 @@ async fn reserve_budget_slots(
     unit: &UnitName,
     record: &UnitRecord,
 ) -> Result<(), AgentApiError> {
-    // Test write permission with a delete that never matches, so that an unauthorized caller uses no slot.
+    // Test write permission first, with a delete whose condition never holds. Otherwise an unauthorized caller could
+    // use up budget slots.
     let never_matches =
         DeleteOptions { prev_value: Some("nobody writes this".into()), ..DeleteOptions::default() };
     match client.delete(&model::unit_record_key(unit), &never_matches).await {
