@@ -60,17 +60,17 @@ pub fn render_services(instances: &[HeartbeatStatus], style: ServiceListFormat, 
     }
     match style {
         ServiceListFormat::Env => {
-            concat_service_sections(rename_services(services, shell_variable_name), |service, instances| {
+            render_each_service(convert_service_names(services, shell_variable_name), |service, instances| {
                 let targets: Vec<String> =
                     instances.iter().filter_map(|instance| target_address(instance, style)).collect();
                 format!("{service}=\"{}\"\n", targets.join(" "))
             })
         }
         ServiceListFormat::Hosts => {
-            concat_service_sections(rename_services(services, str::to_string), |service, instances| {
+            render_each_service(convert_service_names(services, str::to_string), |service, instances| {
                 let names = |instance: &&HeartbeatStatus| {
                     let address = instance.address.as_deref().unwrap_or_default();
-                    // Add the bare name only if it cannot shadow a dotted DNS name or localhost.
+                    // Add the service name without the domain only if it cannot shadow a dotted DNS name or localhost.
                     let is_short = !service.contains('.') && !service.eq_ignore_ascii_case("localhost");
                     let short = if is_short { format!(" {service}") } else { String::new() };
                     format!("{address}\t{service}.service.{domain}{short}\n")
@@ -79,7 +79,7 @@ pub fn render_services(instances: &[HeartbeatStatus], style: ServiceListFormat, 
             })
         }
         ServiceListFormat::Haproxy => {
-            concat_service_sections(rename_services(services, haproxy_name), |service, instances| {
+            render_each_service(convert_service_names(services, haproxy_name), |service, instances| {
                 let mut taken = BTreeSet::new();
                 let mut server = |instance: &&HeartbeatStatus| {
                     let target = target_address(instance, style).unwrap_or_default();
@@ -105,7 +105,7 @@ pub fn render_services(instances: &[HeartbeatStatus], style: ServiceListFormat, 
 }
 
 /// Applies the function `convert_name` to each service name. Appends underscores if two results collide.
-fn rename_services<'a>(
+fn convert_service_names<'a>(
     services: BTreeMap<&str, Vec<&'a HeartbeatStatus>>,
     convert_name: impl Fn(&str) -> String,
 ) -> BTreeMap<String, Vec<&'a HeartbeatStatus>> {
@@ -124,7 +124,7 @@ fn unique_name(mut name: String, taken: &mut BTreeSet<String>) -> String {
     name
 }
 
-fn concat_service_sections(
+fn render_each_service(
     services: BTreeMap<String, Vec<&HeartbeatStatus>>,
     render: impl Fn(&str, &[&HeartbeatStatus]) -> String,
 ) -> String {

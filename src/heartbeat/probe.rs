@@ -17,7 +17,7 @@ use crate::systemd::{Bus, Systemd, systemctl};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial interval between health checks of a service that has not passed one yet. It grows to the regular interval.
-const MIN_STARTUP_INTERVAL: Duration = Duration::from_secs(1);
+const INITIAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Numbers of consecutive check results needed to change a service's health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,7 +109,7 @@ impl HealthMonitor {
                 // A service that is still starting should not have to wait a whole interval.
                 if sender.borrow().last_success.is_none() {
                     ticks.reset_at(
-                        began + (spawned.elapsed() / 4).max(MIN_STARTUP_INTERVAL).min(checker.interval),
+                        began + (spawned.elapsed() / 4).max(INITIAL_CHECK_INTERVAL).min(checker.interval),
                     );
                 }
             }

@@ -30,7 +30,7 @@ impl HeartbeatStatistics {
             self.unhealthy_since.get_or_insert(now);
         } else if let Some(since) = self.unhealthy_since.take() {
             let unhealthy_for = now.saturating_sub(since);
-            // A gap of up to one beat interval does not count as late.
+            // Being unhealthy for up to one beat interval (a third of the TTL) does not count as a late beat.
             self.counts.late_count += u64::from(unhealthy_for > ttl / 3 && unhealthy_for < ttl);
             self.counts.lost_count += u64::from(unhealthy_for >= ttl);
         }

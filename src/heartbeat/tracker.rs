@@ -75,7 +75,7 @@ impl HeartbeatTracker {
     }
 
     fn mark_ended(&mut self, key: &str, event: HeartbeatEvent) -> Vec<HeartbeatChange> {
-        // `0` follows `/` in ASCII, so this range is the directory's contents.
+        // `0` follows `/` in ASCII, so the range from `KEY/` to `KEY0` holds exactly the keys below `KEY`.
         let below = self.alive.range(format!("{key}/")..format!("{key}0")).map(|(key, _)| key.clone());
         let gone: Vec<String> =
             self.alive.get_key_value(key).map(|(key, _)| key.clone()).into_iter().chain(below).collect();

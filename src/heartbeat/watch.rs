@@ -11,22 +11,22 @@ use crate::model::heartbeat_record::{HeartbeatName, HeartbeatRecord, ServiceInfo
 use crate::model::{HEARTBEATS_DIR, MACHINES_DIR};
 use crate::repeats::LogThrottle;
 
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(2));
+const WATCH_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(2));
 
 /// Watches the heartbeats that match `name`, or all heartbeats if `name` is `None`. Calls `on_change` for each change,
 /// in order. If the store is unavailable, calls `on_error` and catches up when the store is back.
 ///
 /// # Errors
 /// Returns only when `on_change` fails.
-pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
+pub async fn watch<E, Fut: Future<Output = Result<(), E>>>(
     client: &Client,
     name: Option<&str>,
-    mut on_change: impl FnMut(HeartbeatChange) -> Told,
+    mut on_change: impl FnMut(HeartbeatChange) -> Fut,
     mut on_error: impl FnMut(String),
 ) -> Result<Infallible, E> {
     let mut services = ServiceNames::default();
     let mut tracker = HeartbeatTracker::default();
-    let mut backoff = BACKOFF;
+    let mut backoff = WATCH_RETRY_BACKOFF;
     let outage_log = LogThrottle::log_once_until_reset();
     loop {
         let listing = match list::list_heartbeats(client, None).await {
@@ -61,7 +61,7 @@ pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
                 Ok(event) => {
                     has_events = true;
                     backoff.reset();
-                    services.record(&event.node);
+                    services.update_from_node(&event.node);
                     let changes = tracker.handle_event(&event.action, &event.node.key).into_iter();
                     for change in changes.filter(|change| services.matches(change, name)) {
                         on_change(change).await?;
@@ -69,7 +69,8 @@ pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
                 }
                 // Events were missed, so list the heartbeats again.
                 Err(ClientError::HistoryCleared { .. }) => {
-                    // Avoid a busy loop if the event history is too short for any watch.
+                    // Back off if the watch failed before its first event. Otherwise a very short event history would
+                    // cause a busy loop.
                     if !has_events {
                         backoff.wait().await;
                     }
@@ -90,7 +91,7 @@ pub async fn watch<E, Told: Future<Output = Result<(), E>>>(
 struct ServiceNames(BTreeMap<HeartbeatName, String>);
 
 impl ServiceNames {
-    fn record(&mut self, node: &KeyNode) {
+    fn update_from_node(&mut self, node: &KeyNode) {
         if let Some((name, _)) = parse_heartbeat_key(&node.key)
             && let Some(value) = &node.value
             && let Ok(HeartbeatRecord { service_info: ServiceInfo { service: Some(service), .. }, .. }) =

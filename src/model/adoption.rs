@@ -66,8 +66,8 @@ pub struct AdoptionReport {
     pub state: UnitState,
     /// The unit is active and passes its health checks.
     pub healthy: bool,
-    /// The `since` timestamp in the machine info of the agent that wrote this report. Readers ignore the report if the
-    /// current agent has a different timestamp. That happens if a restarted agent takes over the machine's directory.
+    /// Registration time (`MachineInfo::since`) of the agent that wrote this report. Readers compare it with that of
+    /// the current agent, to ignore reports from before an agent restart.
     pub agent_since: String,
 }
 

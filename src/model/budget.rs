@@ -94,7 +94,7 @@ pub struct BudgetMembers {
 }
 
 impl BudgetMembers {
-    /// Returns the members that `slot` makes unavailable.
+    /// Returns the units and machines that the disruption reserved by `slot` makes unavailable.
     pub fn affected_by(&self, slot: &BudgetSlot) -> Vec<&String> {
         let adopted = self.adopted.get(&slot.unit_or_machine).into_iter().flatten();
         self.members.get(&slot.unit_or_machine).into_iter().chain(adopted).collect()
@@ -194,7 +194,7 @@ impl Budget {
         let mut unavailable_after = unavailable.clone();
         unavailable_after.extend(counted.iter().flat_map(|slot| covered.affected_by(slot)).cloned());
         let limit = self.max_unavailable.to_count(covered.members.len());
-        // Reserving a member that is already unavailable is always allowed.
+        // Allow a reservation that makes no further unit or machine unavailable, even above the limit.
         if unavailable_after.len() > limit && unavailable_after != unavailable {
             let names = unavailable.iter().cloned().collect::<Vec<_>>().join(", ");
             let unavailable = if names.is_empty() {

@@ -55,7 +55,7 @@ pub struct BuiltinRole {
 }
 
 impl RolePermissions {
-    /// Returns the patterns that are not in `others`.
+    /// Returns these permissions without the key patterns that `others` also has.
     pub fn without(&self, others: &Self) -> Self {
         let rest = |patterns: &[String], others: &[String]| {
             patterns.iter().filter(|pattern| !others.contains(pattern)).cloned().collect()

@@ -322,7 +322,7 @@ fn parse_time(text: &str) -> Option<TimeFields> {
 }
 
 impl CalendarField {
-    /// Lowest and highest value.
+    /// Returns the lowest and the highest valid value of this field.
     fn bounds(self) -> (i64, i64) {
         match self {
             Self::Year => (1970, MAX_YEAR.into()),
@@ -379,7 +379,7 @@ impl CalendarField {
             }
             (None, Some(_)) => (self.parse_value(range)?, max),
         };
-        // systemd checks the last value reached, not the written end: `0..24/5` is a valid hour.
+        // systemd validates the last value that the steps reach, so `0..24/5` (ending at 20) is a valid hour range.
         let last = last - (last - first).rem_euclid(step);
         (min <= first && first <= last && last <= max).then_some(SteppedRange { first, last, step })
     }
@@ -400,7 +400,7 @@ impl CalendarField {
         if !is_digits(whole) || !is_digits(fraction) {
             return None;
         }
-        // The seventh digit rounds to microseconds.
+        // Keep seven decimal places, and use the last one to round to microseconds.
         let micros = (format!("{fraction:0<7.7}").parse::<i64>().ok()? + 5) / 10;
         Some(i64::from(whole.parse::<i32>().ok()?) * self.scale_factor() + micros)
     }

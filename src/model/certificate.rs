@@ -26,7 +26,7 @@ pub const ADMISSION_TTL_SECONDS: u64 = 30 * 24 * 60 * 60 + MAX_RENEWAL_GRACE_SEC
 /// Revocation reason for a machine that an operator removed. The machine may still have its keys.
 pub const REASON_REMOVED: &str = "it was removed";
 
-/// Reason that is recorded if certificates are revoked because a CA rotation proceeded without their machine or user.
+/// Revocation reason for a machine or user that a CA rotation skipped.
 pub const REASON_NOT_ROTATED: &str = "it was left out when the authority was changed";
 
 pub fn admission_record_key(admission: &AdmissionId) -> String {
@@ -256,7 +256,7 @@ pub struct CertificateRequests {
     pub root: String,
 }
 
-/// Omits the secret.
+/// Leaves the join secret out of the debug output.
 impl fmt::Debug for JoinRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { machine, hostname, .. } = self;

@@ -193,7 +193,7 @@ pub struct RunCause {
 pub struct CurrentRun {
     #[serde(flatten)]
     pub start: RunStart,
-    /// Generation of the placement that started the run. Any later placement interrupts the run.
+    /// Fencing token of the placement that started the run. If the job is placed again, the run is interrupted.
     pub generation: u64,
     /// Generation of the unit record.
     #[serde(rename = "request")]

@@ -112,7 +112,7 @@ impl JournalQuery {
         Self::new(JournalSelector::Key { key: key.into(), recursive })
     }
 
-    /// Narrows the range to what follows `position` in the query's order.
+    /// Makes the query return the next page: the entries that follow `position` in the query's sort order.
     pub fn continue_from(&mut self, position: JournalPosition) {
         *(if self.newest_first { &mut self.before } else { &mut self.after }) = Some(position);
     }
@@ -194,7 +194,7 @@ pub struct JournalKeyChange {
     pub prev_index: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prev_value: Option<String>,
-    /// Whether the values were left out because one is secret or too large.
+    /// Whether the key's old and new values are omitted, because one of them is secret or too large.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub withheld: bool,
     /// Keys that were removed with this directory.

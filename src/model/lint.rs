@@ -61,8 +61,8 @@ fn suggest_section_name(entry: &UnitFileEntry) -> Option<&'static str> {
     };
     let is_our_option = options::canonical_fleet_option(&entry.key).is_some()
         || UnitOptions::muster_option_names().any(|key| key == entry.key);
-    // Tolerate fewer typos if the key is a single word. Other programs also use such keys, for example `Port=` in
-    // `[X-Cluster]`.
+    // Require a closer match of the section name if the key is a single word, because other programs also use such
+    // keys, for example `Port=` in `[X-Cluster]`.
     let is_generic = entry.key.matches(char::is_uppercase).count() <= 1;
     let limit = match (is_our_option, is_generic) {
         (false, _) => 0,

@@ -22,10 +22,10 @@ pub enum MachineLookupError {
     Unknown {
         text: String,
         known: Vec<String>,
-        /// Whether some machines have no known host name.
+        /// Whether some machines can be specified only by id, because their host names are unknown.
         nameless: bool,
     },
-    #[error("machine name \"{text}\" is ambiguous: it matches {}", join_truncated(candidates))]
+    #[error("machine name \"{text}\" is ambiguous: it matches {}", format_truncated_list(candidates))]
     Ambiguous { text: String, candidates: Vec<String> },
 }
 
@@ -87,7 +87,7 @@ fn format_known_machines(known: &[String]) -> String {
     match known {
         [] => "machines: none".into(),
         [one] => format!("machine: {one}"),
-        several => format!("machines: {}", join_truncated(several)),
+        several => format!("machines: {}", format_truncated_list(several)),
     }
 }
 
@@ -99,7 +99,7 @@ fn absent_machine_hint(nameless: bool) -> &'static str {
     }
 }
 
-fn join_truncated(names: &[String]) -> String {
+fn format_truncated_list(names: &[String]) -> String {
     let omitted = names.len().saturating_sub(MAX_LISTED_MACHINES);
     let names = names[..names.len() - omitted].join(", ");
     if omitted == 0 { names } else { format!("{names} and {omitted} more") }

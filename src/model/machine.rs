@@ -123,17 +123,17 @@ pub fn effective_metadata(info: &MachineInfo, settings: &MachineSettings) -> BTr
 /// the HMAC-SHA-256 (RFC 2104) of Zincati's application id, with the machine id as the key. The result is the first half
 /// of the digest, marked as a v4 UUID.
 pub fn zincati_id(id: &MachineId) -> Option<MachineId> {
-    const APPLICATION: [u8; 16] =
+    const ZINCATI_APP_ID: [u8; 16] =
         [0xde, 0x35, 0x10, 0x6b, 0x6e, 0xc2, 0x46, 0x88, 0xb6, 0x3a, 0xfd, 0xda, 0xa1, 0x56, 0x67, 0x9b];
-    const BLOCK: usize = 64;
+    const SHA256_BLOCK_BYTES: usize = 64;
     let digit = |at: usize| u8::from_str_radix(id.as_str().get(at..at + 2)?, 16).ok();
     let key =
         (0..32).step_by(2).map(digit).collect::<Option<Vec<u8>>>().filter(|_| id.as_str().len() == 32)?;
     let keyed_hash = |pad_byte: u8, message: &[u8]| {
-        let pad = (0..BLOCK).map(|at| key.get(at).copied().unwrap_or_default() ^ pad_byte);
+        let pad = (0..SHA256_BLOCK_BYTES).map(|at| key.get(at).copied().unwrap_or_default() ^ pad_byte);
         Sha256::digest(pad.chain(message.iter().copied()).collect::<Vec<u8>>())
     };
-    let digest = keyed_hash(0x5c, &keyed_hash(0x36, &APPLICATION));
+    let digest = keyed_hash(0x5c, &keyed_hash(0x36, &ZINCATI_APP_ID));
     let mut half = digest[..16].to_vec();
     half[6] = half[6] & 0x0f | 0x40;
     half[8] = half[8] & 0x3f | 0x80;

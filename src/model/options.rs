@@ -62,7 +62,7 @@ pub struct UnitOptions {
     pub resources: ResourceOptions,
     #[serde(skip_serializing_if = "JobOptions::is_none")]
     pub job: JobOptions,
-    /// How replicas get a new unit file; `None` restarts them all at once, without any check.
+    /// Policy for updating replicas to a new unit file. If `None`, all restart at once, without health checks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update: Option<Box<UpdatePolicy>>,
     /// Whether a replica must send heartbeats to count as healthy during an update or after a move. It is set only for

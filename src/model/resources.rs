@@ -10,7 +10,7 @@ use super::unitfile::{self, UnitFileEntry, UnitFileError};
 
 const MILLIS_PER_CPU: u64 = 1000;
 
-/// `CPUWeight=` that stands for one CPU. It is systemd's default weight.
+/// The `CPUWeight=` value that counts as a claim of one CPU. It is systemd's default weight.
 const WEIGHT_PER_CPU: u64 = 100;
 
 /// Sections in which systemd reads `CPUWeight=`, `MemoryMax=` and `MemoryHigh=` for a unit's own processes.
@@ -143,16 +143,16 @@ impl ResourceOptions {
 
     /// Parses the options from all entries of a unit file. The last assignment wins, and an empty one resets the option.
     pub fn parse(entries: &[UnitFileEntry]) -> Result<Self, UnitFileError> {
-        let given = |resource: Resource| last_option(entries, resource.option(), |text| resource.parse(text));
+        let given = |resource: Resource| parse_last_option_value(entries, resource.option(), |text| resource.parse(text));
         let (cpu, memory) = (given(Resource::Cpu)?, given(Resource::Memory)?);
-        let priority = last_option(entries, "Priority", |text| {
+        let priority = parse_last_option_value(entries, "Priority", |text| {
             text.parse().map_err(|_| "expected an integer, such as 100 or -10")
         })?;
         let claim = ResourceAmounts {
             cpu_millis: cpu.or_else(|| default_cpu_millis(entries)).unwrap_or(0),
             memory_bytes: memory.or_else(|| default_memory_bytes(entries)).unwrap_or(0),
         };
-        let preempt = last_option(entries, "Preempt", |text| match unitfile::parse_bool(text) {
+        let preempt = parse_last_option_value(entries, "Preempt", |text| match unitfile::parse_bool(text) {
             Some(true) if claim.is_zero() => Err("has no effect without CPU= or Memory="),
             value => value.ok_or("expected yes or no"),
         })?;
@@ -182,7 +182,7 @@ impl ResourceOptions {
 }
 
 /// Validates every assignment of an `[X-Muster]` option and returns the last value.
-fn last_option<T>(
+fn parse_last_option_value<T>(
     entries: &[UnitFileEntry],
     key: &str,
     parse: impl Fn(&str) -> Result<T, &'static str>,

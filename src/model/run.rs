@@ -211,7 +211,7 @@ impl RunRecord {
     pub fn dedicated_budget(&self) -> Option<Budget> {
         let max_unavailable = self.max_unavailable?;
         let (units, machine_metadata, reserved_slots) = Default::default();
-        // Absent machines may start later, but do not count as unavailable until then.
+        // Leave offline machines out of `known_machines`, so that they do not count as unavailable.
         let machine_ids = self.machines.union(&self.offline_machines).cloned().collect();
         let known_machines = self.machines.clone();
         Some(Budget { units, machine_metadata, machine_ids, max_unavailable, known_machines, reserved_slots })

@@ -33,7 +33,7 @@ const BIND_MOUNT_OPTIONS: [&str; 2] = ["BindPaths", "BindReadOnlyPaths"];
 const MOUNT_OPTIONS: [&str; 2] = ["TemporaryFileSystem", "MountImages"];
 
 /// The `Exec…=` options whose commands ignore `RootDirectory=` if `RootDirectoryStartOnly=yes` is set.
-const CONTROL_COMMANDS: [&str; 7] = [
+const EXEC_CONTROL_OPTIONS: [&str; 7] = [
     "ExecCondition",
     "ExecStartPre",
     "ExecStartPost",
@@ -109,11 +109,10 @@ impl SandboxOptions<'_> {
         self.first_effective_entry(&ROOT_DIR_OPTIONS).filter(|entry| !is_start_only && entry.value != "/")
     }
 
-    /// Returns an option that depends on the service's `RootDirectory=`, such as `ExecStartPre=` or a mount option. If
-    /// there is one, Muster must not add `RootDirectoryStartOnly=yes`, because the option would then act on the host's
-    /// file system.
+    /// Returns the first option that relies on `RootDirectory=`, such as `ExecStartPre=` or a mount option.
+    /// `RootDirectoryStartOnly=yes` would make such an option act on the host's file system.
     fn option_using_root_dir(&self) -> Option<&UnitFileEntry> {
-        self.first_effective_entry(&CONTROL_COMMANDS)
+        self.first_effective_entry(&EXEC_CONTROL_OPTIONS)
             .or(self.first_effective_entry(&MOUNT_OPTIONS))
             .or(self.find_remapping_bind_mount())
     }

@@ -36,7 +36,7 @@ pub fn link_to_timers(units: &mut BTreeMap<UnitName, UnitRecord>) -> BTreeMap<Un
     let stored = names.filter_map(|unit| Some((unit.clone(), units.get(unit)?.clone()))).collect();
     for (timer, service) in pairs {
         let Some(timer_options) = units.get(&timer).map(|record| record.options.clone()) else { continue };
-        let is_linked = follows(units, &service, &timer) || follows(units, &timer, &service);
+        let is_linked = has_machine_of_chain(units, &service, &timer) || has_machine_of_chain(units, &timer, &service);
         // Only the scheduler may start a scheduled job.
         let Some(record) = units.get_mut(&service).filter(|record| !record.options.job.is_scheduled()) else {
             continue;
@@ -63,7 +63,7 @@ pub fn link_to_timers(units: &mut BTreeMap<UnitName, UnitRecord>) -> BTreeMap<Un
 
 /// Returns whether a chain of `MachineOf=` leads from `unit` to `target`. If so, `target` must not get a `MachineOf=`
 /// on `unit`, because units in a cycle can never be placed.
-fn follows(units: &BTreeMap<UnitName, UnitRecord>, unit: &UnitName, target: &UnitName) -> bool {
+fn has_machine_of_chain(units: &BTreeMap<UnitName, UnitRecord>, unit: &UnitName, target: &UnitName) -> bool {
     let (mut pending, mut seen) = (vec![unit], BTreeSet::new());
     while let Some(unit) = pending.pop() {
         let followed = units.get(unit).into_iter().flat_map(|record| &record.options.machine_of);

@@ -50,15 +50,15 @@ pub fn timer_service(unit: &UnitName, entries: &[UnitFileEntry]) -> Option<UnitN
 /// Returns drop-in lines that add `OnActiveSec=` to a timer that has only `OnUnitActiveSec=` or `OnUnitInactiveSec=`.
 /// Without them, the timer would never elapse on a machine where its service has not run since boot.
 pub fn initial_timer_directives(text: &str) -> String {
-    const RELATIVE: [&str; 2] = ["OnUnitActiveSec", "OnUnitInactiveSec"];
-    const INDEPENDENT: [&str; 4] = ["OnActiveSec", "OnBootSec", "OnStartupSec", "OnCalendar"];
+    const UNIT_RELATIVE_TIMER_KEYS: [&str; 2] = ["OnUnitActiveSec", "OnUnitInactiveSec"];
+    const SELF_STARTING_TIMER_KEYS: [&str; 4] = ["OnActiveSec", "OnBootSec", "OnStartupSec", "OnCalendar"];
     let entries = unitfile::parse(text).unwrap_or_default();
-    let is_tick = |key: &str| RELATIVE.contains(&key) || INDEPENDENT.contains(&key);
+    let is_tick = |key: &str| UNIT_RELATIVE_TIMER_KEYS.contains(&key) || SELF_STARTING_TIMER_KEYS.contains(&key);
     let ticks = entries.iter().rev().filter(|it| &*it.section == "Timer" && is_tick(&it.key));
     let mut lines = String::new();
     // An empty assignment to any of these settings resets them all.
     for tick in ticks.take_while(|it| !it.value.is_empty()) {
-        if INDEPENDENT.contains(&tick.key.as_str()) {
+        if SELF_STARTING_TIMER_KEYS.contains(&tick.key.as_str()) {
             return String::new();
         }
         lines.push_str(&format!("[Timer]\nOnActiveSec={}\n", tick.value));

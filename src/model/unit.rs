@@ -113,8 +113,8 @@ pub struct UnitRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "scale")]
     pub replicas_override: Option<u32>,
-    /// The latest update of this template's replicas. In the record derived for a replica, only `id` is set, and it
-    /// identifies the version that the replica runs.
+    /// The latest request to update this template's replicas. In a replica's record, which is derived from the
+    /// template's, only `id` is set: the version that the replica runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub update: Option<Box<UpdateRequest>>,
     /// The latest revisions of the unit file, oldest first, ending with the current one. Empty until the file is first
@@ -123,7 +123,8 @@ pub struct UnitRecord {
     pub history: Vec<UnitRevision>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_now: Option<u64>,
-    /// Name of the folder that `muster apply` last applied this unit from. Only that folder's `--prune` removes the unit.
+    /// Name of the folder from which `muster apply` last applied this unit. `muster apply --prune` removes the unit
+    /// only if it is run on that folder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder: Option<String>,
 }
@@ -197,8 +198,8 @@ pub struct UnitRevision {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacedVersion {
     pub id: u64,
-    /// Hash of a unit file that an update is about to replace. The replica stays out of service discovery while it runs
-    /// with that file.
+    /// Hash of the old unit file, if an update is about to replace it. While the replica still runs that file, it is
+    /// left out of service discovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn: Option<String>,
 }

@@ -187,8 +187,8 @@ pub fn parse(text: &str) -> Result<Vec<UnitFileEntry>, UnitFileError> {
             continue;
         }
         let Some((key, value)) = logical.split_once('=') else {
-            // After a broken continuation, systemd only warns about a line without `=`. Skip the line too, because
-            // stored units may contain one.
+            // Skip a line without `=` if the previous line ends in a backslash that did not continue it. systemd only
+            // warns about such a line, so stored units may contain one.
             if follows_backslash && !is_cluster_section {
                 continue;
             }

@@ -109,7 +109,7 @@ pub fn select_replica_versions(
             let placement = placements.get(&name);
             let placed = placement.and_then(|placement| placement.version.as_ref());
             let default = match placement {
-                // The placement is from before the first update.
+                // A placement without a version predates the first update, so the replica runs the oldest version.
                 Some(_) => request.oldest_version(),
                 None if number > count => request.id,
                 None => stable_version(request, progress),

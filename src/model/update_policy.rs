@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use super::unitfile::{self, UnitFileEntry, UnitFileError};
 
-const DEFAULT_HEALTHY_TIME: Duration = Duration::from_secs(30);
+const DEFAULT_MIN_HEALTHY_TIME: Duration = Duration::from_secs(30);
 const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(5);
 /// Default time that a replica gets to pull its image, start and become healthy.
-const DEFAULT_START_TIME: Duration = Duration::from_secs(600);
+const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(600);
 /// Minimum time for which a running replica may fail its health check before the update fails.
-const MIN_UNHEALTHY_TIME: Duration = Duration::from_secs(8);
+const MIN_UNHEALTHY_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_TIME_SPAN: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ pub enum ReplicaShare {
 impl ReplicaShare {
     /// Converts this share to a count, given the total number of `replicas`. A percentage is rounded down, but gives at
     /// least one.
-    fn of(self, replicas: u32) -> u32 {
+    fn to_count(self, replicas: u32) -> u32 {
         match self {
             Self::Count(count) => count.min(replicas),
             Self::Percent(percent) => (replicas.saturating_mul(percent.into()) / 100).max(1).min(replicas),
@@ -101,7 +101,7 @@ impl UpdatePolicy {
         for entry in entries {
             policy.set_option(&entry.key, &entry.value).map_err(|problem| entry.error(problem.into()))?;
         }
-        let Some((key, problem)) = policy.contradiction() else { return Ok(Some(policy)) };
+        let Some((key, problem)) = policy.find_conflicting_option() else { return Ok(Some(policy)) };
         Err(entries.iter().rfind(|entry| entry.key == key).unwrap_or(last).error(problem))
     }
 
@@ -131,8 +131,8 @@ impl UpdatePolicy {
         Ok(())
     }
 
-    /// Returns an option that contradicts another, and the reason.
-    fn contradiction(&self) -> Option<(&'static str, String)> {
+    /// Returns the name of an option that conflicts with another option, and the error message.
+    fn find_conflicting_option(&self) -> Option<(&'static str, String)> {
         let replaces_all = self.strategy == UpdateStrategy::Replace;
         let no_steps = || "cannot be combined with Update=replace, which updates all replicas at once".into();
         if replaces_all && self.max_unavailable.is_some() {
@@ -153,32 +153,32 @@ impl UpdatePolicy {
     pub fn max_unavailable(&self, replicas: u32) -> u32 {
         match self.max_unavailable {
             _ if self.strategy == UpdateStrategy::Replace => replicas,
-            Some(share) => share.of(replicas),
+            Some(share) => share.to_count(replicas),
             None => u32::from(self.max_surge(replicas) == 0),
         }
     }
 
     /// Returns how many extra replicas run during an update.
     pub fn max_surge(&self, replicas: u32) -> u32 {
-        self.max_surge.map_or(0, |share| share.of(replicas))
+        self.max_surge.map_or(0, |share| share.to_count(replicas))
     }
 
     /// Returns how long an updated replica must stay healthy before it counts as successfully updated.
     pub fn min_healthy_time(&self) -> Duration {
-        self.healthy_ms.map_or(DEFAULT_HEALTHY_TIME, Duration::from_millis)
+        self.healthy_ms.map_or(DEFAULT_MIN_HEALTHY_TIME, Duration::from_millis)
     }
 
     /// Returns the timeout for updating one replica. Within this time, the replica must start and then stay healthy for
     /// [`Self::min_healthy_time`].
     pub fn deadline(&self) -> Duration {
         self.deadline_ms
-            .map_or(DEFAULT_START_TIME.saturating_add(self.min_healthy_time()), Duration::from_millis)
+            .map_or(DEFAULT_START_TIMEOUT.saturating_add(self.min_healthy_time()), Duration::from_millis)
     }
 
     /// Returns how long an updated replica may be unhealthy before the update fails. An error that its machine reports
     /// also counts as unhealthy.
     pub fn unhealthy_timeout(&self) -> Duration {
-        self.deadline_ms.map_or(self.min_healthy_time().max(MIN_UNHEALTHY_TIME), Duration::from_millis)
+        self.deadline_ms.map_or(self.min_healthy_time().max(MIN_UNHEALTHY_TIMEOUT), Duration::from_millis)
     }
 
     /// Returns how long a replica keeps running its old version after an update has taken it out of service discovery.

@@ -89,7 +89,7 @@ impl RebootHost for SystemdRebootHost {
 
     async fn userspace_start_time(&self) -> Result<Timestamp, RebootError> {
         let uptime_us = systemctl::monotonic_us().saturating_sub(self.userspace_start_us().await?);
-        // Derived from the uptime on each call, so it follows corrections of the wall clock.
+        // Compute the start time from the uptime on each call, so that it follows corrections of the wall clock.
         Ok(wall_time().checked_sub(Duration::from_micros(uptime_us)).unwrap_or(Timestamp::MIN))
     }
 
@@ -97,7 +97,7 @@ impl RebootHost for SystemdRebootHost {
         match systemd1::active_units(&self.bus, &other_managers::REBOOT_MANAGER_UNITS).await {
             Ok(active) => other_managers::find_reboot_managers(&active, read_config),
             Err(error) => {
-                tracing::warn!(%error, "cannot check for other reboot managers");
+                tracing::warn!(%error, "cannot check for other reboot managers; assuming there are none");
                 Vec::new()
             }
         }

@@ -16,15 +16,15 @@ pub enum RebootEvent {
     /// The lock was taken away by an operator.
     LockLost,
     /// The shutdown is blocked; the lock was released.
-    Inhibited,
+    Postponed,
     /// The window closed or reboots were paused; the lock was released.
-    Closed,
+    WindowClosed,
     /// The drain and the pre-reboot hooks have completed.
     Drained,
     /// The machine has rebooted: its boot id or userspace start time differs from the one in the reboot record.
     Booted,
     /// The post-reboot hooks have succeeded.
-    Settled,
+    PostHooksSucceeded,
     /// The machine is as healthy as before the reboot.
     Healthy,
     /// The lock was released, and the request and record were deleted.
@@ -49,10 +49,10 @@ pub fn next_phase(phase: RebootPhase, event: RebootEvent) -> Result<RebootPhase,
         (RebootPhase::Draining | RebootPhase::Leaving, RebootEvent::LockLost) => {
             Ok(RebootPhase::WaitingForLock)
         }
-        (RebootPhase::Draining | RebootPhase::Leaving, RebootEvent::Inhibited) => {
+        (RebootPhase::Draining | RebootPhase::Leaving, RebootEvent::Postponed) => {
             Ok(RebootPhase::WaitingForLock)
         }
-        (RebootPhase::WaitingForLock | RebootPhase::Draining | RebootPhase::Leaving, RebootEvent::Closed) => {
+        (RebootPhase::WaitingForLock | RebootPhase::Draining | RebootPhase::Leaving, RebootEvent::WindowClosed) => {
             Ok(RebootPhase::WaitingForWindow)
         }
         // A withdrawn reboot goes through `Releasing`, because it may have just acquired the lock.
@@ -66,7 +66,7 @@ pub fn next_phase(phase: RebootPhase, event: RebootEvent) -> Result<RebootPhase,
         // A machine can reboot in any phase, for example after a power failure. In `Idle` there is no reboot to resume.
         (RebootPhase::Idle, RebootEvent::Booted) => Err(InvalidTransition { phase, event }),
         (_, RebootEvent::Booted) => Ok(RebootPhase::Back),
-        (RebootPhase::Back, RebootEvent::Settled) => Ok(RebootPhase::Checking),
+        (RebootPhase::Back, RebootEvent::PostHooksSucceeded) => Ok(RebootPhase::Checking),
         (RebootPhase::Checking, RebootEvent::Healthy) => Ok(RebootPhase::Releasing),
         (RebootPhase::Releasing, RebootEvent::Released) => Ok(RebootPhase::Idle),
         (phase, event) => Err(InvalidTransition { phase, event }),
@@ -97,7 +97,7 @@ mod tests {
         let first =
             [RebootEvent::Requested, RebootEvent::WindowOpened, RebootEvent::Granted, RebootEvent::Drained];
         assert_eq!(walk(RebootPhase::Idle, &first), Ok(RebootPhase::Leaving));
-        let second = [RebootEvent::Booted, RebootEvent::Settled, RebootEvent::Healthy, RebootEvent::Released];
+        let second = [RebootEvent::Booted, RebootEvent::PostHooksSucceeded, RebootEvent::Healthy, RebootEvent::Released];
         assert_eq!(walk(RebootPhase::Leaving, &second), Ok(RebootPhase::Idle));
     }
 
@@ -108,7 +108,7 @@ mod tests {
                 RebootEvent::Requested,
                 RebootEvent::WindowOpened,
                 RebootEvent::Granted,
-                RebootEvent::Settled,
+                RebootEvent::PostHooksSucceeded,
                 RebootEvent::Healthy,
             ] {
                 assert_ne!(next_phase(phase, event), Ok(RebootPhase::Leaving));
@@ -153,7 +153,7 @@ mod tests {
         for phase in PHASES {
             let may_go = matches!(phase, RebootPhase::Draining | RebootPhase::Leaving);
             assert_eq!(
-                next_phase(phase, RebootEvent::Inhibited).ok(),
+                next_phase(phase, RebootEvent::Postponed).ok(),
                 may_go.then_some(RebootPhase::WaitingForLock),
                 "{phase}"
             );
@@ -163,9 +163,9 @@ mod tests {
     #[test]
     fn closed_window_returns_to_waiting_before_the_reboot() {
         for phase in [RebootPhase::WaitingForLock, RebootPhase::Draining, RebootPhase::Leaving] {
-            assert_eq!(next_phase(phase, RebootEvent::Closed), Ok(RebootPhase::WaitingForWindow));
+            assert_eq!(next_phase(phase, RebootEvent::WindowClosed), Ok(RebootPhase::WaitingForWindow));
         }
-        assert!(next_phase(RebootPhase::Back, RebootEvent::Closed).is_err());
+        assert!(next_phase(RebootPhase::Back, RebootEvent::WindowClosed).is_err());
     }
 
     #[test]

@@ -68,8 +68,8 @@ pub fn parse_reboot_scope(text: &str) -> RebootScope {
 }
 
 fn reboot_scope_for_package(package: &str) -> RebootScope {
-    const FIRMWARE: [&str; 6] = ["microcode", "firmware", "grub", "shim", "fwupd", "xen-"];
-    if FIRMWARE.iter().any(|part| package.contains(part)) {
+    const FIRMWARE_PACKAGE_KEYWORDS: [&str; 6] = ["microcode", "firmware", "grub", "shim", "fwupd", "xen-"];
+    if FIRMWARE_PACKAGE_KEYWORDS.iter().any(|part| package.contains(part)) {
         RebootScope::All
     } else if package.starts_with("linux-") || package.contains("kernel") {
         RebootScope::Kernel

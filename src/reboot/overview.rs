@@ -144,8 +144,8 @@ impl RebootGroupStatus {
             records.machine_pauses()
         )?;
         let mut overview = Self::new(group, &snapshot.semaphore, &reboots, &requests, &handled, &present);
-        // Show the pause for all queued machines. Machines far back in the queue do not record a pause until they move
-        // up.
+        // Report the pause as the wait reason of every queued machine. Machines far back in the queue poll rarely and
+        // may not have recorded it yet.
         for status in overview.machines.iter_mut().filter(|status| is_queued(status, &reboots)) {
             if let Some(pause) = paused.as_ref().or(pauses.get(&status.machine).map(|(pause, _)| pause)) {
                 status.wait_reason = Some(format!("reboots are paused: {}", pause.reason));

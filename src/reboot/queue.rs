@@ -69,14 +69,15 @@ pub struct RebootQueuePosition {
     /// The machines that are ahead of this machine in the reboot queue, in order. Each entry includes the store index at
     /// which that machine last wrote its reboot record.
     ahead: Vec<Indexed<QueueKey>>,
-    /// Sort key, in the reboot queue, of the machine that was last seen taking the reboot lock. Waiting machines with a
-    /// lower key have been overtaken.
+    /// Queue sort key of the machine that was last seen taking the reboot lock. That machine has overtaken all waiting
+    /// machines with a lower key.
     last_lock_holder: Option<QueueKey>,
     free_slots: usize,
     /// Store index at which the reboot lock was last modified.
     lock_index: u64,
-    /// Time since which a free slot of the reboot lock has been reserved for the machines ahead in the queue; `None` if
-    /// no slot is free. It is reset when a machine ahead takes a slot, unless a slot remains for this machine too.
+    /// Time at which this machine began to wait for the machines ahead in the queue to take a free lock slot; `None` if
+    /// no slot is free. The wait restarts when one of them takes a slot, unless there are enough free slots for this
+    /// machine too.
     slot_free_since: Option<Duration>,
 }
 
@@ -110,8 +111,8 @@ impl RebootQueuePosition {
         self.lock_index = lock_index;
         if let Some((key, _)) = self.ahead.iter().rfind(|((_, id), _)| semaphore.is_held_by(id)).cloned() {
             if self.last_lock_holder.as_ref() == Some(&key) {
-                // A lock holder's record may still say that it is waiting, so reloading the queue adds the holder again.
-                // Remove it without counting that as progress of the queue.
+                // Remove lock holders from the machines ahead: a reload adds them if their records still say that they
+                // wait. This removal does not count as progress of the queue.
                 self.ahead.retain(|((_, id), _)| !semaphore.is_held_by(id));
             } else {
                 self.record_lock_taken_by(key, now);

@@ -74,24 +74,24 @@ impl RebootRecords {
         &self,
         id: &MachineId,
     ) -> Result<Option<Indexed<RebootRecord>>, RebootError> {
-        let (response, _) = self.read(&self.group.record_key(id), "read the reboot record").await?;
+        let (response, _) = self.read_key(&self.group.record_key(id), "read the reboot record").await?;
         response.map(|response| parse_record(&response.node)).transpose()
     }
 
     /// Writes a machine's reboot record and returns its index. Safe to repeat.
     pub async fn put_reboot_record(&self, id: &MachineId, record: &RebootRecord) -> Result<u64, RebootError> {
-        let response = self.put(&self.group.record_key(id), record, "write the reboot record").await?;
+        let response = self.put_json(&self.group.record_key(id), record, "write the reboot record").await?;
         Ok(response.node.modified_index)
     }
 
     pub async fn remove_reboot_record(&self, id: &MachineId) -> Result<(), RebootError> {
-        self.remove(&self.group.record_key(id), None, "remove the reboot record").await
+        self.remove_key(&self.group.record_key(id), None, "remove the reboot record").await
     }
 
     /// Deletes a machine's reboot record unless it was modified after store index `index`. Returns whether the record no
     /// longer exists.
-    pub async fn remove_reboot_if_unchanged(&self, id: &MachineId, index: u64) -> Result<bool, RebootError> {
-        self.remove(&self.group.record_key(id), Some(index), "remove the reboot record").await?;
+    pub async fn remove_record_if_unchanged(&self, id: &MachineId, index: u64) -> Result<bool, RebootError> {
+        self.remove_key(&self.group.record_key(id), Some(index), "remove the reboot record").await?;
         Ok(self.read_reboot_record(id).await?.is_none())
     }
 
@@ -99,7 +99,7 @@ impl RebootRecords {
     pub async fn list_reboot_records(
         &self,
     ) -> Result<BTreeMap<MachineId, Indexed<RebootRecord>>, RebootError> {
-        self.list(&self.group.records_dir(), |text| serde_json::from_str(text)).await
+        self.list_by_machine(&self.group.records_dir(), |text| serde_json::from_str(text)).await
     }
 
     /// Like [`Self::list_reboot_records`], but reads only the records of `machines`.
@@ -121,7 +121,7 @@ impl RebootRecords {
 
     /// Returns this group and all others that have a directory in the store.
     pub(super) async fn list_groups(&self) -> Result<BTreeSet<RebootGroup>, RebootError> {
-        let (response, _) = self.read(REBOOT_DIR, "list the reboot groups").await?;
+        let (response, _) = self.read_key(REBOOT_DIR, "list the reboot groups").await?;
         let directories =
             response.into_iter().flat_map(|response| response.node.nodes).filter(|node| node.dir);
         let groups = directories.filter_map(|node| parse_group_from_key(&format!("{}/", node.key)));
@@ -147,7 +147,7 @@ impl RebootRecords {
         id: &MachineId,
     ) -> Result<Indexed<Option<Indexed<RebootRequest>>>, RebootError> {
         let key = self.group.request_key(id);
-        let (response, index) = self.read(&key, "read the reboot request").await?;
+        let (response, index) = self.read_key(&key, "read the reboot request").await?;
         let Some(response) = response else { return Ok((None, index)) };
         let request = RebootRequest::parse(value_or_empty(&response.node.value))
             .map_err(|cause| RebootError::Record { key, cause })?;
@@ -155,25 +155,25 @@ impl RebootRecords {
     }
 
     pub async fn put_request(&self, id: &MachineId, request: &RebootRequest) -> Result<u64, RebootError> {
-        let response = self.put(&self.group.request_key(id), request, "write the reboot request").await?;
+        let response = self.put_json(&self.group.request_key(id), request, "write the reboot request").await?;
         Ok(response.node.modified_index)
     }
 
     /// Deletes a machine's reboot request. If `index` is given, the request is deleted only if it was last modified at
     /// that store index.
     pub async fn remove_request(&self, id: &MachineId, index: Option<u64>) -> Result<(), RebootError> {
-        self.remove(&self.group.request_key(id), index, "remove the reboot request").await
+        self.remove_key(&self.group.request_key(id), index, "remove the reboot request").await
     }
 
     pub async fn list_requests(&self) -> Result<BTreeMap<MachineId, Indexed<RebootRequest>>, RebootError> {
-        self.list(&self.group.requests_dir(), RebootRequest::parse).await
+        self.list_by_machine(&self.group.requests_dir(), RebootRequest::parse).await
     }
 
     /// Returns the record of a machine's last automatic reboot, which lists the triggers that must not cause another
     /// reboot.
     pub async fn handled_triggers(&self, id: &MachineId) -> Result<Option<HandledTriggers>, RebootError> {
         let (response, _) =
-            self.read(&self.group.handled_triggers_key(id), "read the record of the last reboot").await?;
+            self.read_key(&self.group.handled_triggers_key(id), "read the record of the last reboot").await?;
         response.map(|response| Ok(parse_record(&response.node)?.0)).transpose()
     }
 
@@ -184,18 +184,18 @@ impl RebootRecords {
         handled: &HandledTriggers,
     ) -> Result<(), RebootError> {
         let key = self.group.handled_triggers_key(id);
-        self.put(&key, handled, "write the record of the last reboot").await.map(drop)
+        self.put_json(&key, handled, "write the record of the last reboot").await.map(drop)
     }
 
     pub async fn all_handled_triggers(
         &self,
     ) -> Result<BTreeMap<MachineId, Indexed<HandledTriggers>>, RebootError> {
-        self.list(&self.group.handled_triggers_dir(), |text| serde_json::from_str(text)).await
+        self.list_by_machine(&self.group.handled_triggers_dir(), |text| serde_json::from_str(text)).await
     }
 
     /// Returns the `RebootdInfo` that each machine of the group has published.
     pub async fn list_rebootd_infos(&self) -> Result<BTreeMap<MachineId, Indexed<RebootdInfo>>, RebootError> {
-        self.list(&self.group.rebootd_info_dir(), |text| serde_json::from_str(text)).await
+        self.list_by_machine(&self.group.rebootd_info_dir(), |text| serde_json::from_str(text)).await
     }
 
     /// Merges a machine's `RebootdInfo` with the stored record and writes it if it changed. Returns the merged record.
@@ -205,7 +205,7 @@ impl RebootRecords {
         info: &RebootdInfo,
     ) -> Result<RebootdInfo, RebootError> {
         let key = self.group.rebootd_info_key(id);
-        let (stored, _) = self.read(&key, "read the machine's rebootd record").await?;
+        let (stored, _) = self.read_key(&key, "read the machine's rebootd record").await?;
         let stored = stored.and_then(|response| {
             serde_json::from_str::<RebootdInfo>(value_or_empty(&response.node.value)).ok()
         });
@@ -225,7 +225,7 @@ impl RebootRecords {
             required.since = before.since;
         }
         if stored.as_ref() != Some(&info) {
-            self.put(&key, &info, "write the machine's rebootd record").await?;
+            self.put_json(&key, &info, "write the machine's rebootd record").await?;
         }
         Ok(info)
     }
@@ -248,7 +248,7 @@ impl RebootRecords {
     /// Returns the group's limit on concurrent reboots, if it is set as a percentage of the machines.
     pub async fn read_percentage_limit(&self) -> Result<Option<MaxUnavailable>, RebootError> {
         let (response, _) =
-            self.read(&self.group.max_unavailable_key(), "read the group's percentage limit").await?;
+            self.read_key(&self.group.max_unavailable_key(), "read the group's percentage limit").await?;
         Ok(response.and_then(|response| value_or_empty(&response.node.value).trim().parse().ok()))
     }
 
@@ -260,7 +260,7 @@ impl RebootRecords {
                 let options = PutOptions { value: Some(limit.to_string()), ..PutOptions::default() };
                 self.client.put(&key, &options).await.map(drop).map_err(RebootError::store(operation))
             }
-            None => self.remove(&key, None, operation).await,
+            None => self.remove_key(&key, None, operation).await,
         }
     }
 
@@ -268,7 +268,7 @@ impl RebootRecords {
     /// pause of the machine.
     pub async fn effective_pause(&self, id: &MachineId) -> Result<Option<RebootPause>, RebootError> {
         for key in [self.group.pause_key(), self.group.machine_pause_key(id)] {
-            if let (Some(response), _) = self.read(&key, "check whether reboots are paused").await? {
+            if let (Some(response), _) = self.read_key(&key, "check whether reboots are paused").await? {
                 return Ok(Some(parse_record(&response.node)?.0));
             }
         }
@@ -276,11 +276,11 @@ impl RebootRecords {
     }
 
     pub async fn machine_pauses(&self) -> Result<BTreeMap<MachineId, Indexed<RebootPause>>, RebootError> {
-        self.list(&self.group.machine_pauses_dir(), |text| serde_json::from_str(text)).await
+        self.list_by_machine(&self.group.machine_pauses_dir(), |text| serde_json::from_str(text)).await
     }
 
     pub async fn group_pause(&self) -> Result<Option<RebootPause>, RebootError> {
-        let (response, _) = self.read(&self.group.pause_key(), "check whether reboots are paused").await?;
+        let (response, _) = self.read_key(&self.group.pause_key(), "check whether reboots are paused").await?;
         response.map(|response| Ok(parse_record(&response.node)?.0)).transpose()
     }
 
@@ -297,14 +297,14 @@ impl RebootRecords {
     /// Removes a machine's pause, or the group's if `id` is `None`. Returns whether it existed.
     pub async fn remove_pause(&self, id: Option<&MachineId>) -> Result<bool, RebootError> {
         let key = id.map_or_else(|| self.group.pause_key(), |id| self.group.machine_pause_key(id));
-        let existed = self.read(&key, "check whether reboots are paused").await?.0.is_some();
-        self.remove(&key, None, "resume reboots").await?;
+        let existed = self.read_key(&key, "check whether reboots are paused").await?.0.is_some();
+        self.remove_key(&key, None, "resume reboots").await?;
         Ok(existed)
     }
 
     /// Reads `key` from the store. Returns the response, or `None` if the key is missing, together with the current
     /// store index.
-    async fn read(
+    async fn read_key(
         &self,
         key: &str,
         operation: &'static str,
@@ -320,7 +320,7 @@ impl RebootRecords {
     }
 
     /// Writes `record` to `key` as JSON. The write is safe to retry, because only one machine writes each key.
-    async fn put(
+    async fn put_json(
         &self,
         key: &str,
         record: &impl serde::Serialize,
@@ -332,7 +332,7 @@ impl RebootRecords {
         self.client.put(key, &options).await.map_err(RebootError::store(operation))
     }
 
-    async fn remove(
+    async fn remove_key(
         &self,
         key: &str,
         index: Option<u64>,
@@ -346,7 +346,7 @@ impl RebootRecords {
         }
     }
 
-    async fn list<T>(
+    async fn list_by_machine<T>(
         &self,
         directory: &str,
         parse: impl Fn(&str) -> Result<T, serde_json::Error>,
@@ -359,7 +359,7 @@ impl RebootRecords {
                 .map(|(key, file)| (key.clone(), file.value.clone(), file.modified_index))
                 .collect()
         } else {
-            let (response, _) = self.read(directory, "list the reboot records").await?;
+            let (response, _) = self.read_key(directory, "list the reboot records").await?;
             let nodes = response.into_iter().flat_map(|response| response.node.nodes);
             nodes.map(|node| (node.key, node.value.unwrap_or_default(), node.modified_index)).collect()
         };

@@ -192,7 +192,7 @@ async fn read_topology(
         candidate.runs_store_member = !member_ids.is_empty();
         store_members.insert(candidate.id.clone(), member_ids);
     }
-    // Allow at least one member to reboot. For a store too small for that, this assumes `keep_quorum = false`.
+    // Let at least one member reboot. With fewer than three members, the forecast thus assumes `keep_quorum = false`.
     Ok(StoreTopology {
         max_members_down: (members.len().saturating_sub(1) / 2).max(1),
         store_members,

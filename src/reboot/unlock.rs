@@ -30,7 +30,7 @@ pub async fn release_slot(
     }
     let mut warnings = Vec::new();
     if let Some((record, index)) = record {
-        if is_absent && records.remove_reboot_if_unchanged(id, index).await? {
+        if is_absent && records.remove_record_if_unchanged(id, index).await? {
             records.remove_request(id, None).await?;
             warnings.push(format!("{name} is absent; removed its pending reboot"));
             if record.store_member_id.is_some() {

@@ -152,7 +152,7 @@ pub(super) async fn update_record(
         match client.put(&model::unit_record_key(unit), &put).await {
             Ok(_) => return Ok(record.generation),
             Err(error) if error.is_compare_failed() || error.is_not_found() => {}
-            // A duplicate request is harmless, because machines act only on the latest generation.
+            // Retry: raising the generation twice is harmless, because agents act only on the latest one.
             Err(ClientError::UnknownOutcome { .. }) => {}
             Err(error) => return Err(error.into()),
         }

@@ -136,7 +136,8 @@ pub async fn replace_unit_file_as(
         text::read_record(client, unit).await?.filter(|it| it.record.hash != text.record.hash)
     {
         history::archive_unit_file(client, unit, &stored.record.hash).await?;
-        // Archive the new file too. A concurrent replacement may supersede it after having archived only the old file.
+        // Archive the new file too: a concurrent client that read the old record may overwrite this change without
+        // archiving the new file.
         history::archive_unit_file(client, unit, &text.record.hash).await?;
         if stored.record.update.is_some() {
             in_use = VersionsInUse::read(client, unit).await?;

@@ -76,7 +76,7 @@ impl LockSession {
 
     async fn create_ticket(&mut self) -> Result<(), LockSessionError> {
         let text = serde_json::to_string(&self.ticket).unwrap_or_default();
-        let mut backoff = self.backoff();
+        let mut backoff = self.retry_backoff();
         let outage_log = LogThrottle::log_once_until_reset();
         loop {
             let sent_at = Instant::now();
@@ -85,8 +85,8 @@ impl LockSession {
                 // The request may have created the ticket even though no response arrived.
                 Err(ClientError::UnknownOutcome { .. }) => {
                     match self
-                        .backoff()
-                        .retry(async || self.find_ticket_key().await, ignore_unavailable_error)
+                        .retry_backoff()
+                        .retry(async || self.find_ticket_key().await, ok_if_store_unavailable)
                         .await?
                     {
                         Some(key) => key,
@@ -122,11 +122,11 @@ impl LockSession {
         deadline: Option<Instant>,
         mut on_wait: impl FnMut(&[LockQueueEntry]),
     ) -> Result<u64, LockSessionError> {
-        let mut backoff = self.backoff();
+        let mut backoff = self.retry_backoff();
         loop {
             let (queue, index) = self
-                .backoff()
-                .retry(async || read_queue(&self.client, &self.dir).await, ignore_unavailable_error)
+                .retry_backoff()
+                .retry(async || read_queue(&self.client, &self.dir).await, ok_if_store_unavailable)
                 .await?;
             match queue_position(&queue, &self.key) {
                 LockQueuePosition::Holding(token) => {
@@ -212,7 +212,7 @@ impl LockSession {
         let mut key = Some(self.key.clone());
         while let Some(ticket_key) = key.take() {
             match self.client.delete(&ticket_key, &DeleteOptions::default()).await {
-                // If the response to recreating the ticket was lost, the ticket has a new key. Search for it.
+                // The ticket may have been recreated under an unknown key by a request whose response was lost.
                 Err(error) if error.is_not_found() => key = self.find_ticket_key().await?,
                 outcome => drop(outcome?),
             }
@@ -228,7 +228,7 @@ impl LockSession {
         self.refreshed_at + Duration::from_secs(self.ttl)
     }
 
-    fn backoff(&self) -> Backoff {
+    fn retry_backoff(&self) -> Backoff {
         Backoff::for_ttl_refresh(Duration::from_secs(self.ttl))
     }
 
@@ -290,6 +290,6 @@ pub async fn lock_names(client: &Client) -> Result<Vec<String>, ClientError> {
     }
 }
 
-fn ignore_unavailable_error(error: ClientError) -> Result<(), ClientError> {
+fn ok_if_store_unavailable(error: ClientError) -> Result<(), ClientError> {
     if error.is_unavailable() { Ok(()) } else { Err(error) }
 }

@@ -104,7 +104,7 @@ impl ZoneMirror {
         loop {
             mirror.changed().await;
             let started_at = Instant::now();
-            // Build from a copy on another thread, so that queries are answered meanwhile.
+            // Build the zone on another thread from a copy of the keys, so that queries are answered meanwhile.
             if let Some((heartbeats, machines)) = mirror.copy_without_unit_states() {
                 let this = self.clone();
                 let rebuild = move || {
@@ -132,7 +132,7 @@ impl ZoneMirror {
                     tracing::warn!(%error, "store unreachable; answering DNS queries from cached data")
                 }
                 None if outage_log.reset() => {
-                    tracing::info!("store reachable again; DNS data is being updated")
+                    tracing::info!("store reachable again; DNS records are kept up to date")
                 }
                 _ => {}
             }
@@ -178,7 +178,8 @@ impl DnsHandler {
         let depth = usize::from(name.num_labels() - self.domain.num_labels());
         let labels: Vec<String> =
             name.iter().take(depth).map(|label| String::from_utf8_lossy(label).to_lowercase()).collect();
-        // Resolvers query A and AAAA in pairs. Hash the counter, or each type could always get the same order.
+        // Hash the query counter: resolvers query A and AAAA in pairs, so each type would see only every second
+        // rotation.
         let rotation =
             self.query_counter.fetch_add(1, Ordering::Relaxed).wrapping_mul(FIBONACCI_HASH_MULTIPLIER) >> 16;
         let query_name = info.query.original().name();

@@ -30,7 +30,7 @@ impl QuadletFiles {
             return Ok(None);
         }
         let mut files = Self::default();
-        // A file may consist of an empty section, which has no entries.
+        // Find the companion files by their section headers, because a file with an empty section has no entries.
         for (file, _) in lines_with_headers(text).filter_map(|(_, header)| split_section_name(header?)) {
             files.companions.entry(file.into()).or_default();
         }

@@ -10,7 +10,7 @@ use crate::model::job::schedule_entries;
 use crate::model::options::MUSTER_SECTION;
 use crate::model::unitfile::{self, UnitFileEntry};
 
-const RELATIVE_PATH_PROBLEM: &str =
+const RELATIVE_PATH_ERROR: &str =
     "a relative path does not exist on the machines; use an absolute path to a file that they have";
 
 /// Checks a unit's stored text if it is a Quadlet.
@@ -43,8 +43,8 @@ pub fn check(unit: &UnitName, text: &str) -> Result<(), String> {
                 entry.key
             ));
         }
-        let problem = reference_problem(&files, entry)
-            .or_else(|| key_problem(unit, entry, stops_on_partition).map(Into::into))
+        let problem = file_reference_error(&files, entry)
+            .or_else(|| unsupported_setting_error(unit, entry, stops_on_partition).map(Into::into))
             .or_else(|| companion_setting_error(file?, entry));
         if let Some(problem) = problem {
             return Err(format!("{place}: {}={}: {problem}", entry.key, entry.value));
@@ -70,11 +70,11 @@ fn has_flag(entry: &UnitFileEntry, flag: &str) -> bool {
     entry.value.split_whitespace().any(|word| word.trim_matches(['"', '\'']).split('=').next() == Some(flag))
 }
 
-fn reference_problem(files: &QuadletFiles, entry: &UnitFileEntry) -> Option<String> {
+fn file_reference_error(files: &QuadletFiles, entry: &UnitFileEntry) -> Option<String> {
     let source = referenced_source(entry)?;
     let kind = source.rsplit_once('.').map_or("", |(_, suffix)| suffix);
     if source.starts_with('.') {
-        Some(RELATIVE_PATH_PROBLEM.into())
+        Some(RELATIVE_PATH_ERROR.into())
     } else if matches!(kind, "artifact" | "build" | "container") {
         Some(format!("a container can name .volume, .network and .image files, but not .{kind} files"))
     } else if !is_companion_file(source) {
@@ -91,7 +91,7 @@ fn reference_problem(files: &QuadletFiles, entry: &UnitFileEntry) -> Option<Stri
     }
 }
 
-fn key_problem(unit: &UnitName, entry: &UnitFileEntry, stops_on_partition: bool) -> Option<&'static str> {
+fn unsupported_setting_error(unit: &UnitName, entry: &UnitFileEntry, stops_on_partition: bool) -> Option<&'static str> {
     let value = entry.value.as_str();
     if unitfile::has_line_continuation(value) {
         return Some("white space follows the backslash at the end of the line");
@@ -116,14 +116,14 @@ fn key_problem(unit: &UnitName, entry: &UnitFileEntry, stops_on_partition: bool)
         {
             Some("instances on one machine would replace each other; add %i to the name")
         }
-        "AuthFile" | "CertDir" | "Rootfs" if is_relative(value) => Some(RELATIVE_PATH_PROBLEM),
-        "SeccompProfile" if value != "unconfined" && is_relative(value) => Some(RELATIVE_PATH_PROBLEM),
+        "AuthFile" | "CertDir" | "Rootfs" if is_relative(value) => Some(RELATIVE_PATH_ERROR),
+        "SeccompProfile" if value != "unconfined" && is_relative(value) => Some(RELATIVE_PATH_ERROR),
         // Only the first path is checked if the value has quotes, because a quoted path may contain spaces.
         "EnvironmentFile"
             if is_relative(value)
                 || !value.contains(['"', '\'']) && value.split_whitespace().any(is_relative) =>
         {
-            Some(RELATIVE_PATH_PROBLEM)
+            Some(RELATIVE_PATH_ERROR)
         }
         _ if leaves_cgroup && stops_on_partition => Some(
             "not allowed with OnPartition=stop (the default with Schedule=), because systemd can kill a container only \

@@ -40,12 +40,12 @@ const PULL_FLAGS: [&str; 7] =
     ["--arch", "--authfile", "--cert-dir", "--decryption-key", "--os", "--platform", "--variant"];
 
 /// Quadlet lines that forward the environment variables set by the agent into the container.
-const FORWARDED_VARIABLES: &str =
+const ENV_FORWARDING_LINES: &str =
     "[Container]\nPodmanArgs=--env MUSTER_GENERATION --env MUSTER_MACHINE --env MUSTER_ENDPOINTS\n";
 
 /// Unit file lines that make systemd treat a container's exit on SIGTERM as a success, as it does for ordinary
 /// services. Podman reports that signal as exit status 143.
-const CLEAN_SIGTERM: &str = "[Service]\nSuccessExitStatus=143\n";
+const SIGTERM_AS_SUCCESS_LINES: &str = "[Service]\nSuccessExitStatus=143\n";
 
 /// The result of converting a Quadlet for one unit.
 #[derive(Clone, Debug)]
@@ -79,8 +79,8 @@ impl QuadletFiles {
             (name.clone(), format!("[{}]\n{}", main_section(name).unwrap_or_default(), render(entries)))
         };
         let is_oneshot = last_value(&self.container, "Service", "Type") == Some("oneshot");
-        let sigterm = if is_oneshot { "" } else { CLEAN_SIGTERM };
-        let container = format!("{FORWARDED_VARIABLES}{sigterm}{}", render(&self.container));
+        let sigterm = if is_oneshot { "" } else { SIGTERM_AS_SUCCESS_LINES };
+        let container = format!("{ENV_FORWARDING_LINES}{sigterm}{}", render(&self.container));
         self.companions.iter().map(companion).chain([(super::file_name(unit), container)]).collect()
     }
 
@@ -109,7 +109,8 @@ impl QuadletFiles {
             let image = last_value(source, "Image", "ImageTag").or(last_value(source, "Image", "Image"));
             if let Some(image) = image {
                 let podman = podman_prefix(&command, " image pull ")?;
-                // With `Policy=`, always run the pull and let podman decide. `Pull=never` affects only `podman run`.
+                // If the `.image` file sets `Policy=`, always run the pull command and let podman apply that policy.
+                // The container's `Pull=never` does not apply to `.image` files.
                 let policy = match last_value(source, "Image", "Policy") {
                     Some(_) => "always",
                     None if policy == "never" => "missing",
@@ -245,7 +246,7 @@ mod tests {
         assert_eq!(input["d.volume"], "[Volume]\n");
         assert_eq!(
             input["web@1.container"],
-            format!("{FORWARDED_VARIABLES}{CLEAN_SIGTERM}[Container]\nImage=a\n")
+            format!("{ENV_FORWARDING_LINES}{SIGTERM_AS_SUCCESS_LINES}[Container]\nImage=a\n")
         );
         let job = QuadletFiles::parse("[Container]\nImage=a\n[Service]\nType=oneshot").unwrap().unwrap();
         assert!(!job.generator_input(&unit())["web@1.container"].contains("143"));

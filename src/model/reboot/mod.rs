@@ -241,14 +241,15 @@ pub struct HandledTriggers {
     pub recent_reboot_times: Vec<RecordTime>,
 }
 
-/// Identifies the cause of an automatic reboot: either a specific version of a file such as `/run/reboot-required`, or a
-/// check command.
+/// Identifies the cause of an automatic reboot: one version of a file such as `/run/reboot-required`, a check command,
+/// or one scheduled time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TriggerFingerprint {
     /// Hex SHA-1 of the trigger's name and content. Long content is truncated.
     #[serde(rename = "content")]
     pub content_hash: String,
-    /// Modification time of the trigger file in nanoseconds since 1970, or 0 if the trigger is a command.
+    /// Modification time of a trigger file, or due time of a scheduled reboot, in nanoseconds since 1970. It is 0 for a
+    /// trigger command.
     #[serde(rename = "modified")]
     pub mtime_nanos: i64,
 }
@@ -376,15 +377,15 @@ impl fmt::Display for RebootPhase {
 
 /// Returns the machine id in the key of a [`RebootRecord`] of any group.
 pub fn parse_reboot_record_key(key: &str) -> Option<MachineId> {
-    parse_machine_id(key, "holders")
+    parse_machine_id_from_key(key, "holders")
 }
 
 /// Returns the machine id in the key of a [`RebootdInfo`] of any group.
 pub fn parse_rebootd_info_key(key: &str) -> Option<MachineId> {
-    parse_machine_id(key, "members")
+    parse_machine_id_from_key(key, "members")
 }
 
-fn parse_machine_id(key: &str, kind: &str) -> Option<MachineId> {
+fn parse_machine_id_from_key(key: &str, kind: &str) -> Option<MachineId> {
     let mut parts = key.strip_prefix(REBOOT_DIR)?.strip_prefix('/')?.split('/');
     let (_, directory, id) = (parts.next()?, parts.next()?, parts.next()?);
     if directory != kind || parts.next().is_some() {
@@ -396,7 +397,7 @@ fn parse_machine_id(key: &str, kind: &str) -> Option<MachineId> {
 /// Returns the group that a key below [`REBOOT_DIR`] belongs to.
 pub fn parse_group_from_key(key: &str) -> Option<RebootGroup> {
     let (name, _) = key.strip_prefix(REBOOT_DIR)?.strip_prefix('/')?.split_once('/')?;
-    // Decode the name as a form field without a value.
+    // Undo the URL query escaping by parsing the name as a form field without a value.
     url::form_urlencoded::parse(name.as_bytes()).next()?.0.parse().ok()
 }
 

@@ -111,7 +111,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         // apply again.
         reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
         let event = if self.check_pause_and_window(reboot).await?.is_err() {
-            RebootEvent::Closed
+            RebootEvent::WindowClosed
         } else if let Some(reason) = self.describe_blocking_command().await? {
             return self.postpone_reboot(reboot, reason, self.settings.check_interval).await.map(Some);
         } else if let Some(reason) = self.describe_stuck_machine(reboot, record_scope).await? {
@@ -178,7 +178,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ) -> Result<RebootEvent, RebootError> {
         self.release_lock(reboot).await?;
         reboot.backoff = Some((Instant::now() + delay, reason));
-        Ok(RebootEvent::Inhibited)
+        Ok(RebootEvent::Postponed)
     }
 
     /// Releases the reboot lock if this coordinator acquired it.
@@ -263,7 +263,7 @@ pub(super) fn find_stuck_machine(
     semaphore: &RebootSemaphore,
     id: &MachineId,
 ) -> Option<(MachineId, String)> {
-    // A stuck machine no longer blocks once its slot has been released.
+    // An unhealthy machine stops blocking the group once its slot of the reboot lock has been released.
     let (id, (record, _)) = records.iter().find(|(other, (record, _))| {
         *other != id && record.health_timed_out && (!record.took_lock || semaphore.is_held_by(other))
     })?;

@@ -40,7 +40,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return self.postpone_reboot(reboot, reason, self.settings.check_interval).await;
         }
         self.record_reboot_causes(reboot).await?;
-        // Reserve budget for the machine before moving any unit. Units that stay are reserved after the drain.
+        // Reserve the machine in the disruption budgets first. Units that cannot move are reserved after the drain.
         if let Some(event) = self.reserve_budget(reboot, vec![self.id.to_string()]).await? {
             return Ok(event);
         }

@@ -64,7 +64,7 @@ impl Drop for FleetLockRequestGuard {
         tokio::spawn(async move {
             tracing::info!("FleetLock client disconnected; withdrawing its request");
             if let Err(error) = withdraw_fleetlock_request(&records, &id).await {
-                tracing::warn!(%error, "cannot withdraw the request of a disconnected FleetLock client");
+                tracing::warn!(%error, "cannot withdraw the request of a disconnected FleetLock client; the reboot stays requested");
             }
         });
     }
@@ -131,7 +131,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             error => FleetLockError::server_error(error),
         })?;
         // Check the quorum after acquiring, so that concurrent holders see each other.
-        self.check_quorum_without_machine(id)
+        self.check_quorum_if_machine_reboots(id)
             .await
             .map_err(FleetLockError::server_error)?
             .map_err(FleetLockError::locked)?;
@@ -180,8 +180,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         let records = RebootRecords::new(self.client.clone(), caller.group.clone());
         match records.read_reboot_record(&id).await.map_err(FleetLockError::server_error)? {
-            // The machine's coordinator is rebooting with the client's slot and will not release it. The client must
-            // retry after that reboot.
+            // rebootd is using the lock slot that the client acquired, and will not release it. The client must ask
+            // again after that reboot.
             Some((record, _)) if !record.took_lock => Err(FleetLockError::locked(format!(
                 "the machine's rebootd already has a reboot in progress: {}",
                 record.reason
@@ -202,7 +202,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let record =
                 self.records.read_reboot_record(&self.id).await.map_err(FleetLockError::server_error)?;
             let is_cancellable = |record: &RebootRecord| {
-                // Also wait while a cancelled reboot is in `Releasing`, because it may still hold its slot.
+                // Also wait while a cancelled reboot is in the phase `Releasing`, because it may still hold the reboot
+                // lock.
                 let is_cleaning_up =
                     record.phase == RebootPhase::Releasing && record.shutdown_started_at.is_none();
                 record.via_fleetlock
@@ -271,7 +272,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(id) = known {
             return Ok(id);
         }
-        // The machine may be known only as a lock holder.
+        // The machine may be missing from the cache but hold the reboot lock, so search the holders too.
         let semaphore = lock.read().await.map_err(FleetLockError::server_error)?.semaphore;
         let holder = semaphore.holders().find(|holder| zincati_id(holder).as_ref() == Some(&caller.id));
         Ok(holder.unwrap_or(&caller.id).clone())

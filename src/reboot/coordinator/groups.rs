@@ -51,7 +51,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 let request = RebootRequest::parse(&file.value).unwrap_or_default();
                 self.records.put_request(&self.id, &request).await?;
             } else if *key == group.handled_triggers_key(&self.id) {
-                // Keep the handled triggers, or they would cause another reboot.
+                // Copy the record of handled triggers to the new group, or those triggers would cause another reboot.
                 if let Ok(handled) = serde_json::from_str(&file.value) {
                     self.records.put_handled_triggers(&self.id, &handled).await?;
                 }

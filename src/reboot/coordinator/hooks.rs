@@ -40,15 +40,15 @@ impl<H: RebootHost> RebootCoordinator<H> {
             };
             let outcome = run.await;
             if let Some(trigger) = trigger {
-                // Retry here instead of returning the error. A repeat of the whole step could no longer see the
-                // trigger, because the hooks may have removed it.
-                while let Err(error) = self.keep_aborted_reboot_pending(reboot, &trigger.description).await {
-                    tracing::warn!(%error, "cannot request another attempt at the aborted reboot; retrying");
+                // Retry here instead of returning the error. The hooks may have removed the trigger, so calling this
+                // method again would not find it.
+                while let Err(error) = self.ensure_aborted_reboot_is_retried(reboot, &trigger.description).await {
+                    tracing::warn!(%error, "cannot store a new request for the aborted reboot; retrying");
                     tokio::time::sleep(self.settings.check_interval).await;
                 }
             }
             let Err(failure) = outcome else { return Ok(()) };
-            self.stop_rollout(reboot, &failure).await?;
+            self.mark_stuck_and_notify(reboot, &failure).await?;
             tokio::time::sleep(BLOCKED_RETRY_DELAY).await;
         }
     }
@@ -57,7 +57,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ///
     /// The post-reboot hooks also run after an abort, and they may delete the trigger, such as `/run/reboot-required`.
     /// If the trigger is gone, this method stores a reboot request in its place.
-    async fn keep_aborted_reboot_pending(
+    async fn ensure_aborted_reboot_is_retried(
         &self,
         reboot: &ActiveReboot,
         reason: &str,
@@ -108,7 +108,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         (reboot.record.pre_hooks_started, reboot.record.health_timed_out) = (false, false);
         reboot.record.blocked_by = reboot.backoff.as_ref().map(|(_, reason)| reason.clone());
         // Retry here instead of returning the error, because the next phase does not always release the slot.
-        while let Err(error) = self.abandon_lock(reboot).await {
+        while let Err(error) = self.release_lock_and_clear_flag(reboot).await {
             tracing::warn!(%error, "cannot release the reboot lock; retrying");
             tokio::time::sleep(self.settings.check_interval).await;
         }

@@ -232,7 +232,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let info = self.publish_rebootd_info(None).await?;
         if !info.other_reboot_managers.is_empty() {
             tracing::warn!(
-                managers = %info.other_reboot_managers.join(", "), "other software also reboots this machine; disable it or rebootd"
+                managers = %info.other_reboot_managers.join(", "), "other software also reboots this machine; disable either that software or rebootd"
             );
         }
         *self.schedule.lock().await = info.schedule;
@@ -436,7 +436,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         match outcome {
             Ok(_) => {}
-            // The delay avoids a busy loop if the history is too short for any watch.
+            // Sleep to avoid a busy loop if the store's event history is so short that every watch fails.
             Err(ClientError::HistoryCleared { .. }) => tokio::time::sleep(self.settings.check_interval).await,
             Err(error) => {
                 tracing::warn!(%error, "cannot watch the reboot keys; polling instead");

@@ -34,7 +34,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot: &mut ActiveReboot,
     ) -> Result<RebootEvent, RebootError> {
         self.run_post_hooks(reboot).await?;
-        Ok(RebootEvent::Settled)
+        Ok(RebootEvent::PostHooksSucceeded)
     }
 
     /// Waits without a time limit until the machine is as healthy as before the reboot. An unhealthy machine keeps the
@@ -59,7 +59,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 Some(HealthProblem { reason, is_permanent }) => {
                     healthy_since = None;
                     if is_permanent || started_at.elapsed() >= self.settings.health_timeout {
-                        self.stop_rollout(reboot, &reason).await?;
+                        self.mark_stuck_and_notify(reboot, &reason).await?;
                     } else {
                         self.set_wait_reason(reboot, &reason).await?;
                     }
@@ -71,7 +71,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Marks this machine as stuck (unhealthy after a reboot), which blocks the other reboots in its group. Runs
     /// `notify_command` unless the machine was already marked.
-    pub(super) async fn stop_rollout(
+    pub(super) async fn mark_stuck_and_notify(
         &self,
         reboot: &mut ActiveReboot,
         failure_reason: &str,

@@ -30,7 +30,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Checks that the store keeps its quorum if the remote machine `id` reboots.
-    pub(super) async fn check_quorum_without_machine(
+    pub(super) async fn check_quorum_if_machine_reboots(
         &self,
         id: &MachineId,
     ) -> Result<Result<(), String>, RebootError> {
@@ -55,7 +55,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let directories = groups.iter().map(RebootGroup::records_dir).collect();
         let records = self.records.read_keys_recursively(directories).await?;
         let mut rebooting: BTreeMap<MachineId, Option<String>> = BTreeMap::new();
-        // Machines without a recorded store member. Their members are found by address.
+        // Rebooting machines for which no store member id is recorded. Their members are looked up by address.
         let mut member_unknown = BTreeSet::new();
         for (key, file) in &records {
             let Some(id) = parse_reboot_record_key(key) else { continue };

@@ -58,7 +58,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             // Two machines must not both shut down on the assumption that the other stays up. Each writes its record
             // before checking, so the second machine sees the first and waits.
             let came_first =
-                |_: &MachineId, other: &RebootRecord, index| has_shutdown_priority(other, index, reboot);
+                |_: &MachineId, other: &RebootRecord, index| other_shuts_down_first(other, index, reboot);
             if let Err(blocker) = self.check_quorum(&members, came_first).await? {
                 self.set_wait_reason(reboot, &blocker).await?;
                 tokio::time::sleep(self.settings.check_interval).await;
@@ -79,8 +79,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 // The shutdown may have begun anyway and stopped D-Bus before the reply arrived. Wait, then check.
                 tokio::time::sleep(self.settings.check_interval).await;
                 if self.no_shutdown_pending().await {
-                    // If an inhibitor blocked the shutdown, a short delay is enough, because inhibitors are checked
-                    // before the lock is taken again.
+                    // After an inhibitor blocked the shutdown, retry soon: the machine does not take the reboot lock
+                    // again while the inhibitor exists.
                     let is_inhibited = matches!(self.describe_inhibitors().await, Ok(Some(_)));
                     let delay = if is_inhibited { self.settings.check_interval } else { BLOCKED_RETRY_DELAY };
                     return self.postpone_reboot(reboot, refusal, delay).await;
@@ -167,7 +167,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         {
             tracing::info!(%method, reason = why, "selected the reboot method");
             reboot.record.method = Some(method);
-            // Record this for every method: a command or FleetLock client may soft-reboot, which keeps the boot id.
+            // Record the userspace start time for every method: a command or FleetLock client may soft-reboot, which
+            // the boot id does not reveal.
             reboot.record.userspace_started_at = Some(self.host.userspace_start_us().await?);
             self.write_record(reboot).await?;
         }
@@ -187,11 +188,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
 /// Returns whether another machine may shut down before this one. `other` is that machine's reboot record, and
 /// `other_index` is the store index at which the record was last written.
-fn has_shutdown_priority(other: &RebootRecord, other_index: u64, own: &ActiveReboot) -> bool {
+fn other_shuts_down_first(other: &RebootRecord, other_index: u64, own: &ActiveReboot) -> bool {
     let is_earlier = match (other.leaving_index, own.record.leaving_index) {
         (Some(other), Some(own)) => other < own,
-        // If a machine runs an older version, compare the modified indexes as that version does. Both machines must
-        // agree on the order.
+        // Older Muster versions write no `leaving_index` and order by each record's last write. Use the same order,
+        // because both machines must agree.
         _ => other_index < own.index,
     };
     other.phase == RebootPhase::Leaving && (is_earlier || other.via_fleetlock && other.checks_passed)
@@ -218,8 +219,8 @@ mod tests {
             (leaving(None, 7), leaving(Some(5), 9)),
             (leaving(Some(5), 6), leaving(None, 7)),
         ] {
-            assert!(has_shutdown_priority(&first.record, first.index, &second));
-            assert!(!has_shutdown_priority(&second.record, second.index, &first));
+            assert!(other_shuts_down_first(&first.record, first.index, &second));
+            assert!(!other_shuts_down_first(&second.record, second.index, &first));
         }
     }
 }

@@ -141,8 +141,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
     async fn command_trigger(&self) -> Option<RebootTrigger> {
         let (argv, status, interval) = self.settings.trigger.as_ref()?;
         let is_triggered = self.cached_exit_status("trigger", argv, *interval).await == Some(*status);
-        // Stored fingerprints hash this text, so it must not change.
         let name = format!("triggered by {}", argv.join(" "));
+        // Stored fingerprints contain the hash of this text, so the text must not change.
         let hashed_text = format!("{} says so", argv.join(" "));
         let fingerprint = TriggerFingerprint { content_hash: unitfile::hash(&hashed_text), mtime_nanos: 0 };
         is_triggered.then_some(RebootTrigger { fingerprint, description: name, scope: RebootScope::All })

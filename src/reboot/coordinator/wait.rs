@@ -107,7 +107,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 Err(closed) => closed,
             };
             self.set_wait_reason(reboot, &reason).await?;
-            self.check_offline_lock_holders().await?;
+            self.evict_offline_holder_if_lock_full().await?;
             if self.needs_lock() && !reboot.queue.has_loaded_queue() {
                 // Read the queue now. Otherwise all machines would read it at the same moment, when the window opens.
                 self.load_reboot_queue(reboot, &[RebootQueueState::Queued, RebootQueueState::Suspended])
@@ -162,15 +162,15 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
             if self.check_pause_and_window(reboot).await?.is_err() {
-                self.abandon_lock(reboot).await?;
-                return Ok(RebootEvent::Closed);
+                self.release_lock_and_clear_flag(reboot).await?;
+                return Ok(RebootEvent::WindowClosed);
             }
             if self.needs_lock() && self.wait_in_queue(reboot, index).await? {
                 continue;
             }
             if let Err((blocker, delay)) = self.check_preconditions(reboot).await? {
                 reboot.queue.reset_free_slot_timer();
-                self.abandon_lock(reboot).await?;
+                self.release_lock_and_clear_flag(reboot).await?;
                 self.set_wait_reason(reboot, &blocker).await?;
                 self.sleep_unless_cancelled(Instant::now() + delay.max(reboot.queue.poll_interval())).await;
                 continue;
@@ -181,7 +181,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 return Ok(RebootEvent::Granted);
             }
             if !reboot.record.took_lock || reboot.needs_write {
-                // Record the intent first, so that after a crash the coordinator knows that the slot is its own.
+                // Store `took_lock` before acquiring the lock, so that after a crash rebootd knows that it must release
+                // it.
                 reboot.record.took_lock = true;
                 self.write_record(reboot).await?;
             } else {
@@ -279,8 +280,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let mut snapshot = self.observe_lock(reboot).await?;
         let predecessor = self.find_predecessor(reboot).await?;
         let should_try = |reboot: &ActiveReboot, snapshot: &LockSnapshot| {
-            // If a check blocks the predecessor, it probably blocks this machine too. Run the checks, which cost less
-            // than reading the whole queue.
+            // If a precondition blocks the machine ahead in the queue, it probably blocks this one too. Checking the
+            // preconditions costs less than reading the whole queue.
             let needs_checks = RebootQueueState::from_record(&reboot.record) == RebootQueueState::Blocked
                 || predecessor
                     .as_ref()
@@ -336,7 +337,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             Err(full) if reboot.queue.is_near_front() => {
                 self.mark_ready_to_reboot(reboot, &full.to_string()).await
             }
-            // A slot is free, and another machine will normally take it soon. Do not write a status for that short time.
+            // Skip the status write: a slot is free, so the queue is about to advance.
             Ok(_) if reboot.record.checks_passed && !reboot.needs_write => Ok(()),
             _ => self.mark_ready_to_reboot(reboot, QUEUED_STATUS_TEXT).await,
         }
@@ -357,7 +358,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Frees a slot of a full reboot lock by evicting a holder that has been offline for longer than `lost_after`.
     /// Called while this machine waits for its reboot window.
-    async fn check_offline_lock_holders(&self) -> Result<(), RebootError> {
+    async fn evict_offline_holder_if_lock_full(&self) -> Result<(), RebootError> {
         if self.needs_lock() && self.settings.lost_after.is_some() {
             let semaphore = self.lock.read().await?.semaphore;
             if semaphore.clone().acquire(&self.id).is_err() {
@@ -371,7 +372,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ///
     /// Even a reboot that is recorded as waiting may hold the lock. This happens if rebootd fails between taking the
     /// lock and storing the next phase.
-    pub(super) async fn abandon_lock(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
+    pub(super) async fn release_lock_and_clear_flag(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         self.release_lock(reboot).await?;
         reboot.record.took_lock = false;
         Ok(())
