@@ -111,7 +111,7 @@ pub struct Client {
     v3_backend: Option<Arc<V3Backend>>,
 }
 
-/// Creates a connection pool with the given TCP keep-alive interval and user timeout.
+/// Function that creates an HTTP connection pool from a TCP keep-alive interval and a `TCP_USER_TIMEOUT`.
 #[derive(Clone)]
 struct ConnectionPoolFactory(
     Arc<dyn Fn(Duration, Duration) -> Result<reqwest::Client, ClientError> + Send + Sync>,

@@ -8,7 +8,7 @@ use crate::model::resources::{Resource, ResourceAmounts, scale_decimal};
 
 /// Scale of reserve shares and overcommit factors, which are stored in thousandths.
 const PER_MILLE: u64 = 1000;
-const MAX_OVERCOMMIT: u64 = 100;
+const MAX_OVERCOMMIT_FACTOR: u64 = 100;
 const DEFAULT_CPU_RESERVE: Reserve = Reserve::PerMille(50);
 const DEFAULT_MEMORY_RESERVE: Reserve = Reserve::PerMille(100);
 
@@ -40,7 +40,7 @@ fn deserialize_amount_text<'de, D: serde::Deserializer<'de>>(deserializer: D) ->
 }
 
 impl PerResource {
-    fn text(&self, resource: Resource) -> Option<String> {
+    fn value_text_for(&self, resource: Resource) -> Option<String> {
         let value = match (self, resource) {
             (Self::All(value), _) => value,
             (Self::Each { cpu, .. }, Resource::Cpu) => cpu.as_ref()?,
@@ -78,17 +78,17 @@ impl CapacitySettings {
         };
         for resource in Resource::ALL {
             if let Some(given) = &reserve
-                && let Some(text) = given.text(resource)
+                && let Some(text) = given.value_text_for(resource)
             {
                 settings.reserve[resource as usize] =
                     parse_reserve(given, resource, &text).map_err(|problem| {
                         ConfigError::for_key("agent", "reserve", format!("\"{text}\": {problem}"))
                     })?;
             }
-            if let Some(text) = overcommit.as_ref().and_then(|given| given.text(resource)) {
+            if let Some(text) = overcommit.as_ref().and_then(|given| given.value_text_for(resource)) {
                 let factor = scale_decimal(&text, PER_MILLE)
-                    .filter(|factor| (PER_MILLE..=MAX_OVERCOMMIT * PER_MILLE).contains(factor));
-                let problem = format!("\"{text}\": expected a factor from 1 to {MAX_OVERCOMMIT}");
+                    .filter(|factor| (PER_MILLE..=MAX_OVERCOMMIT_FACTOR * PER_MILLE).contains(factor));
+                let problem = format!("\"{text}\": expected a factor from 1 to {MAX_OVERCOMMIT_FACTOR}");
                 settings.overcommit_per_mille[resource as usize] =
                     factor.ok_or_else(|| ConfigError::for_key("agent", "overcommit", problem))?;
             }

@@ -25,7 +25,7 @@ pub enum ClientApi {
 }
 
 /// Deserializes the API version from a number, or from a string if it comes from an environment variable.
-fn api_version<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<ClientApi>, D::Error> {
+fn deserialize_api_version<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<ClientApi>, D::Error> {
     let value = toml::Value::deserialize(deserializer)?;
     match value.as_integer().or_else(|| value.as_str()?.parse().ok()) {
         Some(2) => Ok(Some(ClientApi::V2)),
@@ -40,7 +40,7 @@ fn api_version<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Opti
 pub struct ClientFragment {
     #[serde(default, deserialize_with = "string_list")]
     pub endpoints: Option<Vec<String>>,
-    #[serde(default, deserialize_with = "api_version")]
+    #[serde(default, deserialize_with = "deserialize_api_version")]
     pub api: Option<ClientApi>,
     pub request_timeout: Option<HumanDuration>,
     pub username: Option<String>,

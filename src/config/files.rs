@@ -27,14 +27,14 @@ struct KnownConfigSections {
 
 /// Builds a function that validates one section of a configuration file. The function parses the file's original text,
 /// so that its errors include a line number.
-macro_rules! only {
+macro_rules! section_validator {
     ($name:ident: $fragment:ty) => {{
         #[derive(Deserialize)]
         #[expect(dead_code, reason = "deserialized only for validation")]
-        struct Only {
+        struct SingleSection {
             $name: Option<$fragment>,
         }
-        (<$fragment>::NAME, |text: &str| toml::from_str::<Only>(text).map(drop))
+        (<$fragment>::NAME, |text: &str| toml::from_str::<SingleSection>(text).map(drop))
     }};
 }
 
@@ -92,12 +92,12 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<ParsedConfigFile, ConfigE
     toml::from_str::<KnownConfigSections>(text).map_err(to_error)?;
     let mut tables: Table = toml::from_str(text).map_err(to_error)?;
     let checks: [ConfigSectionValidator; 6] = [
-        only!(store: StoreFragment),
-        only!(agent: AgentFragment),
-        only!(rebootd: RebootdFragment),
-        only!(dns: DnsFragment),
-        only!(heartbeat: HeartbeatFragment),
-        only!(client: ClientFragment),
+        section_validator!(store: StoreFragment),
+        section_validator!(agent: AgentFragment),
+        section_validator!(rebootd: RebootdFragment),
+        section_validator!(dns: DnsFragment),
+        section_validator!(heartbeat: HeartbeatFragment),
+        section_validator!(client: ClientFragment),
     ];
     let section_error =
         |(name, check): &ConfigSectionValidator| check(text).err().map(|error| (*name, to_error(error)));

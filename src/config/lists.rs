@@ -37,13 +37,13 @@ fn deserialize_list_or_string<'de, D: Deserializer<'de>>(
 ) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a string or a list of strings")]
-    enum Either {
+    enum StringOrList {
         One(String),
         Many(Vec<String>),
     }
-    Ok(Some(match Either::deserialize(deserializer)? {
-        Either::One(text) => split(&text),
-        Either::Many(all) => all,
+    Ok(Some(match StringOrList::deserialize(deserializer)? {
+        StringOrList::One(text) => split(&text),
+        StringOrList::Many(all) => all,
     }))
 }
 
@@ -52,13 +52,13 @@ fn deserialize_list_or_string<'de, D: Deserializer<'de>>(
 pub fn command_words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a command as a string or a list of strings")]
-    enum Either {
+    enum StringOrList {
         One(String),
         Many(Vec<String>),
     }
-    Ok(Some(match Either::deserialize(deserializer)? {
-        Either::One(text) => text.split_whitespace().map(Into::into).collect(),
-        Either::Many(all) => all,
+    Ok(Some(match StringOrList::deserialize(deserializer)? {
+        StringOrList::One(text) => text.split_whitespace().map(Into::into).collect(),
+        StringOrList::Many(all) => all,
     }))
 }
 

@@ -83,7 +83,7 @@ impl StoreConnection {
     }
 }
 
-async fn open_private(caller: &DashboardCaller, user: &DelegatedUser) -> Result<StoreConnection, ApiError> {
+async fn open_private_connection(caller: &DashboardCaller, user: &DelegatedUser) -> Result<StoreConnection, ApiError> {
     let opened = PrivateConnection::open(caller, user).await.map(StoreConnection::Private);
     opened
         .map_err(|error| ApiError::unavailable(format!("cannot connect to the store over loopback: {error}")))
@@ -99,7 +99,7 @@ impl Backend {
 
     pub async fn connect(&self, account: &Account) -> Result<StoreConnection, ApiError> {
         match (self, account) {
-            (Self::Node(caller), Account::Delegated(user, _)) => open_private(caller, user).await,
+            (Self::Node(caller), Account::Delegated(user, _)) => open_private_connection(caller, user).await,
             (_, Account::Configured { client, .. }) => Ok(StoreConnection::Remote(client.clone())),
             (Self::Remote(_), Account::Delegated(..)) => Err(ApiError::unauthorized("sign in first")),
         }
@@ -108,7 +108,7 @@ impl Backend {
     /// Opens the connection that reads the cluster state shared by all open pages. A store node uses its own identity.
     pub async fn connect_for_shared_state(&self) -> Result<StoreConnection, ApiError> {
         match self {
-            Self::Node(caller) => open_private(caller, &caller.node_identity()).await,
+            Self::Node(caller) => open_private_connection(caller, &caller.node_identity()).await,
             Self::Remote(client) => Ok(StoreConnection::Remote(client.clone())),
         }
     }
@@ -162,7 +162,8 @@ impl Account {
         }
     }
 
-    /// Like [`Self::may_read_cluster`], but does not ask the store, and so is always true in `muster ui`.
+    /// Returns whether the user may read all keys that the event stream shows. Unlike [`Self::may_read_cluster`], it
+    /// sends no request to the store, so in `muster ui` it always returns `true`.
     pub fn may_see_shared_data(&self) -> bool {
         let Self::Delegated(user, _) = self else { return true };
         STREAMED_DIRS.iter().all(|dir| user.may(dir, true, false))

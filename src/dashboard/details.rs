@@ -44,8 +44,8 @@ fn state_json(machine: &MachineId, state: &UnitState) -> Value {
     })
 }
 
-pub async fn unit(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
-    let name: UnitName = call.required("name")?;
+pub async fn show_unit(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
+    let name: UnitName = call.required_param("name")?;
     let view = ClusterView::load(client).await?;
     let record = view.units.get(&name);
     let reported = view.states.get(&name).into_iter().flatten().map(|(id, state)| state_json(id, state));
@@ -53,7 +53,7 @@ pub async fn unit(call: &ApiCall, client: &Client, account: &Account) -> ApiResu
         view.adoptions_of(&name).filter_map(|it| Some(state_json(&it.machine, &it.report.as_ref()?.state)));
     let states: Vec<Value> = reported.chain(adopted).collect();
     if let Some(error) = view.parse_errors.get(&name).filter(|_| record.is_none()) {
-        return Err(ApiError::refused(format!("{name}: {error}")));
+        return Err(ApiError::conflict(format!("{name}: {error}")));
     }
     if record.is_none() && states.is_empty() && view.adoptions_of(&name).next().is_none() {
         return Err(ApiError::not_found(format!("unit {name} not found")));
@@ -102,7 +102,7 @@ pub async fn read_revision(
 }
 
 pub async fn unit_text(call: &ApiCall, client: &Client) -> ApiResult {
-    let (name, number) = (call.required::<UnitName>("name")?, call.required("revision")?);
+    let (name, number) = (call.required_param::<UnitName>("name")?, call.required_param("revision")?);
     let record = registry::require_record(client, &name).await?;
     json_response(json!({ "text": read_revision(client, &name, &record, number).await? }))
 }
@@ -111,20 +111,20 @@ async fn read_machine(client: &Client, id: &MachineId) -> Result<Option<MachineI
     match client.get(&model::machine_info_key(id), &GetOptions::linearizable()).await {
         Ok(response) => match serde_json::from_str(&response.node.value.unwrap_or_default()) {
             Ok(info) => Ok(Some(MachineInfo { id: id.clone(), ..info })),
-            Err(error) => Err(ApiError::refused(format!("cannot parse the record of machine {id}: {error}"))),
+            Err(error) => Err(ApiError::conflict(format!("cannot parse the record of machine {id}: {error}"))),
         },
         Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
 
-pub async fn present_machine(client: &Client, id: &MachineId) -> Result<MachineInfo, ApiError> {
+pub async fn require_present_machine(client: &Client, id: &MachineId) -> Result<MachineInfo, ApiError> {
     let info = read_machine(client, id).await?;
     info.ok_or_else(|| ApiError::unavailable(format!("machine {} is unreachable", id.short())))
 }
 
-pub async fn machine(call: &ApiCall, client: &Client) -> ApiResult {
-    let id: MachineId = call.required("id")?;
+pub async fn show_machine(call: &ApiCall, client: &Client) -> ApiResult {
+    let id: MachineId = call.required_param("id")?;
     let info = read_machine(client, &id).await?;
     let (admissions, revoked) =
         tokio::try_join!(client.read_tree(ADMISSIONS_DIR), client.read_tree(REVOCATIONS_DIR))?;
@@ -150,7 +150,7 @@ pub async fn machine(call: &ApiCall, client: &Client) -> ApiResult {
 }
 
 pub async fn machine_usage(call: &ApiCall, client: &Client) -> ApiResult {
-    let machine = present_machine(client, &call.required("id")?).await?;
+    let machine = require_present_machine(client, &call.required_param("id")?).await?;
     let agents = call.dashboard.agent_client(&machine)?;
     let request = async {
         let line = agents.get(&machine.id, "usage", &[]).await?.next().await?.unwrap_or_default();
@@ -165,7 +165,7 @@ pub async fn machine_usage(call: &ApiCall, client: &Client) -> ApiResult {
 }
 
 pub async fn reboot_plan(call: &ApiCall, client: &Client) -> ApiResult {
-    let group: RebootGroup = call.optional("group")?.unwrap_or_default();
+    let group: RebootGroup = call.optional_param("group")?.unwrap_or_default();
     let until = wall_time().checked_add(PLAN_HORIZON).map_err(ApiError::unavailable)?;
     let RebootForecast { reboots, blocked, .. } =
         RebootForecast::read(client, &RebootRecords::new(client.clone(), group), false, until).await?;
@@ -182,5 +182,5 @@ pub async fn reboot_plan(call: &ApiCall, client: &Client) -> ApiResult {
         });
         turns.collect::<Vec<_>>()
     };
-    json_response(json!({ "turns": call.dashboard.compute(simulate).await? }))
+    json_response(json!({ "turns": call.dashboard.run_blocking(simulate).await? }))
 }

@@ -41,11 +41,11 @@ impl ApiError {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
-    pub fn refused(message: impl Display) -> Self {
+    pub fn conflict(message: impl Display) -> Self {
         Self::new(StatusCode::CONFLICT, message)
     }
 
-    pub fn too_many(message: impl Display) -> Self {
+    pub fn too_many_requests(message: impl Display) -> Self {
         Self::new(StatusCode::TOO_MANY_REQUESTS, message)
     }
 
@@ -68,7 +68,7 @@ impl From<ClientError> for ApiError {
             ClientError::Api(refusal) if error.is_not_found() => {
                 Self::not_found(format!("key {} not found", refusal.cause))
             }
-            ClientError::Api(_) | ClientError::Http { .. } => Self::refused(error),
+            ClientError::Api(_) | ClientError::Http { .. } => Self::conflict(error),
             // The endpoint's address means nothing to the user of a page.
             ClientError::Unavailable { attempts } if attempts.len() == 1 => {
                 Self::unavailable(format!("the store is unavailable: {}", attempts[0].message))
@@ -83,7 +83,7 @@ impl From<RegistryError> for ApiError {
         match error {
             RegistryError::Store(cause) => cause.into(),
             RegistryError::UnknownUnit(unit) => Self::not_found(format!("unit {unit} not found")),
-            error => Self::refused(error),
+            error => Self::conflict(error),
         }
     }
 }
@@ -93,7 +93,7 @@ impl From<RebootError> for ApiError {
         match error {
             RebootError::Store { cause, .. } => (*cause).into(),
             RebootError::NoGroup(_) => Self::not_found(error),
-            error => Self::refused(error),
+            error => Self::conflict(error),
         }
     }
 }
@@ -102,7 +102,7 @@ impl From<BudgetError> for ApiError {
     fn from(error: BudgetError) -> Self {
         match error {
             BudgetError::Store(cause) => cause.into(),
-            error => Self::refused(format!("nothing was changed: {error}")),
+            error => Self::conflict(format!("nothing was changed: {error}")),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The timeline, `why`, and the latest events for the event stream.
+//! Serves the cluster's event timeline, the explanations of `muster why`, and recent events for open dashboard pages.
 
 use std::time::Duration;
 
@@ -14,22 +14,22 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
 use crate::timeline::{self, EventKind, Subject, TimelineEvent, TimelineFeed, TimelineQuery};
 
-const DEFAULT_EVENTS: usize = 1000;
+const DEFAULT_EVENT_LIMIT: usize = 1000;
 const MAX_EVENTS: usize = 10_000;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Minimum time between two reads of new events, so that a busy cluster costs few requests.
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(50);
 
-pub async fn timeline(call: &ApiCall, client: &Client) -> ApiResult {
-    let limit = call.optional("limit")?.unwrap_or(DEFAULT_EVENTS);
+pub async fn show_timeline(call: &ApiCall, client: &Client) -> ApiResult {
+    let limit = call.optional_param("limit")?.unwrap_or(DEFAULT_EVENT_LIMIT);
     if limit > MAX_EVENTS {
         return Err(ApiError::bad_request(format!("at most {MAX_EVENTS} events can be read at once")));
     }
     let query = TimelineQuery {
-        since: call.optional("since")?,
-        until: call.optional("until")?,
-        unit: call.optional::<UnitName>("unit")?.map(|unit| unit.to_string()),
-        machine: call.optional::<MachineId>("machine")?.map(|id| id.to_string()),
+        since: call.optional_param("since")?,
+        until: call.optional_param("until")?,
+        unit: call.optional_param::<UnitName>("unit")?.map(|unit| unit.to_string()),
+        machine: call.optional_param::<MachineId>("machine")?.map(|id| id.to_string()),
         limit: Some(limit),
     };
     let timeline = timeline::fetch(client, &query).await?;
@@ -40,13 +40,13 @@ pub async fn timeline(call: &ApiCall, client: &Client) -> ApiResult {
 }
 
 #[derive(Serialize)]
-struct Explanation {
+struct WhyResponse {
     lines: Vec<String>,
     times: Vec<Option<RecordTime>>,
 }
 
-pub async fn why(call: &ApiCall, client: &Client) -> ApiResult {
-    let subject = match (call.optional::<UnitName>("unit")?, call.optional::<MachineId>("machine")?) {
+pub async fn explain_unit_or_machine(call: &ApiCall, client: &Client) -> ApiResult {
+    let subject = match (call.optional_param::<UnitName>("unit")?, call.optional_param::<MachineId>("machine")?) {
         (Some(unit), None) => Subject::Unit(unit.to_string()),
         (None, Some(id)) => Subject::Machine(id.to_string()),
         _ => return Err(ApiError::bad_request("expected either the parameter unit or machine")),
@@ -59,11 +59,11 @@ pub async fn why(call: &ApiCall, client: &Client) -> ApiResult {
     let notes = found.notes.into_iter().map(|note| (note, None));
     let (lines, times) =
         [(found.summary, found.since.map(RecordTime::new))].into_iter().chain(causes).chain(notes).unzip();
-    json_response(Explanation { lines, times })
+    json_response(WhyResponse { lines, times })
 }
 
-/// Returns rows for the events that every viewer of the shared event stream may see. Omits changes to users, roles and
-/// records such as tokens, which only the timeline shows, subject to each user's rights.
+/// Converts `events` to rows for the event stream, which all viewers share. Omits changes to users, roles and records
+/// such as tokens. Only the timeline shows those, because it checks each user's rights.
 fn shared_rows(events: Vec<TimelineEvent>) -> Vec<EventRow> {
     let is_shared =
         |event: &TimelineEvent| !matches!(event.kind, EventKind::AccessChanged | EventKind::RecordChanged);
@@ -71,7 +71,7 @@ fn shared_rows(events: Vec<TimelineEvent>) -> Vec<EventRow> {
 }
 
 /// Publishes the latest timeline events and then each new one. Publishes an error message if reading fails.
-pub async fn follow(client: Client, publish: impl Fn(Result<Vec<EventRow>, String>)) {
+pub async fn follow_timeline(client: Client, publish: impl Fn(Result<Vec<EventRow>, String>)) {
     let query = TimelineQuery { limit: Some(MAX_RECENT_EVENTS), ..TimelineQuery::default() };
     let mut feed = loop {
         match Box::pin(timeline::fetch(&client, &query)).await {

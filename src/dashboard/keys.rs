@@ -1,4 +1,4 @@
-//! The Store page: the node's figures and the key browser.
+//! The dashboard's Store page: statistics of the store node, and the key browser.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ const MAX_PREVIEW_CHARS: usize = 200;
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the value of a metric without labels in Prometheus's text format.
-fn metric(text: &str, name: &str) -> Option<u64> {
+fn metric_value(text: &str, name: &str) -> Option<u64> {
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
     value.parse::<f64>().ok().map(|number| number as u64)
 }
@@ -37,14 +37,14 @@ pub async fn store_status(client: &Client) -> ApiResult {
         result => result.is_ok(),
     };
     json_response(json!({
-        "index": metric(&metrics, "muster_keyspace_index"),
-        "raft_term": metric(&metrics, "muster_raft_term"),
+        "index": metric_value(&metrics, "muster_keyspace_index"),
+        "raft_term": metric_value(&metrics, "muster_raft_term"),
         "read_ms": has_quorum.then(|| began.elapsed().as_micros() as f64 / 1000.0),
-        "keys": metric(&metrics, "muster_keyspace_files"),
-        "size_bytes": metric(&metrics, "muster_keyspace_bytes"),
+        "keys": metric_value(&metrics, "muster_keyspace_files"),
+        "size_bytes": metric_value(&metrics, "muster_keyspace_bytes"),
         // The v2 keyspace has no quota.
         "quota_bytes": null,
-        "watchers": metric(&metrics, "etcd_debugging_store_watchers"),
+        "watchers": metric_value(&metrics, "etcd_debugging_store_watchers"),
     }))
 }
 
@@ -55,8 +55,8 @@ fn entry_json(node: &KeyNode, max_chars: usize) -> Value {
     json!({ "key": key, "dir": node.dir, "value": value, "ttl": node.ttl, "modified_index": node.modified_index })
 }
 
-pub async fn listing(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
-    let key = call.optional::<String>("key")?.unwrap_or_else(|| "/".into());
+pub async fn list_keys(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
+    let key = call.optional_param::<String>("key")?.unwrap_or_else(|| "/".into());
     let node = client.get(&key, &GetOptions { sorted: true, ..GetOptions::linearizable() }).await?.node;
     // A directory is writable if keys can be created in it.
     let target = if node.dir { format!("{}/-", node.key.trim_end_matches('/')) } else { node.key.clone() };

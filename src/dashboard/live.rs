@@ -26,12 +26,12 @@ use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
 use crate::schedule::UnitMirrors;
 
-/// Number of deltas by which a page may fall behind before it gets a new snapshot instead.
+/// Maximum number of updates queued for a dashboard page. A page that falls further behind gets a full snapshot.
 const MAX_QUEUED_DELTAS: usize = 16;
-/// Minimum time between two computations, so that a burst of changes becomes one delta.
+/// Minimum time between two recomputations of the dashboard's tables, so that a burst of changes becomes one update.
 const MIN_COMPUTE_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval at which unchanged units are computed again, because the notes of jobs, such as "next run in 5m",
-/// depend on the time.
+/// Interval at which the unit rows are recomputed even if nothing has changed, because they contain relative times such
+/// as "next run in 5m".
 const NOTE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a linearizable read counts as failed. It is longer than an election.
@@ -45,13 +45,13 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The mirrored cluster state that all open pages share. Dropping it stops all watches and tasks.
 pub struct LiveCluster {
-    publisher: Arc<Publisher>,
+    publisher: Arc<TablePublisher>,
     _tasks: JoinSet<()>,
     _connection: StoreConnection,
 }
 
-struct Publisher {
-    /// The tables, and their encoding as a snapshot event if a page has asked for it since the last change.
+struct TablePublisher {
+    /// The current tables and their cached encoding as a snapshot event. Each change clears the cache.
     tables: Mutex<(Tables, Option<Bytes>)>,
     deltas: broadcast::Sender<Bytes>,
     is_ready: watch::Sender<bool>,
@@ -62,7 +62,7 @@ pub fn encode_event(name: &str, data: &impl Serialize) -> Bytes {
     format!("event: {name}\ndata: {}\n\n", serde_json::to_string(data).unwrap_or_default()).into()
 }
 
-impl Publisher {
+impl TablePublisher {
     fn tables(&self) -> MutexGuard<'_, (Tables, Option<Bytes>)> {
         self.tables.lock().expect("dashboard tables lock poisoned")
     }
@@ -83,7 +83,7 @@ impl Publisher {
 
 impl LiveCluster {
     pub fn start(connection: StoreConnection) -> Self {
-        let publisher = Arc::new(Publisher {
+        let publisher = Arc::new(TablePublisher {
             tables: Mutex::default(),
             deltas: broadcast::Sender::new(MAX_QUEUED_DELTAS),
             is_ready: watch::Sender::new(false),
@@ -95,14 +95,14 @@ impl LiveCluster {
         tasks.spawn(poll_members(client.clone(), publisher.clone()));
         tasks.spawn(poll_quorum(client.clone(), publisher.clone()));
         let events = publisher.clone();
-        tasks.spawn(history::follow(client.clone(), move |new| events.publish(TableUpdate::Events(new))));
+        tasks.spawn(history::follow_timeline(client.clone(), move |new| events.publish(TableUpdate::Events(new))));
         Self { publisher, _tasks: tasks, _connection: connection }
     }
 
     /// Returns a snapshot event and a receiver of exactly the deltas that follow it.
     pub async fn subscribe(&self) -> (Bytes, broadcast::Receiver<Bytes>) {
         let mut is_ready = self.publisher.is_ready.subscribe();
-        // After a timeout, the snapshot says what is missing.
+        // On timeout, send an incomplete snapshot; it tells the page which data is missing.
         let _ = timeout(LOAD_TIMEOUT, is_ready.wait_for(|is_ready| *is_ready)).await.is_ok();
         let (tables, snapshot) = &mut *self.publisher.tables();
         (
@@ -148,7 +148,7 @@ impl ClusterMirrors {
     }
 }
 
-/// Takes the changes from `feeds`, and returns whether any affects the tables. Heartbeats do not.
+/// Drains `feeds`, and returns whether any change affects the dashboard's tables. Heartbeat changes are ignored.
 fn take_visible_changes(feeds: &[ChangeFeed]) -> bool {
     let is_visible = |feed: &&ChangeFeed| match feed.take() {
         ChangedMirrorKeys::Files(keys) => keys.iter().any(|key| !key.contains("/beats/")),
@@ -157,7 +157,7 @@ fn take_visible_changes(feeds: &[ChangeFeed]) -> bool {
     feeds.iter().filter(is_visible).count() > 0
 }
 
-async fn follow_cluster(mirrors: ClusterMirrors, publisher: Arc<Publisher>) {
+async fn follow_cluster(mirrors: ClusterMirrors, publisher: Arc<TablePublisher>) {
     let mut all = mirrors.all();
     let feeds: Vec<ChangeFeed> = all.iter().map(Mirror::change_feed).collect();
     let (mut computed_at, mut has_jobs) = (Instant::now(), false);
@@ -187,7 +187,7 @@ async fn follow_cluster(mirrors: ClusterMirrors, publisher: Arc<Publisher>) {
     }
 }
 
-async fn follow_reboots(client: Client, machines: Mirror, publisher: Arc<Publisher>) {
+async fn follow_reboots(client: Client, machines: Mirror, publisher: Arc<TablePublisher>) {
     let (mut records, mut locks) = (Mirror::open(&client, REBOOT_DIR), Mirror::open(&client, LOCKSMITH_DIR));
     let mut loading = machines.clone();
     while loading.read(|_| ()).is_none() {
@@ -200,7 +200,7 @@ async fn follow_reboots(client: Client, machines: Mirror, publisher: Arc<Publish
                     let (groups, problems) = rows::reboot_rows(groups);
                     publisher.publish(TableUpdate::Reboots(groups, problems));
                 }
-                // `poll_quorum` reports an unavailable store.
+                // Ignore an unavailable store here, because `poll_quorum` already reports it.
                 Err(RebootError::Store { cause, .. }) if cause.is_unavailable() => {}
                 Err(error) => {
                     let problem = Problem { kind: "reboot", text: error.to_string(), advice: "" };
@@ -239,7 +239,7 @@ async fn read_groups(
     Ok(groups)
 }
 
-async fn poll_members(client: Client, publisher: Arc<Publisher>) {
+async fn poll_members(client: Client, publisher: Arc<TablePublisher>) {
     loop {
         let update = match client.member_statuses().await {
             Ok(Some(statuses)) => rows::member_rows(&statuses),
@@ -255,9 +255,9 @@ async fn poll_members(client: Client, publisher: Arc<Publisher>) {
     }
 }
 
-/// Periodically checks for a quorum with a linearizable read. The mirrors cannot show an outage, because they keep
-/// their contents.
-async fn poll_quorum(client: Client, publisher: Arc<Publisher>) {
+/// Periodically checks for a quorum with a linearizable read. The mirrored directories cannot reveal an outage, because
+/// they keep their last contents while the store is down.
+async fn poll_quorum(client: Client, publisher: Arc<TablePublisher>) {
     let (key, options) = (RebootGroup::default().semaphore_key(), GetOptions::linearizable());
     loop {
         let error = match timeout(QUORUM_TIMEOUT, client.get(&key, &options)).await {

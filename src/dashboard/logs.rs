@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::bytes::Bytes;
 
-use super::details::present_machine;
+use super::details::require_present_machine;
 use super::error::ApiError;
 use super::live::encode_event;
 use super::sign_in::Session;
@@ -24,9 +24,9 @@ use crate::model::unit_record_key;
 use crate::overview::log_entry::{JournalEntry, JournalItem, parse_line};
 use crate::registry;
 
-/// Units whose logs are shown as the log of a machine.
+/// Muster's own services, whose logs the dashboard shows when a machine is selected without a unit.
 const MUSTER_SERVICES: [&str; 3] = ["muster-agent.service", "muster-rebootd.service", "muster-store.service"];
-const DEFAULT_LINES: u32 = 200;
+const DEFAULT_LINE_COUNT: u32 = 200;
 const MAX_LINES: u32 = 10_000;
 const MAX_LINE_BYTES: usize = 16 << 10;
 /// Batch size at which log lines are sent without waiting for more.
@@ -63,7 +63,7 @@ impl From<JournalEntry> for LogLine {
 }
 
 /// Fails unless the user may read the logs of `units`. Write permission on a unit always suffices. Read permission
-/// suffices only for a cluster unit, and not for a machine's or store node's identity.
+/// suffices only if the unit is a cluster unit and the user is not a machine or store node.
 async fn require_access(
     session: &Session,
     units: &[UnitName],
@@ -90,9 +90,9 @@ async fn has_record(client: &Client, unit: &UnitName) -> Result<bool, ApiError> 
     Ok(false)
 }
 
-pub async fn open(call: &ApiCall, client: &Client, session: Session) -> ApiResult {
-    let (unit, id) = (call.optional::<UnitName>("unit")?, call.required::<MachineId>("machine")?);
-    let lines = call.optional("lines")?.unwrap_or(DEFAULT_LINES);
+pub async fn open_log_stream(call: &ApiCall, client: &Client, session: Session) -> ApiResult {
+    let (unit, id) = (call.optional_param::<UnitName>("unit")?, call.required_param::<MachineId>("machine")?);
+    let lines = call.optional_param("lines")?.unwrap_or(DEFAULT_LINE_COUNT);
     if lines > MAX_LINES {
         return Err(ApiError::bad_request(format!("at most {MAX_LINES} earlier lines can be shown")));
     }
@@ -103,8 +103,8 @@ pub async fn open(call: &ApiCall, client: &Client, session: Session) -> ApiResul
     require_access(&session, &units, is_cluster_unit).await?;
     let permit = call.dashboard.log_stream_permits.clone().try_acquire_owned();
     let permit =
-        permit.map_err(|_| ApiError::too_many("too many logs are open; use another member's dashboard"))?;
-    let machine = present_machine(client, &id).await?;
+        permit.map_err(|_| ApiError::too_many_requests("too many logs are open; use another member's dashboard"))?;
+    let machine = require_present_machine(client, &id).await?;
     let agents = call.dashboard.agent_client(&machine)?;
     let mut parameters = vec![("follow", "true".to_string()), ("lines", lines.to_string())];
     parameters.extend(units.iter().map(|unit| ("unit", unit.to_string())));
@@ -129,7 +129,7 @@ pub async fn open(call: &ApiCall, client: &Client, session: Session) -> ApiResul
     })
 }
 
-/// Sends the agent's lines in batches. A slow page slows the agent down, so nothing piles up here.
+/// Forwards the agent's log lines to the browser in batches. A slow browser applies backpressure to the agent.
 async fn forward_lines(
     mut response: ResponseLines,
     id: &MachineId,
@@ -161,7 +161,7 @@ async fn forward_lines(
             Ok(result) => end = Some(result.map(drop)),
             Err(_) => {}
         }
-        // If the page has closed, `event_stream` drops this future.
+        // Send errors can be ignored: if the page has closed, `event_stream` drops this future.
         if !batch.is_empty() {
             let _ = events.send(encode_event("lines", &std::mem::take(&mut batch))).await;
             bytes = 0;

@@ -53,15 +53,15 @@ use sessions::{FailedSignIns, Sessions};
 const MAX_CONCURRENT_REQUESTS: usize = 16;
 const MAX_EVENT_STREAMS: usize = 512;
 const MAX_LOG_STREAMS: usize = 64;
-/// Time within which a request is answered or a stream begins.
+/// Timeout for answering an API request. For a stream, it applies only until the response begins.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct DashboardOptions {
     /// Name of the member or machine that serves the page.
     pub node_name: String,
-    /// Settings whose certificate identifies the dashboard to agents.
+    /// Client settings for requests to agents. Their certificate authenticates the dashboard.
     pub agent_settings: ClientSettings,
-    /// This machine, whose agent may be reachable through its Unix socket.
+    /// Id of the local machine, whose agent may be reachable through its Unix socket.
     pub local_machine: Option<MachineId>,
 }
 
@@ -102,7 +102,8 @@ impl Dashboard {
         })
     }
 
-    /// Returns a one-time sign-in token, valid for [`LINK_LIFETIME`]. Its session uses `client` and is named `user`.
+    /// Returns a one-time sign-in token, valid for [`LINK_LIFETIME`]. The session that the token opens reaches the
+    /// store through `client` and shows `user` as its user name.
     pub fn create_link_token(&self, client: Client, user: Option<String>) -> std::io::Result<String> {
         let token = sign_in::random_token()?;
         self.sessions().add_link(&token, Account::Configured { client, user }, Instant::now());
@@ -119,7 +120,7 @@ impl Dashboard {
     }
 
     async fn respond(self: Arc<Self>, request: Request<Bytes>, backend: Backend) -> Response<HttpBody> {
-        let result = match request_check::check(&request, backend.is_plain_loopback()) {
+        let result = match request_check::reject_cross_site(&request, backend.is_plain_loopback()) {
             Err(refusal) => Err(refusal),
             Ok(()) if !request.uri().path().starts_with("/ui/api/") => files::serve(&request),
             Ok(()) => {
@@ -138,9 +139,9 @@ impl Dashboard {
         self.sessions.lock().expect("sessions lock poisoned")
     }
 
-    /// Runs a dry run or a forecast on a blocking thread, one at a time. Work whose request was cancelled still blocks
-    /// the next until it ends.
-    async fn compute<T: Send + 'static>(
+    /// Runs CPU-heavy `work`, such as a scheduling dry run, on a blocking thread. Only one job runs at a time; a job
+    /// keeps running, and delays the next one, even if its request is canceled.
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ApiError> {
@@ -179,23 +180,23 @@ async fn route(call: &ApiCall) -> ApiResult {
     }
     let session = sign_in::require_session(call)?;
     if route == ("GET", "stream") {
-        return stream::open(call, session).await;
+        return stream::open_cluster_stream(call, session).await;
     }
     let _permit = call.dashboard.request_permits.acquire().await;
     let connection = call.backend.connect(&session.account).await?;
     let (client, account) = (connection.client(), &session.account);
     match route {
-        ("GET", "unit") => Box::pin(details::unit(call, client, account)).await,
+        ("GET", "unit") => Box::pin(details::show_unit(call, client, account)).await,
         ("GET", "unit-text") => details::unit_text(call, client).await,
-        ("GET", "machine") => Box::pin(details::machine(call, client)).await,
+        ("GET", "machine") => Box::pin(details::show_machine(call, client)).await,
         ("GET", "machine-usage") => Box::pin(details::machine_usage(call, client)).await,
         ("GET", "reboot-plan") => Box::pin(details::reboot_plan(call, client)).await,
         ("GET", "store") => keys::store_status(client).await,
-        ("GET", "keys") => keys::listing(call, client, account).await,
-        ("GET", "timeline") => Box::pin(history::timeline(call, client)).await,
-        ("GET", "why") => Box::pin(history::why(call, client)).await,
-        ("GET", "logs") => Box::pin(logs::open(call, client, session.clone())).await,
-        ("POST", "action") => Box::pin(actions::run(call, client, account)).await,
+        ("GET", "keys") => keys::list_keys(call, client, account).await,
+        ("GET", "timeline") => Box::pin(history::show_timeline(call, client)).await,
+        ("GET", "why") => Box::pin(history::explain_unit_or_machine(call, client)).await,
+        ("GET", "logs") => Box::pin(logs::open_log_stream(call, client, session.clone())).await,
+        ("POST", "action") => Box::pin(actions::handle_action(call, client, account)).await,
         (method, _) => {
             Err(ApiError::not_found(format!("the dashboard has no route {method} /ui/api/{path}")))
         }
@@ -203,14 +204,14 @@ async fn route(call: &ApiCall) -> ApiResult {
 }
 
 impl ApiCall {
-    fn optional<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>, ApiError> {
+    fn optional_param<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>, ApiError> {
         let text = self.parameters.get(name).filter(|text| !text.is_empty());
         let invalid = |error| ApiError::bad_request(format!("invalid parameter {name}: {error}"));
         text.map(|text| text.parse().map_err(invalid)).transpose()
     }
 
-    fn required<T: FromStr<Err: Display>>(&self, name: &str) -> Result<T, ApiError> {
-        self.optional(name)?.ok_or_else(|| ApiError::bad_request(format!("the parameter {name} is missing")))
+    fn required_param<T: FromStr<Err: Display>>(&self, name: &str) -> Result<T, ApiError> {
+        self.optional_param(name)?.ok_or_else(|| ApiError::bad_request(format!("the parameter {name} is missing")))
     }
 
     fn json_body<T: DeserializeOwned>(&self) -> Result<T, ApiError> {

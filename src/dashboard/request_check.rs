@@ -14,7 +14,7 @@ fn header<'a, B>(request: &'a Request<B>, name: &str) -> Option<&'a str> {
 
 /// Rejects a cross-site request. `is_plain_loopback` means that the request came over loopback without TLS, so no
 /// certificate has verified its host name.
-pub fn check<B>(request: &Request<B>, is_plain_loopback: bool) -> Result<(), ApiError> {
+pub fn reject_cross_site<B>(request: &Request<B>, is_plain_loopback: bool) -> Result<(), ApiError> {
     let host =
         header(request, "host").or(request.uri().authority().map(|it| it.as_str())).unwrap_or_default();
     // Another site can point its own name at 127.0.0.1 (DNS rebinding), and then counts as the same origin.
@@ -44,7 +44,7 @@ pub fn check<B>(request: &Request<B>, is_plain_loopback: bool) -> Result<(), Api
     Ok(())
 }
 
-/// Returns whether the page is at an address for which browsers drop a `Secure` cookie.
+/// Returns whether the request's origin is plain HTTP on a non-loopback host, where browsers drop `Secure` cookies.
 pub fn is_insecure_origin<B>(request: &Request<B>) -> bool {
     let origin = header(request, "origin").and_then(|origin| Url::parse(origin).ok());
     origin.filter(|url| url.scheme() == "http").is_some_and(|url| match url.host() {
@@ -80,7 +80,7 @@ mod tests {
     fn a_change_needs_the_header_and_the_same_origin() {
         let is_allowed = |extra: &[(&str, &str)]| {
             let headers = [&[("host", "m1:2379")], extra].concat();
-            check(&request("POST", "/ui/api/action", &headers), false).is_ok()
+            reject_cross_site(&request("POST", "/ui/api/action", &headers), false).is_ok()
         };
         let marker = (CSRF_HEADER, "1");
         assert!(is_allowed(&[marker]));
@@ -95,13 +95,13 @@ mod tests {
     #[test]
     fn another_site_may_link_to_the_page_but_not_read_the_api() {
         let headers = [("host", "m1"), ("sec-fetch-site", "cross-site")];
-        assert!(check(&request("GET", "/ui/", &headers), false).is_ok());
-        assert!(check(&request("GET", "/ui/api/stream", &headers), false).is_err());
+        assert!(reject_cross_site(&request("GET", "/ui/", &headers), false).is_ok());
+        assert!(reject_cross_site(&request("GET", "/ui/api/stream", &headers), false).is_err());
     }
 
     #[test]
     fn plain_loopback_accepts_only_names_that_cannot_be_rebound() {
-        let is_allowed = |host| check(&request("GET", "/ui/", &[("host", host)]), true).is_ok();
+        let is_allowed = |host| reject_cross_site(&request("GET", "/ui/", &[("host", host)]), true).is_ok();
         assert!(["localhost:2379", "127.0.0.1:2379", "[::1]:2379"].into_iter().all(is_allowed));
         assert!(!["example.org:2379", "localhost.example.org", ""].into_iter().any(is_allowed));
     }

@@ -42,7 +42,7 @@ impl<A> Default for Sessions<A> {
 }
 
 impl<A> Sessions<A> {
-    /// Returns false if there are too many sessions.
+    /// Adds a session. Returns `false`, without adding it, if [`MAX_SESSIONS`] is reached.
     pub fn add(&mut self, token: TokenHash, user: &str, account: A, now: Instant) -> bool {
         self.sessions.retain(|_, entry| entry.expires_at > now);
         let own = self.sessions.iter().filter(|(_, entry)| entry.user == user);
@@ -84,7 +84,8 @@ impl<A> Sessions<A> {
 #[derive(Default)]
 pub struct FailedSignIns(BTreeMap<IpAddr, (u32, Instant)>);
 
-/// Returns the address under which failures are counted. An IPv6 host may use a whole /64.
+/// Returns the key for counting failed sign-ins: an IPv4 address, or the /64 prefix of an IPv6 address, because one
+/// host may use a whole /64.
 fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -93,7 +94,7 @@ fn network_of(address: IpAddr) -> IpAddr {
 }
 
 impl FailedSignIns {
-    /// Returns how long `address` must wait before its next attempt, if it must.
+    /// Returns how long `address` must wait before its next sign-in attempt, or `None` if it may try now.
     pub fn required_delay(&mut self, address: IpAddr, now: Instant) -> Option<Duration> {
         self.0.retain(|_, (_, window_end)| *window_end > now);
         match self.0.get(&network_of(address)) {

@@ -31,7 +31,7 @@ enum SignInRequest {
 pub struct Session {
     pub account: Account,
     dashboard: Arc<Dashboard>,
-    /// `None` while access control is off.
+    /// Hash of the session cookie's token; `None` while access control is off.
     token: Option<TokenHash>,
 }
 
@@ -73,7 +73,7 @@ pub fn require_session(call: &ApiCall) -> Result<Session, ApiError> {
     }
 }
 
-async fn describe(call: &ApiCall, account: Option<&Account>) -> ApiResult {
+async fn session_response(call: &ApiCall, account: Option<&Account>) -> ApiResult {
     let certificate_user = match &call.backend {
         Backend::Node(caller) => caller.with_certificate(),
         Backend::Remote(_) => None,
@@ -97,7 +97,7 @@ async fn describe(call: &ApiCall, account: Option<&Account>) -> ApiResult {
 pub async fn show_session(call: &ApiCall) -> ApiResult {
     match require_session(call) {
         Err(error) if error.status.is_server_error() => Err(error),
-        session => describe(call, session.ok().map(|session| session.account).as_ref()).await,
+        session => session_response(call, session.ok().map(|session| session.account).as_ref()).await,
     }
 }
 
@@ -134,12 +134,12 @@ pub async fn sign_in(call: &ApiCall) -> ApiResult {
     let (token, user) = (random_token().map_err(ApiError::unavailable)?, account.name().unwrap_or_default());
     end_session(call);
     if !call.dashboard.sessions().add(hash_token(&token), user, account.clone(), Instant::now()) {
-        return Err(ApiError::too_many("this member has too many sessions; use another member's dashboard"));
+        return Err(ApiError::too_many_requests("this member has too many sessions; use another member's dashboard"));
     }
     if let Backend::Node(caller) = &call.backend {
         tracing::info!(user, peer = %caller.address(), method = ?account.method(), "user signed in to the dashboard");
     }
-    with_cookie(call, describe(call, Some(&account)).await, &token, SESSION_LIFETIME.as_secs())
+    with_cookie(call, session_response(call, Some(&account)).await, &token, SESSION_LIFETIME.as_secs())
 }
 
 async fn check_password(
@@ -150,7 +150,7 @@ async fn check_password(
 ) -> Result<Account, ApiError> {
     let (mut failures, peer) = (dashboard.failed_sign_ins.lock().await, caller.address());
     if let Some(delay) = failures.required_delay(peer.ip(), Instant::now()) {
-        return Err(ApiError::too_many(format!(
+        return Err(ApiError::too_many_requests(format!(
             "too many failed sign-ins; try again in {} s",
             delay.as_secs() + 1
         )));

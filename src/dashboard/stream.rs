@@ -20,8 +20,8 @@ use crate::serve::HttpBody;
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which an idle stream checks its session and rights.
 pub const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Time that a page has to read the event that ends its stream.
-const END_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for sending the final `end` event, which tells the page why its stream is closing.
+const END_EVENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Responds with the server-sent events that `produce` sends. The stream ends when the page closes, or when `produce`
 /// returns its reason for stopping.
@@ -37,13 +37,13 @@ where
     tokio::spawn(async move {
         let pinging = async {
             while timeout(PING_INTERVAL, events.closed()).await.is_err() {
-                // A full queue needs no ping.
+                // Skip the ping if the queue is full: the queued events serve the same purpose.
                 let _ = events.try_send(encode_event("ping", &json!({})));
             }
         };
         tokio::select! {
             () = pinging => {}
-            reason = producing => drop(timeout(END_TIMEOUT, events.send(encode_event("end", &reason))).await),
+            reason = producing => drop(timeout(END_EVENT_TIMEOUT, events.send(encode_event("end", &reason))).await),
         }
         drop(permit);
     });
@@ -64,11 +64,11 @@ async fn require_access(session: &Session) -> Result<(), ApiError> {
     if session.account.may_read_cluster().await { Ok(()) } else { Err(cluster_read_denied_error(session)) }
 }
 
-pub async fn open(call: &ApiCall, session: Session) -> ApiResult {
+pub async fn open_cluster_stream(call: &ApiCall, session: Session) -> ApiResult {
     require_access(&session).await?;
     let permit = call.dashboard.event_stream_permits.clone().try_acquire_owned();
     let permit =
-        permit.map_err(|_| ApiError::too_many("too many pages are open; use another member's dashboard"))?;
+        permit.map_err(|_| ApiError::too_many_requests("too many pages are open; use another member's dashboard"))?;
     let mut shared = call.dashboard.live.lock().await;
     let live = match shared.upgrade() {
         Some(live) => live,
@@ -100,7 +100,7 @@ async fn send_changes(live: &LiveCluster, session: &Session, events: &mpsc::Send
         if !session.account.may_see_shared_data() {
             return cluster_read_denied_error(session);
         }
-        // If the page has closed, `event_stream` drops this future.
+        // Send errors can be ignored: if the page has closed, `event_stream` drops this future.
         let _ = events.send(event).await;
         event = match deltas.recv().await {
             Ok(delta) => delta,

@@ -1,4 +1,4 @@
-//! The data of the event stream, and the deltas between its versions.
+//! The tables that the dashboard streams to open pages, and the deltas between their versions.
 
 use std::collections::BTreeSet;
 
@@ -9,21 +9,21 @@ use super::rows::{
     UnitTableRow,
 };
 
-/// Number of events that a snapshot or a delta holds.
+/// Maximum number of timeline events in one snapshot or delta that is sent to a page.
 pub const MAX_RECENT_EVENTS: usize = 50;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-struct Summary {
+struct HealthSummary {
     health: &'static str,
     problems: Vec<Problem>,
     events_error: Option<String>,
 }
 
-/// New data from one of the sources.
+/// New data for the dashboard's tables, from one of the tasks that watch or poll the store.
 pub enum TableUpdate {
     Cluster(ClusterRows),
     Members(Table<MemberRow>, Vec<Problem>),
-    /// The reason why a linearizable read failed, if it did.
+    /// Result of the quorum check: the error of a failed linearizable read, or `None` on success.
     Quorum(Option<String>),
     Reboots(Table<RebootGroupRow>, Vec<Problem>),
     Events(Result<Vec<EventRow>, String>),
@@ -32,7 +32,7 @@ pub enum TableUpdate {
 /// The current data of the event stream. Its serialized form is the snapshot that a new page receives.
 #[derive(Default, Serialize)]
 pub struct Tables {
-    summary: Summary,
+    summary: HealthSummary,
     members: Table<MemberRow>,
     machines: Table<MachineRow>,
     units: Table<UnitTableRow>,
@@ -58,7 +58,7 @@ struct SourceStates {
 #[derive(Debug, Default, PartialEq, Serialize)]
 pub struct Delta {
     #[serde(skip_serializing_if = "Option::is_none")]
-    summary: Option<Summary>,
+    summary: Option<HealthSummary>,
     #[serde(skip_serializing_if = "Table::is_empty")]
     members: Table<Option<MemberRow>>,
     #[serde(skip_serializing_if = "Table::is_empty")]
@@ -72,7 +72,7 @@ pub struct Delta {
 }
 
 /// Replaces `table` and returns the rows that differ; `None` marks a removed row.
-fn replace<T: Clone + PartialEq>(table: &mut Table<T>, new: Table<T>) -> Table<Option<T>> {
+fn replace_and_diff<T: Clone + PartialEq>(table: &mut Table<T>, new: Table<T>) -> Table<Option<T>> {
     let mut old = std::mem::replace(table, new);
     let changed = table.iter().filter(|(id, row)| old.remove(*id).as_ref() != Some(*row));
     let mut delta: Table<Option<T>> = changed.map(|(id, row)| (id.clone(), Some(row.clone()))).collect();
@@ -81,23 +81,23 @@ fn replace<T: Clone + PartialEq>(table: &mut Table<T>, new: Table<T>) -> Table<O
 }
 
 impl Tables {
-    /// Returns `None` if nothing that the page shows has changed.
+    /// Applies `update` and returns the delta to send to open pages, or `None` if nothing visible has changed.
     pub fn apply(&mut self, update: TableUpdate) -> Option<Delta> {
         let mut delta = Delta::default();
         match update {
             TableUpdate::Cluster(ClusterRows { machines, units, problems }) => {
                 (self.sources.machines, self.sources.cluster_problems) = (machines, Some(problems));
-                delta.units = replace(&mut self.units, units);
+                delta.units = replace_and_diff(&mut self.units, units);
                 delta.machines = self.refresh_machines();
             }
             TableUpdate::Members(members, problems) => {
                 self.sources.member_problems = Some(problems);
-                delta.members = replace(&mut self.members, members);
+                delta.members = replace_and_diff(&mut self.members, members);
             }
             TableUpdate::Quorum(error) => self.sources.quorum_error = error,
             TableUpdate::Reboots(groups, problems) => {
                 self.sources.reboot_problems = Some(problems);
-                delta.reboots = replace(&mut self.reboots, groups);
+                delta.reboots = replace_and_diff(&mut self.reboots, groups);
                 if !delta.reboots.is_empty() {
                     delta.machines = self.refresh_machines();
                 }
@@ -134,12 +134,12 @@ impl Tables {
         for row in machines.values_mut().filter(|row| rebooting.contains(&row.id)) {
             row.state = MachineCondition::Rebooting;
         }
-        replace(&mut self.machines, machines)
+        replace_and_diff(&mut self.machines, machines)
     }
 }
 
 impl SourceStates {
-    fn summary(&self) -> Summary {
+    fn summary(&self) -> HealthSummary {
         let store_problem = match (&self.quorum_error, &self.cluster_problems) {
             (Some(error), _) => Some(Problem {
                 kind: "store",
@@ -161,7 +161,7 @@ impl SourceStates {
             (None, false) => "degraded",
             (None, true) => "healthy",
         };
-        Summary { health, problems, events_error: self.events_error.clone() }
+        HealthSummary { health, problems, events_error: self.events_error.clone() }
     }
 }
 

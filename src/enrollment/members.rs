@@ -41,7 +41,7 @@ pub fn update_endpoints(directory: &EnrollmentDir, members: &[MemberInfo]) -> Re
             let total_urls = urls.len();
             urls.retain(|url| !own_urls.contains(url));
             let host = own_urls.first().and_then(|url| GeneratedConfig::host_of_client_url(url));
-            // Keep the file if this member was removed or is the only one.
+            // Leave the file unchanged if this member was removed from the cluster or is its only member.
             let (Some(host), true) = (host, urls.len() < total_urls) else { return Ok(false) };
             let (members, is_read_replica) = (urls.clone(), members.len() < DEFAULT_STORE_MEMBER_COUNT);
             if members.is_empty() {

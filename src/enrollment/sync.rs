@@ -21,8 +21,8 @@ pub async fn sync_certificates(
     addresses: &[IpAddr],
     now: Timestamp,
 ) -> Result<String, EnrollmentError> {
-    // Defer this error until after renewal. If the store's certificates have expired, only a renewal makes it
-    // reachable.
+    // If updating the CAs fails, report that only after the renewals: if the store's certificates have expired, the
+    // store is unreachable until they are renewed.
     let trusted = update_trusted_cas(directory, endpoints).await;
     for local in LocalCertificate::load_all(directory)? {
         if let Some(why) = local.renewal_reason(now, addresses) {

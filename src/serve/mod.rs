@@ -33,7 +33,7 @@ use crate::trust::{self, Certificate, TrustError};
 /// Limit on concurrent connections. Further ones wait in the backlog.
 const MAX_CONNECTIONS: usize = 4096;
 /// Listen backlog; the kernel caps it at `net.core.somaxconn`.
-const BACKLOG: u32 = 4096;
+const LISTEN_BACKLOG: u32 = 4096;
 /// Timeout for request headers, and for idle time between requests.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -221,7 +221,7 @@ async fn bind_tcp(target: impl ToSocketAddrs) -> io::Result<TcpListener> {
             let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
             socket.set_reuseaddr(true)?;
             socket.bind(address)?;
-            socket.listen(BACKLOG)
+            socket.listen(LISTEN_BACKLOG)
         };
         match listener() {
             Ok(listener) => return Ok(listener),

@@ -4,7 +4,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
-const LINE_CHARS: usize = 64;
+const PEM_LINE_CHARS: usize = 64;
 
 /// Decodes all certificates in `text`, in order; `None` if the PEM is malformed.
 pub(super) fn parse_certificates(text: &str) -> Option<Vec<CertificateDer<'static>>> {
@@ -16,7 +16,7 @@ pub(super) fn encode(certificate: &CertificateDer<'_>) -> String {
     let mut text = "-----BEGIN CERTIFICATE-----\n".to_string();
     let mut rest = digits.as_str();
     while !rest.is_empty() {
-        let (line, others) = rest.split_at(rest.len().min(LINE_CHARS));
+        let (line, others) = rest.split_at(rest.len().min(PEM_LINE_CHARS));
         text.extend([line, "\n"]);
         rest = others;
     }

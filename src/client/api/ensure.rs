@@ -64,7 +64,7 @@ impl Client {
         self.ensure_user(&builtin_roles::store_user_name(id), &[builtin_roles::ROOT.into()]).await
     }
 
-    /// Ensures that a role exists with exactly the wanted permissions. Returns whether anything changed.
+    /// Ensures that a role exists with exactly the permissions in `desired`. Returns whether anything changed.
     pub async fn ensure_role(&self, desired: &BuiltinRole) -> Result<bool, ClientError> {
         let BuiltinRole { name, permissions } = desired;
         retry_on_conflict(async || {

@@ -17,7 +17,7 @@ use super::error::ClientError;
 use super::options::{DeleteOptions, GetOptions, PutOptions};
 use super::response::{KeyResponse, MemberInfo, WatchEvent};
 
-pub(super) type Reply<'a, T> = BoxFuture<'a, Result<T, ClientError>>;
+pub(super) type BackendFuture<'a, T> = BoxFuture<'a, Result<T, ClientError>>;
 
 /// Whether a read must report each key's remaining TTL. With the v3 API, that costs one extra request per lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,20 +33,20 @@ pub(super) trait Backend: Send + Sync {
         key: &'a str,
         options: &'a GetOptions,
         ttls: RemainingTtls,
-    ) -> Reply<'a, KeyResponse>;
+    ) -> BackendFuture<'a, KeyResponse>;
 
-    fn write<'a>(&'a self, key: &'a str, options: &'a PutOptions) -> Reply<'a, KeyResponse>;
+    fn write<'a>(&'a self, key: &'a str, options: &'a PutOptions) -> BackendFuture<'a, KeyResponse>;
 
     /// Creates a key with a generated name in `dir`.
-    fn append<'a>(&'a self, dir: &'a str, value: &'a str, ttl: Option<u64>) -> Reply<'a, KeyResponse>;
+    fn append<'a>(&'a self, dir: &'a str, value: &'a str, ttl: Option<u64>) -> BackendFuture<'a, KeyResponse>;
 
-    fn remove<'a>(&'a self, key: &'a str, options: &'a DeleteOptions) -> Reply<'a, KeyResponse>;
+    fn remove<'a>(&'a self, key: &'a str, options: &'a DeleteOptions) -> BackendFuture<'a, KeyResponse>;
 
     fn open_watch(&self, key: &str, recursive: bool, after: Option<u64>) -> Box<dyn BackendWatch>;
 
-    fn list_members(&self) -> Reply<'_, Vec<MemberInfo>>;
+    fn list_members(&self) -> BackendFuture<'_, Vec<MemberInfo>>;
 
-    fn find_leader(&self) -> Reply<'_, MemberInfo>;
+    fn find_leader(&self) -> BackendFuture<'_, MemberInfo>;
 
     /// Returns whether the member at `endpoint` responds and is part of a quorum.
     fn check_health<'a>(&'a self, endpoint: &'a Url) -> BoxFuture<'a, bool>;
@@ -54,9 +54,9 @@ pub(super) trait Backend: Send + Sync {
 
 /// A watch, implemented once for each etcd API version. [`super::KeyWatch`] documents the results and errors.
 pub(super) trait BackendWatch: Send {
-    fn connect(&mut self) -> Reply<'_, ()>;
+    fn connect(&mut self) -> BackendFuture<'_, ()>;
 
-    fn next_event(&mut self) -> Reply<'_, WatchEvent>;
+    fn next_event(&mut self) -> BackendFuture<'_, WatchEvent>;
 
     fn reported_index(&self) -> Option<u64>;
 }

@@ -4,7 +4,7 @@ use futures_util::future::BoxFuture;
 use reqwest::Method;
 use url::Url;
 
-use super::{Backend, BackendWatch, RemainingTtls, Reply};
+use super::{Backend, BackendWatch, RemainingTtls, BackendFuture};
 use crate::client::options::{DeleteOptions, GetOptions, PutOptions, encode_form};
 use crate::client::request::EndpointRequest;
 use crate::client::response::{KeyResponse, MemberInfo, MembersResponse, WatchEvent};
@@ -12,24 +12,24 @@ use crate::client::watch::LongPollWatch;
 use crate::client::{Client, ClientError};
 
 impl Backend for Client {
-    fn read<'a>(&'a self, key: &'a str, options: &'a GetOptions, _: RemainingTtls) -> Reply<'a, KeyResponse> {
+    fn read<'a>(&'a self, key: &'a str, options: &'a GetOptions, _: RemainingTtls) -> BackendFuture<'a, KeyResponse> {
         let request = EndpointRequest::for_key(Method::GET, key, options.query_string(), None);
         Box::pin(self.send_key_request(request, true))
     }
 
-    fn write<'a>(&'a self, key: &'a str, options: &'a PutOptions) -> Reply<'a, KeyResponse> {
+    fn write<'a>(&'a self, key: &'a str, options: &'a PutOptions) -> BackendFuture<'a, KeyResponse> {
         let request =
             EndpointRequest::for_key(Method::PUT, key, options.query_string(), Some(options.form_body()));
         Box::pin(self.send_key_request(request, options.is_idempotent()))
     }
 
-    fn append<'a>(&'a self, dir: &'a str, value: &'a str, ttl: Option<u64>) -> Reply<'a, KeyResponse> {
+    fn append<'a>(&'a self, dir: &'a str, value: &'a str, ttl: Option<u64>) -> BackendFuture<'a, KeyResponse> {
         let request =
             EndpointRequest::for_key(Method::POST, dir, String::new(), Some(encode_form(Some(value), ttl)));
         Box::pin(self.send_key_request(request, false))
     }
 
-    fn remove<'a>(&'a self, key: &'a str, options: &'a DeleteOptions) -> Reply<'a, KeyResponse> {
+    fn remove<'a>(&'a self, key: &'a str, options: &'a DeleteOptions) -> BackendFuture<'a, KeyResponse> {
         let request = EndpointRequest::for_key(Method::DELETE, key, options.query_string(), None);
         Box::pin(self.send_key_request(request, false))
     }
@@ -38,14 +38,14 @@ impl Backend for Client {
         Box::new(LongPollWatch::new(self.clone(), key, recursive, after))
     }
 
-    fn list_members(&self) -> Reply<'_, Vec<MemberInfo>> {
+    fn list_members(&self) -> BackendFuture<'_, Vec<MemberInfo>> {
         Box::pin(async {
             let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get("/v2/members")).await?;
             Ok(reply.parse::<MembersResponse>(&endpoint)?.members)
         })
     }
 
-    fn find_leader(&self) -> Reply<'_, MemberInfo> {
+    fn find_leader(&self) -> BackendFuture<'_, MemberInfo> {
         Box::pin(async {
             let (reply, endpoint) = self.send_idempotent(&EndpointRequest::get("/v2/members/leader")).await?;
             reply.parse(&endpoint)
@@ -78,11 +78,11 @@ impl Client {
 }
 
 impl BackendWatch for LongPollWatch {
-    fn connect(&mut self) -> Reply<'_, ()> {
+    fn connect(&mut self) -> BackendFuture<'_, ()> {
         Box::pin(self.start())
     }
 
-    fn next_event(&mut self) -> Reply<'_, WatchEvent> {
+    fn next_event(&mut self) -> BackendFuture<'_, WatchEvent> {
         Box::pin(self.next())
     }
 

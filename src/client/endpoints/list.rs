@@ -18,7 +18,7 @@ pub struct Endpoints {
     count: AtomicUsize,
     /// Lock that is held while an endpoint is added to the list.
     add_lock: Mutex<()>,
-    /// Position of the endpoint that answered last.
+    /// List index of the endpoint to try first, normally the one that responded most recently.
     preferred_index: AtomicUsize,
     /// List index of the endpoint that the client chose at startup. After a failover, the client switches back to this
     /// endpoint. Only daemons set it.
@@ -58,7 +58,7 @@ impl Endpoints {
     fn add(&self, url: Url) {
         let _adding = self.add_lock.lock().expect("endpoints lock poisoned");
         let state = EndpointState { url, failures: watch::Sender::new(0) };
-        // A full list has enough endpoints, so the URL is dropped.
+        // If the list is full, drop the URL: there are enough endpoints already.
         if self.slots.get(self.len()).is_some_and(|free| free.set(state).is_ok()) {
             self.count.fetch_add(1, Ordering::Release);
         }

@@ -54,7 +54,7 @@ const IDEMPOTENT_METHODS: [&str; 14] = [
 /// Timing of connections. HTTP/2 pings are sent only while a call is open.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionOptions {
-    /// `None` derives the timeout from the endpoints and the request timeout.
+    /// Timeout for connecting. If `None`, it is derived from the endpoints and the request timeout.
     pub connect_timeout: Option<Duration>,
     /// Interval of HTTP/2 pings. etcd closes connections that ping more often than every 5 seconds.
     pub ping_interval: Duration,
@@ -72,7 +72,7 @@ impl Default for ConnectionOptions {
 }
 
 #[derive(Clone, Debug)]
-enum Token {
+enum AuthTokenState {
     Missing,
     /// The server has authentication turned off.
     NotNeeded,
@@ -89,7 +89,7 @@ pub struct V3Client {
     /// Whether unreachable endpoints are tried again until the timeout.
     waits_for_server: bool,
     credentials: Option<Arc<Credentials>>,
-    token: Arc<tokio::sync::Mutex<Token>>,
+    token: Arc<tokio::sync::Mutex<AuthTokenState>>,
 }
 
 impl V3Client {
@@ -139,7 +139,7 @@ impl V3Client {
             timeout: settings.request_timeout,
             waits_for_server: false,
             credentials: settings.credentials.clone().map(Arc::new),
-            token: Arc::new(tokio::sync::Mutex::new(Token::Missing)),
+            token: Arc::new(tokio::sync::Mutex::new(AuthTokenState::Missing)),
         })
     }
 
@@ -171,33 +171,33 @@ impl V3Client {
     pub async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, V3ClientError> {
         let is_idempotent = R::PATH.rsplit('/').next().is_some_and(|name| IDEMPOTENT_METHODS.contains(&name));
         let kind = if is_idempotent { CallKind::Read } else { CallKind::Write };
-        self.start(Call::new(R::PATH, &request, kind)).await?.decode_first()
+        self.send_with_auth(Call::new(R::PATH, &request, kind)).await?.decode_first()
     }
 
     /// Sends a request that is safe to repeat, such as a transaction that only reads. Never returns `UnknownOutcome`.
     pub async fn call_idempotent<R: Rpc>(&self, request: R) -> Result<R::Response, V3ClientError> {
-        self.start(Call::new(R::PATH, &request, CallKind::Read)).await?.decode_first()
+        self.send_with_auth(Call::new(R::PATH, &request, CallKind::Read)).await?.decode_first()
     }
 
     /// Opens a bidirectional stream (`WatchRequest`, `LeaseKeepAliveRequest`) and waits for its first response.
     pub async fn open_stream<R: Rpc>(&self, first: R) -> Result<V3Stream<R>, V3ClientError> {
-        Ok(V3Stream::new(self.start(Call::new(R::PATH, &first, CallKind::Bidirectional)).await?))
+        Ok(V3Stream::new(self.send_with_auth(Call::new(R::PATH, &first, CallKind::Bidirectional)).await?))
     }
 
     /// Sends a request with many responses (`SnapshotRequest`) and waits for the first.
     pub async fn open_server_stream<R: Rpc>(&self, request: R) -> Result<V3Stream<R>, V3ClientError> {
-        Ok(V3Stream::new(self.start(Call::new(R::PATH, &request, CallKind::ServerStream)).await?))
+        Ok(V3Stream::new(self.send_with_auth(Call::new(R::PATH, &request, CallKind::ServerStream)).await?))
     }
 
     /// Streams the leader changes of a v3 election. Waits without a timeout until there is a leader.
     pub async fn observe(&self, request: LeaderRequest) -> Result<V3Stream<LeaderRequest>, V3ClientError> {
         let call = Call::new(OBSERVE_PATH, &request, CallKind::ServerStream);
-        Ok(V3Stream::new(self.with_timeout(NO_TIMEOUT).start(call).await?))
+        Ok(V3Stream::new(self.with_timeout(NO_TIMEOUT).send_with_auth(call).await?))
     }
 
     /// Sends `call` with the auth token, and retries with a new token if the server rejects the old one. This is safe
     /// for writes, because the server checks the token before it applies anything.
-    async fn start(&self, mut call: Call) -> Result<RawStream, V3ClientError> {
+    async fn send_with_auth(&self, mut call: Call) -> Result<RawStream, V3ClientError> {
         use V3Error::{AuthOldRevision, InvalidAuthToken, UserEmpty};
         call.token = self.token().await?;
         match Box::pin(self.send_with_failover(&call)).await {
@@ -213,36 +213,36 @@ impl V3Client {
     }
 
     async fn discard_token(&self) {
-        *self.token.lock().await = Token::Missing;
+        *self.token.lock().await = AuthTokenState::Missing;
     }
 
     /// Returns the token to send, and authenticates if there is none yet.
     async fn token(&self) -> Result<Option<HeaderValue>, V3ClientError> {
         let Some(credentials) = &self.credentials else { return Ok(None) };
         let mut token = self.token.lock().await;
-        if matches!(*token, Token::Missing) {
+        if matches!(*token, AuthTokenState::Missing) {
             *token = Box::pin(self.authenticate(credentials)).await?;
         }
         Ok(match &*token {
-            Token::Issued(value) => Some(value.clone()),
-            Token::Missing | Token::NotNeeded => None,
+            AuthTokenState::Issued(value) => Some(value.clone()),
+            AuthTokenState::Missing | AuthTokenState::NotNeeded => None,
         })
     }
 
-    async fn authenticate(&self, credentials: &Credentials) -> Result<Token, V3ClientError> {
+    async fn authenticate(&self, credentials: &Credentials) -> Result<AuthTokenState, V3ClientError> {
         let request = AuthenticateRequest {
             name: credentials.username.clone(),
             password: credentials.password.clone(),
         };
         let call = Call::new(AuthenticateRequest::PATH, &request, CallKind::Read);
         let mut stream = match self.send_with_failover(&call).await {
-            Err(V3ClientError::Server(V3Error::AuthNotEnabled)) => return Ok(Token::NotNeeded),
+            Err(V3ClientError::Server(V3Error::AuthNotEnabled)) => return Ok(AuthTokenState::NotNeeded),
             outcome => outcome?,
         };
         let response: AuthenticateResponse = stream.decode_first()?;
-        let mut value = HeaderValue::from_str(&response.token).map_err(|error| stream.malformed(&error))?;
+        let mut value = HeaderValue::from_str(&response.token).map_err(|error| stream.malformed_error(&error))?;
         value.set_sensitive(true);
-        Ok(Token::Issued(value))
+        Ok(AuthTokenState::Issued(value))
     }
 }
 
@@ -268,7 +268,7 @@ impl<R: Rpc> V3Stream<R> {
     pub async fn next(&mut self) -> Result<Option<R::Response>, V3ClientError> {
         let message = self.raw.next().await.map_err(|failure| failure.into_error(self.raw.endpoint()))?;
         message
-            .map(|bytes| R::Response::decode(bytes).map_err(|error| self.raw.malformed(&error)))
+            .map(|bytes| R::Response::decode(bytes).map_err(|error| self.raw.malformed_error(&error)))
             .transpose()
     }
 }

@@ -42,7 +42,7 @@ pub(super) enum CallFailure {
 }
 
 impl CallFailure {
-    fn protocol(text: impl Into<String>) -> Self {
+    fn protocol_error(text: impl Into<String>) -> Self {
         Self::Transport(RequestFailure { text: text.into(), may_be_applied: true, connection_failed: false })
     }
 
@@ -66,7 +66,7 @@ impl CallFailure {
         Err(RequestFailure { text, may_be_applied, connection_failed: false })
     }
 
-    /// Converts the failure of an open stream.
+    /// Converts this failure to a client error, for a stream that was already open when it failed.
     pub fn into_error(self, endpoint: &Url) -> V3ClientError {
         self.into_server_error().map_or_else(
             |failure| V3ClientError::Unavailable { attempts: vec![failure.into_attempt(endpoint)] },
@@ -77,7 +77,7 @@ impl CallFailure {
 
 impl Call {
     pub fn new(path: &'static str, request: &impl Message, kind: CallKind) -> Self {
-        Self { path, frame: frame(&request.encode_to_vec()), kind, token: None }
+        Self { path, frame: encode_frame(&request.encode_to_vec()), kind, token: None }
     }
 
     /// Sends the call and waits for its first response. With `requires_leader`, a member that has no leader rejects the
@@ -90,7 +90,7 @@ impl Call {
         timeout: Duration,
     ) -> Result<RawStream, CallFailure> {
         let unsent = Arc::new(Mutex::new(Some(self.frame.clone())));
-        let exchange = self.exchange(http, endpoint, requires_leader, unsent.clone());
+        let exchange = self.send_and_read_first(http, endpoint, requires_leader, unsent.clone());
         let timed_out = |_| Err(CallFailure::Transport(RequestFailure::timed_out(timeout)));
         let mut outcome = tokio::time::timeout(timeout, exchange).await.unwrap_or_else(timed_out);
         if let Err(CallFailure::Transport(failure)) = &mut outcome {
@@ -100,7 +100,7 @@ impl Call {
         outcome
     }
 
-    async fn exchange(
+    async fn send_and_read_first(
         &self,
         http: &reqwest::Client,
         endpoint: &Url,
@@ -119,16 +119,16 @@ impl Call {
             request = request.header("hasleader", "true");
         }
         let response = request.send().await.map_err(transport_failure)?;
-        let has_ended = read_status(response.headers())?;
+        let has_ended = has_ok_status(response.headers())?;
         if !response.status().is_success() {
-            return Err(CallFailure::protocol(format!("not a gRPC response: status {}", response.status())));
+            return Err(CallFailure::protocol_error(format!("not a gRPC response: status {}", response.status())));
         }
         let (endpoint, buffer) = (endpoint.clone(), BytesMut::new());
         let mut stream =
             RawStream { endpoint, body: response.into(), buffer, first: None, has_ended, requests };
-        let first = stream.next().await?.ok_or_else(|| CallFailure::protocol("the response is empty"))?;
+        let first = stream.next().await?.ok_or_else(|| CallFailure::protocol_error("the response is empty"))?;
         if matches!(self.kind, CallKind::Read | CallKind::Write) && stream.next().await?.is_some() {
-            return Err(CallFailure::protocol("more than one response"));
+            return Err(CallFailure::protocol_error("more than one response"));
         }
         stream.first = Some(first);
         Ok(stream)
@@ -145,14 +145,14 @@ fn transport_failure(error: reqwest::Error) -> CallFailure {
 }
 
 /// Reads the gRPC status in `headers`. Returns `true` for OK, `false` if there is no status, and otherwise the error.
-fn read_status(headers: &HeaderMap) -> Result<bool, CallFailure> {
+fn has_ok_status(headers: &HeaderMap) -> Result<bool, CallFailure> {
     match tonic::Status::from_header_map(headers) {
         Some(status) if status.code() != Code::Ok => Err(CallFailure::Status(status.into())),
         status => Ok(status.is_some()),
     }
 }
 
-fn frame(message: &[u8]) -> Bytes {
+fn encode_frame(message: &[u8]) -> Bytes {
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
     [&[0][..], &length.to_be_bytes(), message].concat().into()
 }
@@ -192,7 +192,7 @@ pub(super) struct RawStream {
     endpoint: Url,
     body: reqwest::Body,
     buffer: BytesMut,
-    /// The response that [`Call::send`] waited for.
+    /// First response message, which [`Call::send`] has already received; `None` once it has been consumed.
     first: Option<Bytes>,
     has_ended: bool,
     requests: Option<mpsc::Sender<Bytes>>,
@@ -204,10 +204,10 @@ impl RawStream {
     }
 
     pub fn decode_first<M: Message + Default>(&mut self) -> Result<M, V3ClientError> {
-        M::decode(self.first.take().unwrap_or_default()).map_err(|error| self.malformed(&error))
+        M::decode(self.first.take().unwrap_or_default()).map_err(|error| self.malformed_error(&error))
     }
 
-    pub fn malformed(&self, error: &dyn std::fmt::Display) -> V3ClientError {
+    pub fn malformed_error(&self, error: &dyn std::fmt::Display) -> V3ClientError {
         let failure =
             RequestFailure { text: error.to_string(), may_be_applied: true, connection_failed: false };
         V3ClientError::Malformed { attempt: failure.into_attempt(&self.endpoint) }
@@ -216,7 +216,7 @@ impl RawStream {
     pub async fn send(&self, message: Bytes) {
         if let Some(requests) = &self.requests {
             // Sending fails only if the call has ended, and `next` reports that.
-            let _ = requests.send(frame(&message)).await;
+            let _ = requests.send(encode_frame(&message)).await;
         }
     }
 
@@ -233,12 +233,12 @@ impl RawStream {
                 return Ok(None);
             }
             let frame = std::future::poll_fn(|context| Pin::new(&mut self.body).poll_frame(context)).await;
-            let frame = frame.ok_or_else(|| CallFailure::protocol("the response is incomplete"))?;
+            let frame = frame.ok_or_else(|| CallFailure::protocol_error("the response is incomplete"))?;
             let frame = frame.map_err(transport_failure)?;
             if let Some(data) = frame.data_ref() {
                 self.buffer.extend_from_slice(data);
             } else if let Some(trailers) = frame.trailers_ref() {
-                self.has_ended = read_status(trailers)?;
+                self.has_ended = has_ok_status(trailers)?;
             }
         }
     }
@@ -251,7 +251,7 @@ fn split_message(buffer: &mut BytesMut) -> Result<Option<Bytes>, CallFailure> {
     };
     let length = u32::from_be_bytes(length) as usize;
     if is_compressed != 0 || length > MAX_RESPONSE_BYTES {
-        return Err(CallFailure::protocol("the response is compressed, too large or not gRPC"));
+        return Err(CallFailure::protocol_error("the response is compressed, too large or not gRPC"));
     }
     if buffer.len() < FRAME_HEADER_BYTES + length {
         return Ok(None);
@@ -267,7 +267,7 @@ mod tests {
     #[test]
     fn messages_are_split_at_any_chunk_boundary() {
         let (mut buffer, mut messages) = (BytesMut::new(), Vec::new());
-        for byte in [frame(b"one"), frame(b""), frame(b"three")].concat() {
+        for byte in [encode_frame(b"one"), encode_frame(b""), encode_frame(b"three")].concat() {
             buffer.extend_from_slice(&[byte]);
             messages.extend(split_message(&mut buffer).ok().unwrap());
         }

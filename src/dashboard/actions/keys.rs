@@ -4,7 +4,7 @@ use super::{ActionContext, PreparedChange};
 use crate::client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
 use crate::dashboard::error::ApiError;
 
-const OWN_KEY_WARNING: &str =
+const MUSTER_KEY_WARNING: &str =
     "Muster's services read this key. A wrong value can stop units or block reboots.";
 
 fn is_muster_key(key: &str) -> bool {
@@ -28,7 +28,7 @@ async fn writable_node(context: ActionContext<'_>, key: &str) -> Result<Option<K
     }
 }
 
-pub async fn set(
+pub async fn prepare_set(
     context: ActionContext<'_>,
     key: String,
     value: String,
@@ -36,7 +36,7 @@ pub async fn set(
     let node = writable_node(context, &key).await?;
     let line = match &node {
         None => format!("create {key} with {} bytes", value.len()),
-        Some(node) if node.dir => return Err(ApiError::refused(format!("{key} is a directory"))),
+        Some(node) if node.dir => return Err(ApiError::conflict(format!("{key} is a directory"))),
         Some(node) if node.value.as_ref() == Some(&value) => return Ok(PreparedChange::default()),
         Some(node) => format!(
             "replace the value of {key}, from index {}, with {} bytes",
@@ -61,15 +61,15 @@ pub async fn set(
             node.is_some_and(|node| node.ttl.is_some()),
             "The key loses its TTL and no longer expires.",
         )
-        .with_warning(is_muster_key, OWN_KEY_WARNING))
+        .with_warning(is_muster_key, MUSTER_KEY_WARNING))
 }
 
-pub async fn delete(context: ActionContext<'_>, key: String) -> Result<PreparedChange<'_>, ApiError> {
+pub async fn prepare_delete(context: ActionContext<'_>, key: String) -> Result<PreparedChange<'_>, ApiError> {
     let node = writable_node(context, &key)
         .await?
         .ok_or_else(|| ApiError::not_found(format!("key {key} not found")))?;
     if !node.nodes.is_empty() {
-        return Err(ApiError::refused(format!(
+        return Err(ApiError::conflict(format!(
             "{key} is not empty; run `muster kv rm --recursive` to delete it with its keys"
         )));
     }
@@ -83,5 +83,5 @@ pub async fn delete(context: ActionContext<'_>, key: String) -> Result<PreparedC
             Ok(Vec::new())
         },
     );
-    Ok(change.with_warning(is_muster_key, OWN_KEY_WARNING))
+    Ok(change.with_warning(is_muster_key, MUSTER_KEY_WARNING))
 }

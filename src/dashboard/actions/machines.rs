@@ -23,7 +23,7 @@ pub enum MachineFlag {
 }
 
 impl MachineFlag {
-    fn of(self, settings: &mut MachineSettings) -> &mut bool {
+    fn field_mut(self, settings: &mut MachineSettings) -> &mut bool {
         match self {
             Self::Cordon => &mut settings.cordon,
             Self::Drain => &mut settings.drain,
@@ -45,7 +45,7 @@ pub async fn set_flag(
     {
         return Err(ApiError::not_found(format!("machine {} not found", id.short())));
     }
-    if *flag.of(&mut view.settings.get(&id).cloned().unwrap_or_default()) == value {
+    if *flag.field_mut(&mut view.settings.get(&id).cloned().unwrap_or_default()) == value {
         return Ok(PreparedChange::default());
     }
     let name = view.machine_name(&id);
@@ -60,12 +60,12 @@ pub async fn set_flag(
     let machine = id.clone();
     let change = PreparedChange::new(line, async move {
         let update =
-            move |settings: &mut MachineSettings| std::mem::replace(flag.of(settings), value) != value;
+            move |settings: &mut MachineSettings| std::mem::replace(flag.field_mut(settings), value) != value;
         update_machine_settings(context.client, &machine, update).await?;
         Ok(Vec::new())
     });
     let placements =
-        change.with_placements(context, move |cluster| match (cluster.machines.get_mut(&id), flag) {
+        change.with_placement_preview(context, move |cluster| match (cluster.machines.get_mut(&id), flag) {
             (Some(machine), MachineFlag::Cordon) => machine.cordon = value,
             (Some(machine), MachineFlag::Drain) => machine.drained = value,
             (None, _) => {}
@@ -73,7 +73,7 @@ pub async fn set_flag(
     placements.await
 }
 
-/// An empty name stands for the default group.
+/// Parses the name of a reboot group. An empty name selects the default group.
 fn parse_group(name: &str) -> Result<RebootGroup, ApiError> {
     if name.is_empty() { Ok(RebootGroup::default()) } else { name.parse().map_err(ApiError::bad_request) }
 }
@@ -133,7 +133,7 @@ pub async fn free_lock(
     let status = RebootGroupStatus::read(client, &group).await?;
     let holder = status.machines.into_iter().find(|it| it.machine == id && it.holds_lock);
     let holder =
-        holder.ok_or_else(|| ApiError::refused(format!("machine {} does not hold the lock", id.short())))?;
+        holder.ok_or_else(|| ApiError::conflict(format!("machine {} does not hold the lock", id.short())))?;
     let name = ClusterView::load(client).await?.machine_name(&id);
     let is_absent = !holder.present;
     let change = PreparedChange::new(

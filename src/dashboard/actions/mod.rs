@@ -1,6 +1,7 @@
 //! `/ui/api/action`: changes, each of which is first shown as a dry run.
 //!
-//! Both requests prepare the change in the same way. The second applies it only if the plan is still the same.
+//! The page sends each action twice: as a dry run, and then to confirm it. Both requests compute the plan in the same
+//! way, and the confirmation applies the change only if the plan still matches the dry run's.
 
 mod keys;
 mod machines;
@@ -20,7 +21,7 @@ use crate::overview::preview::{PlanPreview, actions_caused_by_change, load_clust
 use crate::schedule::ClusterState;
 
 const PLAN_ID_DIGITS: usize = 16;
-/// Limit on the lines of a plan that are shown.
+/// Maximum number of lines shown in the preview of an action.
 const MAX_PLAN_LINES: usize = 1000;
 
 #[derive(Debug, Deserialize)]
@@ -44,7 +45,7 @@ enum Action {
 }
 
 #[derive(Deserialize)]
-struct Confirmation {
+struct DryRunOptions {
     #[serde(default)]
     dry_run: bool,
     if_plan: Option<String>,
@@ -77,32 +78,32 @@ impl<'a> PreparedChange<'a> {
     }
 
     /// Adds the placement changes that the scheduler would make after `change`.
-    async fn with_placements(
+    async fn with_placement_preview(
         mut self,
         context: ActionContext<'_>,
         change: impl FnOnce(&mut ClusterState) + Send + 'static,
     ) -> Result<Self, ApiError> {
         let cluster = load_cluster(context.client).await?;
         let plan = move || PlanPreview::new(&cluster, &actions_caused_by_change(&cluster, change));
-        let preview = context.dashboard.compute(plan).await?;
+        let preview = context.dashboard.run_blocking(plan).await?;
         self.lines.extend(preview.lines);
         Ok(self.with_warning(preview.has_unplaceable_unit, "At least one unit fits on no machine."))
     }
 }
 
-fn prepare(
+fn prepare_change(
     context: ActionContext<'_>,
     action: Action,
 ) -> BoxFuture<'_, Result<PreparedChange<'_>, ApiError>> {
     use machines::MachineFlag;
-    use units::UnitRequest;
+    use units::UnitCommand;
     match action {
-        Action::Start { unit } => Box::pin(units::request(context, unit, UnitRequest::Start)),
-        Action::Stop { unit } => Box::pin(units::request(context, unit, UnitRequest::Stop)),
-        Action::Restart { unit } => Box::pin(units::request(context, unit, UnitRequest::Restart)),
-        Action::Scale { unit, replicas } => Box::pin(units::scale(context, unit, replicas)),
-        Action::Update { unit, text } => Box::pin(units::update(context, unit, text)),
-        Action::Rollback { unit, revision } => Box::pin(units::roll_back(context, unit, revision)),
+        Action::Start { unit } => Box::pin(units::prepare_state_change(context, unit, UnitCommand::Start)),
+        Action::Stop { unit } => Box::pin(units::prepare_state_change(context, unit, UnitCommand::Stop)),
+        Action::Restart { unit } => Box::pin(units::prepare_state_change(context, unit, UnitCommand::Restart)),
+        Action::Scale { unit, replicas } => Box::pin(units::prepare_scale(context, unit, replicas)),
+        Action::Update { unit, text } => Box::pin(units::prepare_update(context, unit, text)),
+        Action::Rollback { unit, revision } => Box::pin(units::prepare_rollback(context, unit, revision)),
         Action::Drain { machine } => Box::pin(machines::set_flag(context, machine, MachineFlag::Drain, true)),
         Action::Undrain { machine } => {
             Box::pin(machines::set_flag(context, machine, MachineFlag::Drain, false))
@@ -116,22 +117,22 @@ fn prepare(
         Action::PauseReboots { group, reason } => Box::pin(machines::pause_reboots(context, group, reason)),
         Action::ResumeReboots { group } => Box::pin(machines::resume_reboots(context, group)),
         Action::FreeLock { group, machine } => Box::pin(machines::free_lock(context, group, machine)),
-        Action::SetKey { key, value } => Box::pin(keys::set(context, key, value)),
-        Action::DeleteKey { key } => Box::pin(keys::delete(context, key)),
+        Action::SetKey { key, value } => Box::pin(keys::prepare_set(context, key, value)),
+        Action::DeleteKey { key } => Box::pin(keys::prepare_delete(context, key)),
     }
 }
 
-pub async fn run(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
-    let (action, Confirmation { dry_run, if_plan }) = (call.json_body::<Action>()?, call.json_body()?);
+pub async fn handle_action(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
+    let (action, DryRunOptions { dry_run, if_plan }) = (call.json_body::<Action>()?, call.json_body()?);
     if dry_run == if_plan.is_some() {
         return Err(ApiError::bad_request("send either dry_run, or if_plan with the plan of a dry run"));
     }
     let request = format!("{action:?}");
     let context = ActionContext { dashboard: &call.dashboard, client, account };
-    let PreparedChange { mut lines, mut warnings, apply } = prepare(context, action).await?;
+    let PreparedChange { mut lines, mut warnings, apply } = prepare_change(context, action).await?;
     let plan: String = unitfile::hash(&format!("{request}{lines:?}")).chars().take(PLAN_ID_DIGITS).collect();
     if if_plan.is_some_and(|expected| expected != plan) {
-        return Err(ApiError::refused(
+        return Err(ApiError::conflict(
             "nothing was changed: the cluster has changed since the dry run; review it again",
         ));
     }

@@ -15,13 +15,13 @@ use crate::registry::{self, ParsedUnit};
 use crate::schedule::{ClusterState, budget};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum UnitRequest {
+pub enum UnitCommand {
     Start,
     Stop,
     Restart,
 }
 
-impl UnitRequest {
+impl UnitCommand {
     fn apply(self, record: &mut UnitRecord) {
         match self {
             Self::Start => record.desired = DesiredUnitState::Launched,
@@ -38,8 +38,8 @@ async fn writable_record(context: ActionContext<'_>, unit: &UnitName) -> Result<
     Ok(registry::require_record(context.client, unit).await?)
 }
 
-/// Returns the replicas of a template, or else the unit itself.
-fn instances(unit: &UnitName, record: &UnitRecord) -> Vec<UnitName> {
+/// Returns the names of the replicas if `unit` is a template with `Replicas=`, and otherwise just `unit`.
+fn replicas_or_self(unit: &UnitName, record: &UnitRecord) -> Vec<UnitName> {
     match replicas::count(unit, record) {
         Some(count) => replicas::instance_names(unit, count).collect(),
         None => vec![unit.clone()],
@@ -59,7 +59,7 @@ fn describe_running(view: &ClusterView, units: &[UnitName], effect: &str) -> Vec
 
 /// Returns a function that sets the record of `unit` to `next` in a cluster state. For a template, it also removes the
 /// replicas, so that they are derived from the new record.
-fn record_change(
+fn record_replacer(
     view: &ClusterView,
     unit: UnitName,
     next: UnitRecord,
@@ -85,26 +85,26 @@ async fn check_budgets(client: &Client, units: &[UnitName]) -> Result<(), ApiErr
     Ok(budget::check_slots(client, &slots).await?)
 }
 
-pub async fn request(
+pub async fn prepare_state_change(
     context: ActionContext<'_>,
     unit: UnitName,
-    request: UnitRequest,
+    request: UnitCommand,
 ) -> Result<PreparedChange<'_>, ApiError> {
     let (client, mut record) = (context.client, writable_record(context, &unit).await?);
     let view = ClusterView::load_units(client).await?;
-    if request != UnitRequest::Stop {
+    if request != UnitCommand::Stop {
         if unit.is_template() && replicas::count(&unit, &record).is_none() {
-            return Err(ApiError::refused(format!(
+            return Err(ApiError::conflict(format!(
                 "{unit} is a template without Replicas=; start one of its instances"
             )));
         }
-        view.name_conflict(&unit).map_or(Ok(()), |conflict| Err(ApiError::refused(conflict)))?;
+        view.name_conflict(&unit).map_or(Ok(()), |conflict| Err(ApiError::conflict(conflict)))?;
     }
-    let units = instances(&unit, &record);
+    let units = replicas_or_self(&unit, &record);
     let (verb, effect) = match request {
-        UnitRequest::Start => ("start", None),
-        UnitRequest::Stop => ("stop", Some("stopped")),
-        UnitRequest::Restart => ("restart", Some("restarted")),
+        UnitCommand::Start => ("start", None),
+        UnitCommand::Stop => ("stop", Some("stopped")),
+        UnitCommand::Restart => ("restart", Some("restarted")),
     };
     let running = effect.map(|effect| describe_running(&view, &units, effect)).unwrap_or_default();
     if effect.is_some() {
@@ -121,10 +121,10 @@ pub async fn request(
     change.lines.extend(running);
     request.apply(&mut record);
     record.generation += 1;
-    change.with_placements(context, record_change(&view, unit, record)).await
+    change.with_placement_preview(context, record_replacer(&view, unit, record)).await
 }
 
-pub async fn scale(
+pub async fn prepare_scale(
     context: ActionContext<'_>,
     template: UnitName,
     count: u32,
@@ -134,7 +134,7 @@ pub async fn scale(
     }
     let (client, record) = (context.client, writable_record(context, &template).await?);
     let before = replicas::count(&template, &record).ok_or_else(|| {
-        ApiError::refused(format!("{template} is not a template with Replicas= in [X-Muster]"))
+        ApiError::conflict(format!("{template} is not a template with Replicas= in [X-Muster]"))
     })?;
     if before == count {
         return Ok(PreparedChange::default());
@@ -149,10 +149,10 @@ pub async fn scale(
             registry::set_replica_count(client, &name, count).await?;
             Ok(Vec::new())
         });
-    change.with_placements(context, move |cluster| apply_scale(cluster, &template, count, &surplus)).await
+    change.with_placement_preview(context, move |cluster| apply_scale(cluster, &template, count, &surplus)).await
 }
 
-pub async fn update(
+pub async fn prepare_update(
     context: ActionContext<'_>,
     unit: UnitName,
     text: String,
@@ -163,7 +163,7 @@ pub async fn update(
     replace_file(context, unit, record, text, "the new text".into()).await
 }
 
-pub async fn roll_back(
+pub async fn prepare_rollback(
     context: ActionContext<'_>,
     unit: UnitName,
     to: Option<u64>,
@@ -176,7 +176,7 @@ pub async fn roll_back(
         }
     };
     if to.is_none() && number == 0 {
-        return Err(ApiError::refused(format!("{unit} has no earlier revision")));
+        return Err(ApiError::conflict(format!("{unit} has no earlier revision")));
     }
     let text = registry::parse_unit_for_rollback(
         &unit,
@@ -201,7 +201,7 @@ async fn replace_file(
         return Ok(PreparedChange::default());
     }
     let (client, options) = (context.client, text.record.options.clone());
-    let units = instances(&unit, &record);
+    let units = replicas_or_self(&unit, &record);
     let loses_replicas = replicas::count(&unit, &record).is_some() && options.replicas.is_none();
     let is_stepwise = options.update.is_some() && options.replicas.is_some();
     let effect = match (loses_replicas, is_stepwise) {
@@ -236,5 +236,5 @@ async fn replace_file(
         restarts_all,
         "All copies restart at once. Replicas with Update=rolling restart in steps.",
     );
-    change.with_placements(context, record_change(&view, unit, next)).await
+    change.with_placement_preview(context, record_replacer(&view, unit, next)).await
 }

@@ -59,8 +59,8 @@ impl CaRotation {
             Fingerprint::first_in_pem(certificates).and_then(|first| first.find_certificate(certificates));
         let old = old.ok_or(AuthorityError::Certificate)?;
         let new = CertificateAuthority::create(now)?;
-        // Continue even if the old CA's key cannot be loaded. Rotation needs only the valid certificates that it
-        // signed.
+        // Continue even if the old CA's key cannot be loaded. A rotation needs only valid certificates from the old CA,
+        // not its key.
         let mut keys = self.directory.authority_keys().unwrap_or_default();
         keys.retain(|key| key_matches_certificate(key, &old));
         keys.push(PrivateKey::from_pem(&new.key_pem())?);
@@ -107,8 +107,8 @@ impl CaRotation {
         let new = status.ca_fingerprints.first();
         for holder in status.holders.iter().filter(is_skipped) {
             let mut names = vec![holder.name.clone()];
-            // An excluded store member may still have the new CA's key. Revoke its `store:ID` name too; that record
-            // later tells the operator to rotate the CA again.
+            // An excluded store member may still have the new CA's key. Record its `store:ID` name in the revocation,
+            // so that the CA status later warns the operator to rotate the CA again.
             let keys = holder.ca_state.held_ca_keys.as_ref().zip(new);
             if holder.is_store_member && keys.is_none_or(|(keys, new)| keys.contains(new)) {
                 names.extend(holder.machine.as_ref().map(store_user_name));

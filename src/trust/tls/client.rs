@@ -82,7 +82,7 @@ impl TlsClient {
     pub async fn reload(&self) {
         let files = self.files.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || files.reload_if_changed()).await {
-            tracing::warn!(%error, "cannot load the TLS client files");
+            tracing::warn!(%error, "cannot load the TLS client files; new TLS connections may fail");
         }
     }
 
@@ -159,7 +159,7 @@ impl ClientCertificates {
         };
         let (material, errors) = TlsMaterial::read(paths, now, previous)?;
         let verifier = Arc::new(verify::server_verifier(&self.tls, &self.provider, &material)?);
-        // Ignore a past expiry, which would trigger a reload on every handshake.
+        // Ignore an expiry time that has already passed; it would trigger a reload on every handshake.
         let earliest_expiry = material
             .trusted_roots
             .as_ref()

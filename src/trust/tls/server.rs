@@ -217,7 +217,7 @@ impl TlsServerState {
             }
             match errors.is_empty() {
                 true => tracing::info!(config_section = table, "listener certificates reloaded"),
-                // Ignore a past expiry, which would trigger a reload on every handshake.
+                // Ignore an expiry time that has already passed; it would trigger a reload on every handshake.
                 false => {
                     current.loaded.earliest_expiry =
                         current.loaded.earliest_expiry.filter(|until| *until >= now)

@@ -30,14 +30,14 @@ impl V3Backend {
         let id =
             format!("{:x}", status.map_err(|error| self.translate_error(error, "find the leader"))?.leader);
         let leader = self.members().await?.into_iter().find(|member| member.id == id);
-        leader.ok_or_else(|| self.unavailable(&V3Error::NoLeader.to_string()))
+        leader.ok_or_else(|| self.unavailable_error(&V3Error::NoLeader.to_string()))
     }
 
     /// Returns whether the member at `endpoint` reports no errors and serves a linearizable read. A learner cannot
     /// serve such reads, so only its reported errors count.
     pub(super) async fn is_healthy(&self, endpoint: &Url) -> bool {
         let member = self.calls.with_endpoint(endpoint.clone());
-        let read = RangeRequest { key: path::marker(MUSTER_ROOT), count_only: true, ..Default::default() };
+        let read = RangeRequest { key: path::dir_marker_key(MUSTER_ROOT), count_only: true, ..Default::default() };
         let (read, status) = tokio::join!(member.call(read), member.call(StatusRequest {}));
         match status {
             // `status.errors` includes a missing leader and alarms, such as a full database.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::path::{self, KeyPath, TOMBSTONE_SUFFIX};
-use super::state::node;
+use super::state::to_v2_node;
 use crate::client::response::{KeyNode, WatchEvent};
 use crate::proto::{Event, EventType};
 
@@ -27,7 +27,7 @@ pub(super) fn translate_revision(watched: &KeyPath, recursive: bool, events: &[E
         let changed = key.strip_suffix('/').unwrap_or(key);
         let is_watched = changed == watched.as_str()
             || recursive
-                && path::relative(changed, watched.as_str()).is_some_and(|rest| !path::is_hidden(rest));
+                && path::relative_path(changed, watched.as_str()).is_some_and(|rest| !path::is_hidden(rest));
         if !is_watched || path::is_tombstone(&entry.key) {
             continue;
         }
@@ -40,13 +40,13 @@ pub(super) fn translate_revision(watched: &KeyPath, recursive: bool, events: &[E
             let was_permanent = event.prev_kv.as_ref().is_some_and(|previous| previous.lease == 0);
             let is_deleted =
                 was_permanent || deleted.contains(changed) || parents.any(|parent| deleted.contains(parent));
-            (if is_deleted { "delete" } else { "expire" }, KeyNode { value: None, ..node(entry) })
+            (if is_deleted { "delete" } else { "expire" }, KeyNode { value: None, ..to_v2_node(entry) })
         } else if changed != key && entry.value.is_empty() {
             continue;
         } else {
-            ("set", node(entry))
+            ("set", to_v2_node(entry))
         };
-        let (prev_node, index) = (event.prev_kv.as_ref().map(super::state::node), node.modified_index);
+        let (prev_node, index) = (event.prev_kv.as_ref().map(to_v2_node), node.modified_index);
         translated.push(WatchEvent { action: action.into(), node, prev_node, index });
     }
     translated

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::V3Backend;
-use super::leases::{Renewal, remaining_seconds, set_remaining_ttl};
+use super::leases::{LeaseRenewalOutcome, remaining_seconds, set_remaining_ttl};
 use super::path::KeyPath;
 use super::plan::{self, CheckedPut};
 use super::state::{self, PathState};
@@ -35,18 +35,18 @@ impl V3Backend {
         let failed = |error| self.read_error(error, &path);
         let state = self.read_contents(&path, options).await.map_err(failed)?;
         let mut ids = BTreeSet::new();
-        let mut node = state.listing(options.recursive, &mut |_, id| _ = ids.insert(id))?;
+        let mut node = state.node_with_children(options.recursive, &mut |_, id| _ = ids.insert(id))?;
         let mut header = state.header.clone();
         if ttls == RemainingTtls::Needed && !ids.is_empty() {
             let leases = self.fetch_lease_ttls(ids).await.map_err(failed)?;
             let remaining = |id| leases.get(&id).map_or(0, remaining_seconds);
             node =
-                state.listing(options.recursive, &mut |node, id| set_remaining_ttl(node, remaining(id)))?;
+                state.node_with_children(options.recursive, &mut |node, id| set_remaining_ttl(node, remaining(id)))?;
             // An election resets all lease TTLs. Report the highest term seen, so that the caller can detect this.
             let terms = leases.values().filter_map(|lease| Some(lease.header.as_ref()?.raft_term));
             header.raft_term = terms.fold(header.raft_term, u64::max);
         }
-        Ok(state::response("get", node, None, &header))
+        Ok(state::key_response("get", node, None, &header))
     }
 
     async fn read_state(
@@ -55,9 +55,9 @@ impl V3Backend {
         limit: i64,
         serializable: bool,
     ) -> Result<PathState, V3ClientError> {
-        let response = self.calls.call_idempotent(PathState::request(path, limit, serializable)).await?;
+        let response = self.calls.call_idempotent(PathState::read_txn(path, limit, serializable)).await?;
         PathState::parse(path, response).ok_or_else(|| V3ClientError::Malformed {
-            attempt: self.attempt("expected one result per range"),
+            attempt: self.failed_attempt("expected one result per range"),
         })
     }
 
@@ -71,7 +71,7 @@ impl V3Backend {
             while let Some(key) = state.next_page_start(options.recursive) {
                 let revision = state.header.revision;
                 let request =
-                    RangeRequest { key, limit: MAX_KEYS_PER_PAGE, revision, serializable, ..path.contents() };
+                    RangeRequest { key, limit: MAX_KEYS_PER_PAGE, revision, serializable, ..path.contents_range() };
                 match self.calls.call(request).await {
                     Ok(page) => state.add_page(page.kvs, page.more),
                     Err(V3ClientError::Server(V3Error::Compacted | V3Error::FutureRevision))
@@ -112,14 +112,14 @@ impl V3Backend {
         let mut state = self.read_state(path, WRITE_PROBE_KEY_COUNT, false).await.map_err(failed)?;
         let mut checked = plan::check_put(&state, options)?;
         if let (true, Some(ttl), Some(id)) = (options.refresh, options.ttl, state.own_lease()) {
-            match self.renew(id, ttl, &state).await.map_err(failed)? {
-                Renewal::Renewed(seconds) => {
+            match self.renew_lease(id, ttl, &state).await.map_err(failed)? {
+                LeaseRenewalOutcome::Renewed(seconds) => {
                     let mut node = state.require_node()?;
                     set_remaining_ttl(&mut node, seconds);
-                    return Ok(Some(state::response(checked.action, node, state.node(), &state.header)));
+                    return Ok(Some(state::key_response(checked.action, node, state.node(), &state.header)));
                 }
-                Renewal::ReadAgain => return Ok(None),
-                Renewal::OtherTtl => {}
+                LeaseRenewalOutcome::ReadAgain => return Ok(None),
+                LeaseRenewalOutcome::OtherTtl => {}
             }
         }
         if state.is_dir() && state.more_after.is_some() {
@@ -138,7 +138,7 @@ impl V3Backend {
     ) -> Result<Option<KeyResponse>, ClientError> {
         let granted = match ttl {
             Some(ttl) => {
-                Some(self.grant(ttl).await.map_err(|error| self.pre_write_error(error, &state.path))?)
+                Some(self.grant_lease(ttl).await.map_err(|error| self.pre_write_error(error, &state.path))?)
             }
             None => None,
         };
@@ -149,14 +149,14 @@ impl V3Backend {
         };
         let unused_lease = match &outcome {
             Ok(Some(_)) => state.own_lease(),
-            // Keep the new lease: the transaction may still be applied, or the store is unreachable.
+            // Do not revoke the new lease: the transaction may still be applied, or the store cannot be reached.
             Err(ClientError::UnknownOutcome { .. } | ClientError::Unavailable { .. }) => None,
             Ok(None) | Err(_) => lease,
         };
         self.clean_up(None, unused_lease.into_iter().collect()).await;
         let Some(response) = outcome? else { return Ok(None) };
         let header = response.header.unwrap_or_default();
-        let mut node = state::node(&KeyValue {
+        let mut node = state::to_v2_node(&KeyValue {
             create_revision: state
                 .entries
                 .get(&checked.key)
@@ -169,7 +169,7 @@ impl V3Backend {
         if let Some(granted) = granted {
             set_remaining_ttl(&mut node, granted.ttl);
         }
-        Ok(Some(state::response(checked.action, node, state.node(), &header)))
+        Ok(Some(state::key_response(checked.action, node, state.node(), &header)))
     }
 
     /// Creates a key with a random name. The v2 API names the key after the write's index, but a v3 client cannot know
@@ -209,10 +209,10 @@ impl V3Backend {
             let header = response.header.unwrap_or_default();
             let node = KeyNode {
                 value: None,
-                modified_index: state::index(header.revision),
+                modified_index: state::revision_to_index(header.revision),
                 ..state.require_node()?
             };
-            return Ok(state::response(checked.action, node, state.node(), &header));
+            return Ok(state::key_response(checked.action, node, state.node(), &header));
         }
         Err(self.contention_error(&path))
     }
@@ -228,7 +228,7 @@ impl V3Backend {
     }
 
     fn contention_error(&self, path: &KeyPath) -> ClientError {
-        self.unavailable(&format!(
+        self.unavailable_error(&format!(
             "{} changed during each of {MAX_WRITE_ATTEMPTS} attempts to write it",
             path.as_str()
         ))

@@ -17,11 +17,12 @@ use crate::proto::{
 };
 
 const MAX_CONCURRENT_LEASE_REQUESTS: usize = 32;
-/// Timeout for removing the tombstone and unused leases after a write. Leftovers disappear when their TTL expires.
+/// Timeout for the cleanup after a write, which removes unused leases and the key that marks a deletion (tombstone).
+/// Anything left over expires with its TTL.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Renewal {
+pub(super) enum LeaseRenewalOutcome {
     /// The lease was renewed for this many seconds.
     Renewed(i64),
     /// The lease's TTL differs from the requested one. A lease's TTL cannot be changed, so the key needs a new lease.
@@ -41,14 +42,14 @@ pub(super) fn remaining_seconds(lease: &LeaseTimeToLiveResponse) -> i64 {
     lease.ttl.saturating_add(1).min(lease.granted_ttl).max(0)
 }
 
-fn seconds(ttl: u64) -> i64 {
+fn lease_ttl_seconds(ttl: u64) -> i64 {
     ttl.try_into().unwrap_or(i64::MAX).max(1)
 }
 
 impl V3Backend {
-    pub(super) async fn grant(&self, ttl: u64) -> Result<LeaseGrantResponse, V3ClientError> {
-        let granted = self.calls.call(LeaseGrantRequest { ttl: seconds(ttl), id: 0 }).await?;
-        if granted.ttl > seconds(ttl) {
+    pub(super) async fn grant_lease(&self, ttl: u64) -> Result<LeaseGrantResponse, V3ClientError> {
+        let granted = self.calls.call(LeaseGrantRequest { ttl: lease_ttl_seconds(ttl), id: 0 }).await?;
+        if granted.ttl > lease_ttl_seconds(ttl) {
             self.min_lease_seconds.store(granted.ttl, Ordering::Relaxed);
         }
         Ok(granted)
@@ -59,18 +60,18 @@ impl V3Backend {
     /// A leader renews a lease without asking a quorum, so a deposed leader could report success. A renewal from a term
     /// older than that of `state` is therefore not trusted. A later election is harmless, because a new leader resets
     /// every lease to its full TTL.
-    pub(super) async fn renew(&self, id: i64, ttl: u64, state: &PathState) -> Result<Renewal, V3ClientError> {
+    pub(super) async fn renew_lease(&self, id: i64, ttl: u64, state: &PathState) -> Result<LeaseRenewalOutcome, V3ClientError> {
         let renewed = match self.calls.call(LeaseKeepAliveRequest { id }).await {
-            Err(error) if error.is(&V3Error::LeaseNotFound) => return Ok(Renewal::ReadAgain),
+            Err(error) if error.is(&V3Error::LeaseNotFound) => return Ok(LeaseRenewalOutcome::ReadAgain),
             outcome => outcome?,
         };
         let term = renewed.header.map_or(0, |header| header.raft_term);
         Ok(if renewed.ttl <= 0 || term < state.header.raft_term {
-            Renewal::ReadAgain
-        } else if renewed.ttl == seconds(ttl).max(self.min_lease_seconds.load(Ordering::Relaxed)) {
-            Renewal::Renewed(renewed.ttl)
+            LeaseRenewalOutcome::ReadAgain
+        } else if renewed.ttl == lease_ttl_seconds(ttl).max(self.min_lease_seconds.load(Ordering::Relaxed)) {
+            LeaseRenewalOutcome::Renewed(renewed.ttl)
         } else {
-            Renewal::OtherTtl
+            LeaseRenewalOutcome::OtherTtl
         })
     }
 

@@ -29,7 +29,7 @@ use std::sync::atomic::AtomicI64;
 use futures_util::future::BoxFuture;
 use url::Url;
 
-use super::{Backend, BackendWatch, RemainingTtls, Reply};
+use super::{Backend, BackendWatch, RemainingTtls, BackendFuture};
 use crate::client::endpoints::Endpoints;
 use crate::client::error::{ClientError, EtcdError, FailedAttempt};
 use crate::client::options::{DeleteOptions, GetOptions, PutOptions};
@@ -55,8 +55,8 @@ pub(in crate::client) struct V3Backend {
     settings: Arc<ClientSettings>,
     user_name: Option<Arc<str>>,
     denial_log_throttle: Arc<LogThrottle<String>>,
-    /// Minimum lease TTL of the server, in seconds. It is 0 until the server has granted a longer TTL than was
-    /// requested.
+    /// The server's minimum lease TTL in seconds, learned when the server grants a longer TTL than requested; 0 until
+    /// then.
     min_lease_seconds: Arc<AtomicI64>,
 }
 
@@ -91,20 +91,20 @@ impl V3Backend {
         Self { calls, watches, endpoints, ..self.clone() }
     }
 
-    fn attempt(&self, text: &str) -> FailedAttempt {
+    fn failed_attempt(&self, text: &str) -> FailedAttempt {
         let failure = RequestFailure { text: text.into(), may_be_applied: false, connection_failed: false };
         failure.into_attempt(self.endpoints.url(self.endpoints.preferred_index()))
     }
 
-    fn unavailable(&self, text: &str) -> ClientError {
-        ClientError::Unavailable { attempts: vec![self.attempt(text)] }
+    fn unavailable_error(&self, text: &str) -> ClientError {
+        ClientError::Unavailable { attempts: vec![self.failed_attempt(text)] }
     }
 
     fn read_error(&self, error: V3ClientError, path: &KeyPath) -> ClientError {
         self.translate_error(error, &format!("read {}", path.as_str()))
     }
 
-    /// Translates the error of a request that precedes the transaction of a write.
+    /// Converts a v3 error that occurred while preparing a write, before the transaction was sent.
     fn pre_write_error(&self, error: V3ClientError, path: &KeyPath) -> ClientError {
         self.translate_error(error, &format!("write {}", path.as_str()))
     }
@@ -129,16 +129,16 @@ impl V3Backend {
                 ClientError::Unavailable { attempts: vec![attempt] }
             }
             V3ClientError::Server(error @ (AuthFailed | PermissionDenied | UserEmpty)) => {
-                self.access_denied(&error, operation)
+                self.access_denied_error(&error, operation)
             }
             V3ClientError::Server(error @ (TooManyRequests | AuthOldRevision | InvalidAuthToken)) => {
-                self.unavailable(&error.to_string())
+                self.unavailable_error(&error.to_string())
             }
             error => ClientError::Http { status: 400, message: format!("cannot {operation}: {error}") },
         }
     }
 
-    fn access_denied(&self, cause: &V3Error, operation: &str) -> ClientError {
+    fn access_denied_error(&self, cause: &V3Error, operation: &str) -> ClientError {
         let text = match (&self.user_name, cause) {
             (Some(name), V3Error::AuthFailed) => {
                 format!("etcd does not know user {name}, or the password is wrong")
@@ -171,19 +171,19 @@ impl Backend for V3Backend {
         key: &'a str,
         options: &'a GetOptions,
         ttls: RemainingTtls,
-    ) -> Reply<'a, KeyResponse> {
+    ) -> BackendFuture<'a, KeyResponse> {
         Box::pin(self.get(key, options, ttls))
     }
 
-    fn write<'a>(&'a self, key: &'a str, options: &'a PutOptions) -> Reply<'a, KeyResponse> {
+    fn write<'a>(&'a self, key: &'a str, options: &'a PutOptions) -> BackendFuture<'a, KeyResponse> {
         Box::pin(self.put(key, options))
     }
 
-    fn append<'a>(&'a self, dir: &'a str, value: &'a str, ttl: Option<u64>) -> Reply<'a, KeyResponse> {
+    fn append<'a>(&'a self, dir: &'a str, value: &'a str, ttl: Option<u64>) -> BackendFuture<'a, KeyResponse> {
         Box::pin(self.post(dir, value, ttl))
     }
 
-    fn remove<'a>(&'a self, key: &'a str, options: &'a DeleteOptions) -> Reply<'a, KeyResponse> {
+    fn remove<'a>(&'a self, key: &'a str, options: &'a DeleteOptions) -> BackendFuture<'a, KeyResponse> {
         Box::pin(self.delete(key, options))
     }
 
@@ -191,11 +191,11 @@ impl Backend for V3Backend {
         Box::new(watch::StreamWatch::new(self.clone(), key, recursive, after))
     }
 
-    fn list_members(&self) -> Reply<'_, Vec<MemberInfo>> {
+    fn list_members(&self) -> BackendFuture<'_, Vec<MemberInfo>> {
         Box::pin(self.members())
     }
 
-    fn find_leader(&self) -> Reply<'_, MemberInfo> {
+    fn find_leader(&self) -> BackendFuture<'_, MemberInfo> {
         Box::pin(self.leader())
     }
 

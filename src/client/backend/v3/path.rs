@@ -45,7 +45,7 @@ impl KeyPath {
             status: 400,
             message: format!("cannot use the key {text} with client.api = 3: {reason}"),
         };
-        let Some(root) = ROOTS.iter().find(|root| text == **root || relative(&text, root).is_some()) else {
+        let Some(root) = ROOTS.iter().find(|root| text == **root || relative_path(&text, root).is_some()) else {
             return Err(invalid(format!("it is not below {}", ROOTS.join(" or "))));
         };
         if names.len() > MAX_DEPTH {
@@ -72,24 +72,24 @@ impl KeyPath {
     }
 
     /// Returns the range of the directory's marker and everything below it.
-    pub fn contents(&self) -> RangeRequest {
-        RangeRequest { key: marker(&self.text), range_end: dir_range_end(&self.text), ..Default::default() }
+    pub fn contents_range(&self) -> RangeRequest {
+        RangeRequest { key: dir_marker_key(&self.text), range_end: dir_range_end(&self.text), ..Default::default() }
     }
 
     /// Returns the start and end of the v3 key range to watch for this path. The range covers the key, its tombstone,
     /// its directory marker and, if `recursive`, all keys below it. It also covers unrelated keys such as `KEY.bak`.
     pub fn watch_range(&self, recursive: bool) -> (Bytes, Bytes) {
-        let start = if self.is_root() { marker(&self.text) } else { bytes(&self.text) };
+        let start = if self.is_root() { dir_marker_key(&self.text) } else { to_bytes(&self.text) };
         (start, if recursive { dir_range_end(&self.text) } else { format!("{}/\0", self.text).into() })
     }
 }
 
-pub(super) fn bytes(text: &str) -> Bytes {
+pub(super) fn to_bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
 /// Returns `DIR/`, the v3 key that represents the directory `dir`.
-pub(super) fn marker(dir: &str) -> Bytes {
+pub(super) fn dir_marker_key(dir: &str) -> Bytes {
     format!("{dir}/").into()
 }
 
@@ -98,7 +98,7 @@ pub(super) fn dir_range_end(dir: &str) -> Bytes {
     format!("{dir}0").into()
 }
 
-pub(super) fn tombstone(path: &str) -> Bytes {
+pub(super) fn tombstone_key(path: &str) -> Bytes {
     format!("{path}{TOMBSTONE_SUFFIX}").into()
 }
 
@@ -107,7 +107,7 @@ pub(super) fn is_tombstone(key: &[u8]) -> bool {
 }
 
 /// Returns the part of `key` after `dir` and a slash, or `None` if the key is not in that directory.
-pub(super) fn relative<'a>(key: &'a str, dir: &str) -> Option<&'a str> {
+pub(super) fn relative_path<'a>(key: &'a str, dir: &str) -> Option<&'a str> {
     key.strip_prefix(dir)?.strip_prefix('/')
 }
 

@@ -3,7 +3,7 @@
 //! Each transaction succeeds only if the keys that the decision depends on are unchanged.
 
 use super::path::{self, EXPLICIT_MARKER_VALUE};
-use super::state::{self, PathState, Refusal, operation};
+use super::state::{self, PathState, V2ErrorCode, to_request_op};
 use crate::client::error::ClientError;
 use crate::client::options::{DeleteOptions, PutOptions};
 use crate::proto::{
@@ -11,17 +11,17 @@ use crate::proto::{
     TxnOperation, TxnRequest,
 };
 
-/// Number of puts in one nested transaction. By default, etcd limits the operations of the outer transaction plus those
-/// of any one nested transaction to 128.
+/// Number of puts in one nested transaction. By default, etcd allows 128 operations in total for an outer transaction
+/// and any one transaction nested in it.
 const PUTS_PER_NESTED_TXN: usize = 64;
 /// Maximum number of keys that can be moved to a new lease when their directory's TTL changes.
 pub(super) const MAX_MOVED_KEYS: usize = 3840;
 
-/// A put whose conditions hold.
+/// A write whose v2 preconditions, such as `prevExist`, have been checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CheckedPut {
     pub action: &'static str,
-    /// The file or marker to write.
+    /// The v3 key to write: the path itself for a file, or `DIR/` for a directory.
     pub key: Bytes,
     pub value: Bytes,
     /// Whether missing parents are created.
@@ -30,13 +30,13 @@ pub(super) struct CheckedPut {
 
 pub(super) fn check_put(state: &PathState, options: &PutOptions) -> Result<CheckedPut, ClientError> {
     if state.path.is_root() {
-        return Err(state.refuse(Refusal::RootIsReadOnly));
+        return Err(state.v2_error(V2ErrorCode::RootIsReadOnly));
     }
     state.require_parents_are_dirs()?;
     let value = options.value.as_deref().unwrap_or_default();
     let (action, is_dir) = if options.prev_exist == Some(false) {
         if state.node().is_some() {
-            return Err(state.refuse(Refusal::KeyExists));
+            return Err(state.v2_error(V2ErrorCode::KeyExists));
         }
         ("create", options.dir)
     } else if options.prev_index.is_some() || options.prev_value.is_some() {
@@ -44,7 +44,7 @@ pub(super) fn check_put(state: &PathState, options: &PutOptions) -> Result<Check
         ("compareAndSwap", false)
     } else if options.prev_exist == Some(true) {
         if state.require_node()?.dir && !value.is_empty() {
-            return Err(state.refuse(Refusal::NotAFile));
+            return Err(state.v2_error(V2ErrorCode::NotAFile));
         }
         ("update", state.is_dir())
     } else {
@@ -52,21 +52,21 @@ pub(super) fn check_put(state: &PathState, options: &PutOptions) -> Result<Check
             state.require_node()?;
         }
         if state.is_dir() {
-            return Err(state.refuse(Refusal::NotAFile));
+            return Err(state.v2_error(V2ErrorCode::NotAFile));
         }
         ("set", options.dir)
     };
     let (key, value) = match state.file() {
-        _ if is_dir => (path::marker(state.path.as_str()), path::bytes(EXPLICIT_MARKER_VALUE)),
+        _ if is_dir => (path::dir_marker_key(state.path.as_str()), path::to_bytes(EXPLICIT_MARKER_VALUE)),
         Some(file) if options.refresh => (file.key.clone(), file.value.clone()),
-        _ => (path::bytes(state.path.as_str()), path::bytes(value)),
+        _ => (path::to_bytes(state.path.as_str()), path::to_bytes(value)),
     };
     Ok(CheckedPut { action, key, value, creates_parents: !options.refresh })
 }
 
 fn check_conditions(state: &PathState, value: Option<&str>, index: Option<u64>) -> Result<(), ClientError> {
     let node = state.require_node()?;
-    let Some(found) = &node.value else { return Err(state.refuse(Refusal::NotAFile)) };
+    let Some(found) = &node.value else { return Err(state.v2_error(V2ErrorCode::NotAFile)) };
     let wrong_value = value.filter(|value| value != found).map(|value| format!("[{value} != {found}]"));
     let wrong_index = index
         .filter(|index| ![0, node.modified_index].contains(index))
@@ -74,7 +74,7 @@ fn check_conditions(state: &PathState, value: Option<&str>, index: Option<u64>) 
     let failures: Vec<String> = wrong_value.into_iter().chain(wrong_index).collect();
     match failures.is_empty() {
         true => Ok(()),
-        false => Err(state.refuse_with_cause(Refusal::CompareFailed, &failures.join(" "))),
+        false => Err(state.v2_error_with_cause(V2ErrorCode::CompareFailed, &failures.join(" "))),
     }
 }
 
@@ -91,9 +91,9 @@ pub(super) fn put_txn(
         txn.success.extend(put_missing_markers(state));
     }
     if let Some(file) = state.file().filter(|file| file.key != checked.key) {
-        txn.success.push(delete(DeleteRangeRequest { key: file.key.clone(), ..Default::default() }));
+        txn.success.push(delete_op(DeleteRangeRequest { key: file.key.clone(), ..Default::default() }));
     }
-    txn.success.push(put(checked.key.clone(), checked.value.clone(), lease));
+    txn.success.push(put_op(checked.key.clone(), checked.value.clone(), lease));
     if checked.key.ends_with(b"/") {
         txn.compare.push(compare_no_new_contents(state));
         txn.success.extend(reattach_contents_to_lease(state, lease)?);
@@ -107,7 +107,7 @@ fn reattach_contents_to_lease(state: &PathState, lease: i64) -> Result<Vec<Reque
     let moved =
         state.contents.iter().filter(|entry| [0, old_lease].contains(&entry.lease) && entry.lease != lease);
     let attach = |key| {
-        operation(TxnOperation::Put(PutRequest { key, lease, ignore_value: true, ..Default::default() }))
+        to_request_op(TxnOperation::Put(PutRequest { key, lease, ignore_value: true, ..Default::default() }))
     };
     let puts: Vec<RequestOp> = moved.map(|entry| attach(entry.key.clone())).collect();
     if puts.len() > MAX_MOVED_KEYS {
@@ -116,10 +116,10 @@ fn reattach_contents_to_lease(state: &PathState, lease: i64) -> Result<Vec<Reque
         return Err(ClientError::Http { status: 400, message });
     }
     let nested = |puts: &[RequestOp]| TxnRequest { success: puts.to_vec(), ..Default::default() };
-    Ok(puts.chunks(PUTS_PER_NESTED_TXN).map(|puts| operation(TxnOperation::Txn(nested(puts)))).collect())
+    Ok(puts.chunks(PUTS_PER_NESTED_TXN).map(|puts| to_request_op(TxnOperation::Txn(nested(puts)))).collect())
 }
 
-/// A deletion whose conditions hold.
+/// A deletion whose v2 preconditions, such as `prevValue`, have been checked.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct CheckedDelete {
     pub action: &'static str,
@@ -130,7 +130,7 @@ pub(super) struct CheckedDelete {
 
 pub(super) fn check_delete(state: &PathState, options: &DeleteOptions) -> Result<CheckedDelete, ClientError> {
     if state.path.is_root() {
-        return Err(state.refuse(Refusal::RootIsReadOnly));
+        return Err(state.v2_error(V2ErrorCode::RootIsReadOnly));
     }
     let is_conditional = options.prev_index.is_some() || options.prev_value.is_some();
     if is_conditional {
@@ -138,24 +138,24 @@ pub(super) fn check_delete(state: &PathState, options: &DeleteOptions) -> Result
     }
     let mut txn = TxnRequest { compare: compare_entries_unchanged(state), ..Default::default() };
     let (key, range_end) = match state.require_node()?.dir {
-        false => (path::bytes(state.path.as_str()), Bytes::new()),
-        true => (path::marker(state.path.as_str()), path::dir_range_end(state.path.as_str())),
+        false => (path::to_bytes(state.path.as_str()), Bytes::new()),
+        true => (path::dir_marker_key(state.path.as_str()), path::dir_range_end(state.path.as_str())),
     };
     if state.is_dir() && !options.recursive {
         if !options.dir {
-            return Err(state.refuse(Refusal::NotAFile));
+            return Err(state.v2_error(V2ErrorCode::NotAFile));
         }
         if state.has_keys_below() {
-            return Err(state.refuse(Refusal::DirectoryNotEmpty));
+            return Err(state.v2_error(V2ErrorCode::DirectoryNotEmpty));
         }
         txn.compare.push(compare_no_new_contents(state));
     }
-    txn.success.push(delete(DeleteRangeRequest { key, range_end, prev_kv: true }));
+    txn.success.push(delete_op(DeleteRangeRequest { key, range_end, prev_kv: true }));
     let lease = state.entry().map_or(0, |entry| entry.lease);
-    let tombstone = (lease != 0).then(|| path::tombstone(state.path.as_str()));
+    let tombstone = (lease != 0).then(|| path::tombstone_key(state.path.as_str()));
     match &tombstone {
         // Attach the tombstone to the deleted key's lease, so that it expires if this client fails to remove it.
-        Some(tombstone) => txn.success.push(put(tombstone.clone(), Bytes::new(), lease)),
+        Some(tombstone) => txn.success.push(put_op(tombstone.clone(), Bytes::new(), lease)),
         // Create missing markers for the parent directories, so that they still exist after their last key is deleted.
         None => txn.success.extend(put_missing_markers(state)),
     }
@@ -168,7 +168,7 @@ fn put_missing_markers(state: &PathState) -> Vec<RequestOp> {
         match state.dir_marker_entry(parent) {
             Some(marker) if marker.lease != 0 => lease = marker.lease,
             Some(_) => {}
-            None => puts.push(put(path::marker(parent), Bytes::new(), lease)),
+            None => puts.push(put_op(path::dir_marker_key(parent), Bytes::new(), lease)),
         }
     }
     puts
@@ -183,7 +183,7 @@ fn compare_entries_unchanged(state: &PathState) -> Vec<Compare> {
 }
 
 fn compare_no_new_contents(state: &PathState) -> Compare {
-    let contents = state.path.contents();
+    let contents = state.path.contents_range();
     let compare = compare_mod_revision(contents.key, CompareResult::Less, state.header.revision + 1);
     Compare { range_end: contents.range_end, ..compare }
 }
@@ -198,10 +198,10 @@ fn compare_mod_revision(key: Bytes, result: CompareResult, revision: i64) -> Com
     }
 }
 
-fn put(key: Bytes, value: Bytes, lease: i64) -> RequestOp {
-    operation(TxnOperation::Put(PutRequest { key, value, lease, ..Default::default() }))
+fn put_op(key: Bytes, value: Bytes, lease: i64) -> RequestOp {
+    to_request_op(TxnOperation::Put(PutRequest { key, value, lease, ..Default::default() }))
 }
 
-fn delete(request: DeleteRangeRequest) -> RequestOp {
-    operation(TxnOperation::DeleteRange(request))
+fn delete_op(request: DeleteRangeRequest) -> RequestOp {
+    to_request_op(TxnOperation::DeleteRange(request))
 }

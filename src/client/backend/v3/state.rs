@@ -12,7 +12,7 @@ use crate::proto::{
 
 /// The v2 errors that the back end reports.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Refusal {
+pub(super) enum V2ErrorCode {
     KeyNotFound = 100,
     CompareFailed = 101,
     NotAFile = 102,
@@ -22,7 +22,7 @@ pub(super) enum Refusal {
     DirectoryNotEmpty = 108,
 }
 
-/// The keys that decide the outcome of an operation on `path`, all at one revision.
+/// Snapshot, at one revision, of the v3 keys for `path`, its parent directories and its contents.
 #[derive(Clone, Debug)]
 pub(super) struct PathState {
     pub path: KeyPath,
@@ -31,59 +31,59 @@ pub(super) struct PathState {
     pub entries: BTreeMap<Bytes, KeyValue>,
     /// Keys read so far below the path, excluding the directory marker and tombstones.
     pub contents: Vec<KeyValue>,
-    /// Last key that was read below the path, if more follow.
+    /// Last key of the latest page of `contents`; `None` if there are no more pages.
     pub more_after: Option<Bytes>,
 }
 
 /// Returns the v3 keys to look up for `path` and its parents: a file key and a directory marker key for each.
 pub(super) fn file_and_marker_keys(path: &KeyPath) -> impl Iterator<Item = Bytes> {
     let paths = path.parents().chain((!path.is_root()).then(|| path.as_str()));
-    paths.flat_map(|path| [path::bytes(path), path::marker(path)])
+    paths.flat_map(|path| [path::to_bytes(path), path::dir_marker_key(path)])
 }
 
 /// Converts a revision to a v2 index.
-pub(super) fn index(revision: i64) -> u64 {
+pub(super) fn revision_to_index(revision: i64) -> u64 {
     revision.try_into().unwrap_or_default()
 }
 
-pub(super) fn operation(request: TxnOperation) -> RequestOp {
+pub(super) fn to_request_op(request: TxnOperation) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
 /// Converts a v3 file key or directory marker to a v2 node without TTL and children.
-pub(super) fn node(entry: &KeyValue) -> KeyNode {
+pub(super) fn to_v2_node(entry: &KeyValue) -> KeyNode {
     let key = String::from_utf8_lossy(&entry.key);
     let dir = key.strip_suffix('/');
     KeyNode {
         key: dir.unwrap_or(&key).into(),
         dir: dir.is_some(),
         value: dir.is_none().then(|| String::from_utf8_lossy(&entry.value).into()),
-        created_index: index(entry.create_revision),
-        modified_index: index(entry.mod_revision),
+        created_index: revision_to_index(entry.create_revision),
+        modified_index: revision_to_index(entry.mod_revision),
         ..KeyNode::default()
     }
 }
 
-pub(super) fn response(
+pub(super) fn key_response(
     action: &str,
     node: KeyNode,
     prev_node: Option<KeyNode>,
     header: &ResponseHeader,
 ) -> KeyResponse {
-    let (index, raft_term) = (index(header.revision), header.raft_term);
+    let (index, raft_term) = (revision_to_index(header.revision), header.raft_term);
     KeyResponse { action: action.into(), node, prev_node, index, raft_index: 0, raft_term }
 }
 
 impl PathState {
-    /// Returns the transaction that reads the state, with at most `limit` keys below the path.
-    pub fn request(path: &KeyPath, limit: i64, serializable: bool) -> TxnRequest {
+    /// Returns a read-only transaction that fetches a `PathState`, with at most `limit` keys below `path`.
+    pub fn read_txn(path: &KeyPath, limit: i64, serializable: bool) -> TxnRequest {
         let entries = file_and_marker_keys(path).map(|key| RangeRequest { key, ..Default::default() });
-        let ranges = entries.chain([RangeRequest { limit, ..path.contents() }]);
-        let read = |range| operation(TxnOperation::Range(RangeRequest { serializable, ..range }));
+        let ranges = entries.chain([RangeRequest { limit, ..path.contents_range() }]);
+        let read = |range| to_request_op(TxnOperation::Range(RangeRequest { serializable, ..range }));
         TxnRequest { success: ranges.map(read).collect(), ..Default::default() }
     }
 
-    /// Parses the response to [`PathState::request`]. Returns `None` if it has an unexpected shape.
+    /// Parses the response to [`PathState::read_txn`]. Returns `None` if it has an unexpected shape.
     pub fn parse(path: &KeyPath, response: TxnResponse) -> Option<Self> {
         let ranges = response.responses.into_iter().map(|result| match result.response {
             Some(TxnResult::Range(range)) => Some(range),
@@ -100,7 +100,7 @@ impl PathState {
 
     pub fn add_page(&mut self, page: Vec<KeyValue>, has_more: bool) {
         self.more_after = page.last().filter(|_| has_more).map(|last| last.key.clone());
-        let marker = path::marker(self.path.as_str());
+        let marker = path::dir_marker_key(self.path.as_str());
         self.contents
             .extend(page.into_iter().filter(|entry| entry.key != marker && !path::is_tombstone(&entry.key)));
     }
@@ -121,10 +121,10 @@ impl PathState {
     }
 
     pub fn dir_marker_entry(&self, dir: &str) -> Option<&KeyValue> {
-        self.entries.get(&path::marker(dir))
+        self.entries.get(&path::dir_marker_key(dir))
     }
 
-    /// Returns the path's file or marker.
+    /// Returns the v3 entry for the path: its file key or its directory marker key (`DIR/`).
     pub fn entry(&self) -> Option<&KeyValue> {
         self.file().or_else(|| self.dir_marker_entry(self.path.as_str()))
     }
@@ -154,41 +154,41 @@ impl PathState {
     /// Returns the path's node without TTL and children, or `None` if the path does not exist.
     pub fn node(&self) -> Option<KeyNode> {
         let unmarked = || KeyNode { key: self.path.as_str().into(), dir: true, ..KeyNode::default() };
-        self.entry().map(node).or_else(|| self.is_dir().then(unmarked))
+        self.entry().map(to_v2_node).or_else(|| self.is_dir().then(unmarked))
     }
 
     pub fn require_parents_are_dirs(&self) -> Result<(), ClientError> {
         match self.path.parents().find(|parent| self.entries.contains_key(parent.as_bytes())) {
-            Some(file) => Err(self.refuse_with_cause(Refusal::NotADirectory, file)),
+            Some(file) => Err(self.v2_error_with_cause(V2ErrorCode::NotADirectory, file)),
             None => Ok(()),
         }
     }
 
     pub fn require_node(&self) -> Result<KeyNode, ClientError> {
         self.require_parents_are_dirs()?;
-        self.node().ok_or_else(|| self.refuse(Refusal::KeyNotFound))
+        self.node().ok_or_else(|| self.v2_error(V2ErrorCode::KeyNotFound))
     }
 
-    pub fn refuse(&self, refusal: Refusal) -> ClientError {
-        self.refuse_with_cause(refusal, self.path.as_str())
+    pub fn v2_error(&self, refusal: V2ErrorCode) -> ClientError {
+        self.v2_error_with_cause(refusal, self.path.as_str())
     }
 
-    pub fn refuse_with_cause(&self, refusal: Refusal, cause: &str) -> ClientError {
+    pub fn v2_error_with_cause(&self, refusal: V2ErrorCode, cause: &str) -> ClientError {
         let message = match refusal {
-            Refusal::KeyNotFound => "Key not found",
-            Refusal::CompareFailed => "Compare failed",
-            Refusal::NotAFile => "Not a file",
-            Refusal::NotADirectory => "Not a directory",
-            Refusal::KeyExists => "Key already exists",
-            Refusal::RootIsReadOnly => "Root is read only",
-            Refusal::DirectoryNotEmpty => "Directory not empty",
+            V2ErrorCode::KeyNotFound => "Key not found",
+            V2ErrorCode::CompareFailed => "Compare failed",
+            V2ErrorCode::NotAFile => "Not a file",
+            V2ErrorCode::NotADirectory => "Not a directory",
+            V2ErrorCode::KeyExists => "Key already exists",
+            V2ErrorCode::RootIsReadOnly => "Root is read only",
+            V2ErrorCode::DirectoryNotEmpty => "Directory not empty",
         };
-        let (code, index) = (refusal as u32, index(self.header.revision));
+        let (code, index) = (refusal as u32, revision_to_index(self.header.revision));
         ClientError::Api(EtcdError { code, message: message.into(), cause: cause.into(), index })
     }
 
     /// Returns the path's node with its children, sorted by name. Calls `on_lease` for each node with a TTL of its own.
-    pub fn listing(
+    pub fn node_with_children(
         &self,
         recursive: bool,
         on_lease: &mut impl FnMut(&mut KeyNode, i64),
@@ -199,12 +199,12 @@ impl PathState {
         }
         if top.dir {
             let visible = self.contents.iter().filter_map(|entry| {
-                let relative = path::relative(std::str::from_utf8(&entry.key).ok()?, self.path.as_str())?;
+                let relative = path::relative_path(std::str::from_utf8(&entry.key).ok()?, self.path.as_str())?;
                 (!path::is_hidden(relative)).then_some((relative, entry))
             });
             let lease = self.own_lease().unwrap_or_else(|| self.inherited_lease());
             let depth = if recursive { MAX_LISTING_DEPTH } else { 1 };
-            top.nodes = children(&top.key, &visible.collect::<Vec<_>>(), lease, depth, on_lease);
+            top.nodes = build_child_nodes(&top.key, &visible.collect::<Vec<_>>(), lease, depth, on_lease);
         }
         Ok(top)
     }
@@ -214,7 +214,7 @@ impl PathState {
 const MAX_LISTING_DEPTH: usize = 32;
 
 /// Builds the children of `dir` from the keys below it, which are in key order and paired with their relative paths.
-fn children(
+fn build_child_nodes(
     dir: &str,
     mut entries: &[(&str, &KeyValue)],
     dir_lease: i64,
@@ -224,17 +224,17 @@ fn children(
     let mut nodes = Vec::new();
     while let Some((relative, first)) = entries.first().filter(|_| depth > 0) {
         let (mut child, lease, count) = match relative.split_once('/') {
-            None => (node(first), first.lease, 1),
+            None => (to_v2_node(first), first.lease, 1),
             Some((name, rest)) => {
                 let below =
-                    entries.iter().map_while(|(key, entry)| Some((path::relative(key, name)?, *entry)));
+                    entries.iter().map_while(|(key, entry)| Some((path::relative_path(key, name)?, *entry)));
                 let below: Vec<_> = below.collect();
                 let has_marker = rest.is_empty();
                 let unmarked = || KeyNode { key: format!("{dir}/{name}"), dir: true, ..KeyNode::default() };
                 let (mut child, lease) =
-                    if has_marker { (node(first), first.lease) } else { (unmarked(), dir_lease) };
+                    if has_marker { (to_v2_node(first), first.lease) } else { (unmarked(), dir_lease) };
                 child.nodes =
-                    children(&child.key, &below[usize::from(has_marker)..], lease, depth - 1, on_lease);
+                    build_child_nodes(&child.key, &below[usize::from(has_marker)..], lease, depth - 1, on_lease);
                 (child, lease, below.len())
             }
         };

@@ -3,7 +3,7 @@
 use super::cluster::ignores_stale_revocations;
 use super::events::translate_revision;
 use super::leases::remaining_seconds;
-use super::path::{KeyPath, bytes};
+use super::path::{KeyPath, to_bytes};
 use super::plan::{MAX_MOVED_KEYS, check_delete, check_put, put_txn};
 use super::state::{PathState, file_and_marker_keys};
 use crate::client::{ClientError, DeleteOptions, KeyNode, PutOptions};
@@ -16,7 +16,7 @@ fn path(key: &str) -> KeyPath {
 }
 
 fn entry(key: &str, lease: i64) -> KeyValue {
-    KeyValue { key: bytes(key), value: bytes("v"), lease, create_revision: 3, mod_revision: 5, version: 1 }
+    KeyValue { key: to_bytes(key), value: to_bytes("v"), lease, create_revision: 3, mod_revision: 5, version: 1 }
 }
 
 /// Returns the state of `key` in a store with these keys and leases.
@@ -114,7 +114,7 @@ fn a_listing_is_a_tree_without_hidden_keys() {
         .map(|name| format!("/muster/{name}"));
     let stored: Vec<_> = stored.iter().map(String::as_str).zip([0, 0, 7, 7, 7, 8, 0, 0]).collect();
     let list = |recursive| {
-        let listing = state("/muster", &stored).listing(recursive, &mut |node, lease| node.ttl = Some(lease));
+        let listing = state("/muster", &stored).node_with_children(recursive, &mut |node, lease| node.ttl = Some(lease));
         names(&listing.unwrap())[1..].join(" ").replace("/muster/", "")
     };
     assert_eq!(list(true), "a@7 a/x a/y@8 a-b u u/v");
@@ -143,7 +143,7 @@ fn events_of_one_revision_become_v2_events() {
         prev_kv: Some(entry(key, lease)),
     };
     let written = |key: &str, value| Event {
-        kv: Some(KeyValue { value: bytes(value), ..entry(key, 0) }),
+        kv: Some(KeyValue { value: to_bytes(value), ..entry(key, 0) }),
         ..Default::default()
     };
     let seen = |events: &[Event]| {

@@ -10,8 +10,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::V3Backend;
 use super::events::translate_revision;
 use super::path::KeyPath;
-use super::state::index;
-use crate::client::backend::{BackendWatch, Reply};
+use super::state::revision_to_index;
+use crate::client::backend::{BackendWatch, BackendFuture};
 use crate::client::endpoints::backoff::Backoff;
 use crate::client::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError};
 use crate::client::response::WatchEvent;
@@ -38,8 +38,8 @@ pub(super) struct StreamWatch {
     /// Revision up to which all events have been returned. One revision can have several events.
     reported: Option<i64>,
     batch: Option<EventBatch>,
-    /// Background task that reads the stream. Because it is a separate task, canceling `next_event` interrupts no
-    /// request.
+    /// Background task that reads the stream. It is a separate task so that canceling `next_event` does not abort a
+    /// request in progress.
     reader: Option<(BatchReceiver, AbortOnDropHandle<()>)>,
 }
 
@@ -54,7 +54,7 @@ impl StreamWatch {
         Ok(StreamReader { backend, path, recursive: self.recursive, after: self.reported, cluster_id: None })
     }
 
-    fn spawn(&mut self, reader: StreamReader, stream: Option<V3Stream<WatchRequest>>) {
+    fn spawn_reader(&mut self, reader: StreamReader, stream: Option<V3Stream<WatchRequest>>) {
         let (sender, receiver) = mpsc::channel(1);
         self.reader = Some((receiver, AbortOnDropHandle::new(tokio::spawn(reader.run(stream, sender)))));
     }
@@ -71,29 +71,29 @@ impl StreamWatch {
 }
 
 impl BackendWatch for StreamWatch {
-    fn connect(&mut self) -> Reply<'_, ()> {
+    fn connect(&mut self) -> BackendFuture<'_, ()> {
         Box::pin(async {
             if self.reader.is_none() {
                 let mut reader = self.new_reader()?;
                 let stream = reader.open().await?;
                 self.reported = reader.after;
-                self.spawn(reader, Some(stream));
+                self.spawn_reader(reader, Some(stream));
             }
             Ok(())
         })
     }
 
-    fn next_event(&mut self) -> Reply<'_, WatchEvent> {
+    fn next_event(&mut self) -> BackendFuture<'_, WatchEvent> {
         Box::pin(async {
             loop {
                 if let Some(event) = self.pop_event() {
                     return Ok(event);
                 }
                 let Some((batches, _)) = &mut self.reader else {
-                    self.spawn(self.new_reader()?, None);
+                    self.spawn_reader(self.new_reader()?, None);
                     continue;
                 };
-                let ended = || Err(history_cleared("the watch task has ended".into(), 0));
+                let ended = || Err(history_cleared_error("the watch task has ended".into(), 0));
                 match batches.recv().await.unwrap_or_else(ended) {
                     Ok(batch) => self.batch = Some(batch),
                     Err(error) => {
@@ -106,7 +106,7 @@ impl BackendWatch for StreamWatch {
     }
 
     fn reported_index(&self) -> Option<u64> {
-        self.reported.map(index)
+        self.reported.map(revision_to_index)
     }
 }
 
@@ -150,7 +150,7 @@ impl StreamReader {
         while batches.send(Ok(batch)).await.is_ok() {
             let response = stream.next().await.map_err(|error| self.backend.read_error(error, &self.path))?;
             let Some(response) = response else { break };
-            batch = self.translate(&response)?;
+            batch = self.translate_response(&response)?;
         }
         Ok(())
     }
@@ -158,12 +158,13 @@ impl StreamReader {
     async fn open(&mut self) -> Result<V3Stream<WatchRequest>, ClientError> {
         let (key, range_end) = self.path.watch_range(self.recursive);
         let (client, failed) = (&self.backend.watches, |error| self.backend.read_error(error, &self.path));
-        // Read first, to detect a replaced cluster and to renew an expired auth token, which a watch cannot do.
+        // Send a read before opening the watch. Unlike a watch, a read detects a replaced cluster and renews an expired
+        // auth token.
         let read = client.call(RangeRequest { key: key.clone(), count_only: true, ..Default::default() });
         let header = read.await.map_err(failed)?.header.unwrap_or_default();
         let after = *self.after.get_or_insert(header.revision);
         if *self.cluster_id.get_or_insert(header.cluster_id) != header.cluster_id || header.revision < after {
-            return Err(history_cleared("the store was replaced or restored".into(), header.revision));
+            return Err(history_cleared_error("the store was replaced or restored".into(), header.revision));
         }
         // Start at `after` instead of `after + 1`. Some etcd versions accept a watch that starts exactly at the
         // compaction revision, but omit that revision's deletions.
@@ -186,16 +187,16 @@ impl StreamReader {
     fn require_not_canceled(&self, response: &WatchResponse) -> Result<(), ClientError> {
         if response.compact_revision != 0 {
             let cause = format!("the history before revision {} is compacted", response.compact_revision);
-            return Err(history_cleared(cause, response.compact_revision));
+            return Err(history_cleared_error(cause, response.compact_revision));
         }
         if !response.canceled {
             return Ok(());
         }
         // Treat this as temporary. If the cause is a missing permission, the read in the next `open` reports it.
-        Err(self.backend.unavailable(&format!("the server canceled a watch: {}", response.cancel_reason)))
+        Err(self.backend.unavailable_error(&format!("the server canceled a watch: {}", response.cancel_reason)))
     }
 
-    fn translate(&mut self, response: &WatchResponse) -> Result<EventBatch, ClientError> {
+    fn translate_response(&mut self, response: &WatchResponse) -> Result<EventBatch, ClientError> {
         self.require_not_canceled(response)?;
         let after = self.after.unwrap_or_default();
         let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |entry| entry.mod_revision);
@@ -213,8 +214,8 @@ impl StreamReader {
     }
 }
 
-fn history_cleared(cause: String, revision: i64) -> ClientError {
+fn history_cleared_error(cause: String, revision: i64) -> ClientError {
     let message = "The event in requested index is outdated and cleared".into();
-    let refusal = EtcdError { code: EVENT_INDEX_CLEARED, message, cause, index: index(revision) };
+    let refusal = EtcdError { code: EVENT_INDEX_CLEARED, message, cause, index: revision_to_index(revision) };
     ClientError::HistoryCleared { refusal }
 }
