@@ -58,7 +58,7 @@ pub async fn create_discovery_url(api: &HandlerContext, head: RequestHead<'_>) -
     if response.status() != StatusCode::CREATED {
         return response;
     }
-    tracing::info!(token, cluster_size = size, "created a discovery URL for a new cluster");
+    tracing::info!(cluster_size = size, "created a discovery URL for a new cluster");
     let scheme = if origin.uses_tls { "https" } else { "http" };
     let url = format!("{scheme}://{host}/v2/keys{REGISTRY_DIR}/{token}");
     with_content_type(StatusCode::OK, TEXT_CONTENT_TYPE, url.into())
