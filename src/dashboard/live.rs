@@ -19,7 +19,7 @@ use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, GetOptions, Mirror};
 use crate::model::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
 use crate::model::reboot::{RebootGroup, parse_group_from_key};
 use crate::model::tree::DirectoryTree;
-use crate::model::{LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR};
+use crate::model::{LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR};
 use crate::overview::{ClusterView, EnrolledMachines};
 use crate::reboot::RebootError;
 use crate::reboot::overview::RebootGroupStatus;
@@ -150,8 +150,9 @@ impl ClusterMirrors {
 
 /// Drains `feeds`, and returns whether any change affects the dashboard's tables. Heartbeat changes are ignored.
 fn take_visible_changes(feeds: &[ChangeFeed]) -> bool {
+    let is_heartbeat = |key: &str| key.starts_with(MACHINES_DIR) && key.contains("/beats/");
     let is_visible = |feed: &&ChangeFeed| match feed.take() {
-        ChangedMirrorKeys::Files(keys) => keys.iter().any(|key| !key.contains("/beats/")),
+        ChangedMirrorKeys::Files(keys) => keys.iter().any(|key| !is_heartbeat(key)),
         ChangedMirrorKeys::Everything => true,
     };
     feeds.iter().filter(is_visible).count() > 0
