@@ -16,7 +16,10 @@ use super::files::AgentFiles;
 const MAX_PULL_ERROR_CHARS: usize = 400;
 
 /// Returns the service for a Quadlet text, or `None` if the text is an ordinary unit file.
-pub(super) async fn convert_quadlet(unit: &UnitName, text: &str) -> Result<Option<ContainerService>, GeneratorError> {
+pub(super) async fn convert_quadlet(
+    unit: &UnitName,
+    text: &str,
+) -> Result<Option<ContainerService>, GeneratorError> {
     let Ok(Some(files)) = QuadletFiles::parse(text) else { return Ok(None) };
     // Validate again: a client other than `muster` may have stored the text, and its file names become local paths.
     quadlet::check(unit, text).map_err(GeneratorError::Rejected)?;

@@ -267,7 +267,7 @@ impl AgentFiles {
         let file = self.unit_path(unit);
         let source = || std::fs::read_to_string(&file).map_err(file_error("cannot read", &file));
         if unit.suffix() == "timer" {
-            text.push_str(&trigger::initial_timer_directives(&source()?));
+            text.push_str(&trigger::first_elapse_directives(&source()?));
         }
         if stop_within.is_some() {
             // Add an `ExecCondition=` that asks the store for permission before every start, even one by a timer or an

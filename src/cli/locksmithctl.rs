@@ -256,7 +256,7 @@ async fn dispatch(
 /// lock after the boot, as locksmithd does.
 async fn lock_and_reboot(lock: &RebootLock, records: &RebootRecords, id: &MachineId) -> Result<(), Failure> {
     let to_failure = |error: &dyn std::fmt::Display| Failure::new(format!("Error rebooting: {error}"));
-    if let Some(other) = records.machine_group_if_different(id).await.map_err(|error| to_failure(&error))? {
+    if let Some(other) = records.find_other_group_of_machine(id).await.map_err(|error| to_failure(&error))? {
         return Err(to_failure(&format!("this machine is in reboot group {other}; use -group {other}")));
     }
     acquire_slot(lock, id).await?;

@@ -152,11 +152,15 @@ pub(super) fn run_node(settings: StoreSettings) -> Result<(), Failure> {
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
     // Leave one processor for Raft.
     let clients = build_runtime("clients", processors.saturating_sub(1).max(1))?;
-    let handshakes =
-        build_low_priority_runtime("handshakes", processors.min(MAX_HANDSHAKE_THREADS), HANDSHAKE_THREAD_NICE);
+    let handshakes = build_low_priority_runtime(
+        "handshakes",
+        processors.min(MAX_HANDSHAKE_THREADS),
+        HANDSHAKE_THREAD_NICE,
+    );
     let handshakes = handshakes?;
     let watchers = build_runtime("watchers", processors.min(MAX_WATCHER_THREADS))?;
-    let responses = build_low_priority_runtime("answers", processors.min(MAX_RESPONSE_THREADS), RESPONSE_THREAD_NICE)?;
+    let responses =
+        build_low_priority_runtime("answers", processors.min(MAX_RESPONSE_THREADS), RESPONSE_THREAD_NICE)?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(async {
         let stop = CancellationToken::new();

@@ -109,7 +109,9 @@ impl TimelineArgs {
             }
             print_events(&past.events, context.output)?;
             match self.follow {
-                true => follow_events(TimelineFeed::after(client, query, past.position), context.output).await,
+                true => {
+                    follow_events(TimelineFeed::after(client, query, past.position), context.output).await
+                }
                 false => Ok(()),
             }
         })
@@ -173,7 +175,7 @@ impl WhyArgs {
         let machines = MachineLookup::load(client, []).await?;
         let is_machine = machines.names_and_ids().any(|name| name == self.name);
         if !is_machine && let Ok(unit) = unit_name(&self.name) {
-            let explanation = timeline::why(client, &Subject::Unit(unit.to_string())).await?;
+            let explanation = timeline::fetch_explanation(client, &Subject::Unit(unit.to_string())).await?;
             if explanation.state.is_some() {
                 return Ok(explanation);
             }
@@ -182,7 +184,7 @@ impl WhyArgs {
             true => failure,
             false => Failure::new(format!("no unit is named {}, and {}", self.name, failure.message)),
         })?;
-        let explanation = timeline::why(client, &Subject::Machine(id.to_string())).await?;
+        let explanation = timeline::fetch_explanation(client, &Subject::Machine(id.to_string())).await?;
         if explanation.state.is_some() { Ok(explanation) } else { Err(Failure::new(explanation.summary)) }
     }
 }

@@ -25,7 +25,9 @@ pub enum ClientApi {
 }
 
 /// Deserializes the API version from a number, or from a string if it comes from an environment variable.
-fn deserialize_api_version<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<ClientApi>, D::Error> {
+fn deserialize_api_version<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<ClientApi>, D::Error> {
     let value = toml::Value::deserialize(deserializer)?;
     match value.as_integer().or_else(|| value.as_str()?.parse().ok()) {
         Some(2) => Ok(Some(ClientApi::V2)),

@@ -83,7 +83,10 @@ impl StoreConnection {
     }
 }
 
-async fn open_private_connection(caller: &DashboardCaller, user: &DelegatedUser) -> Result<StoreConnection, ApiError> {
+async fn open_private_connection(
+    caller: &DashboardCaller,
+    user: &DelegatedUser,
+) -> Result<StoreConnection, ApiError> {
     let opened = PrivateConnection::open(caller, user).await.map(StoreConnection::Private);
     opened
         .map_err(|error| ApiError::unavailable(format!("cannot connect to the store over loopback: {error}")))
@@ -140,9 +143,10 @@ impl Account {
     /// That is safe, because its requests carry the user's own credentials.
     pub async fn permissions(&self, key: &str) -> UnitPermissions {
         match self {
-            Self::Delegated(user, _) => {
-                UnitPermissions { read: user.may(key, false, false), write: user.may(key, false, true) }
-            }
+            Self::Delegated(user, _) => UnitPermissions {
+                read: user.may_access_key(key, false, false),
+                write: user.may_access_key(key, false, true),
+            },
             Self::Configured { client, .. } => {
                 match tokio::time::timeout(PERMISSION_TIMEOUT, client.own_permissions(key)).await {
                     Ok(Ok(Some(permissions))) => permissions,
@@ -166,10 +170,10 @@ impl Account {
     /// sends no request to the store, so in `muster ui` it always returns `true`.
     pub fn may_see_shared_data(&self) -> bool {
         let Self::Delegated(user, _) = self else { return true };
-        STREAMED_DIRS.iter().all(|dir| user.may(dir, true, false))
-            && user.may(&RebootGroup::default().semaphore_key(), false, false)
-            && user.may(&format!("{LOCKSMITH_DIR}/groups/"), true, false)
-            && user.may(SCHEDULER_LEASE_KEY, false, false)
+        STREAMED_DIRS.iter().all(|dir| user.may_access_key(dir, true, false))
+            && user.may_access_key(&RebootGroup::default().semaphore_key(), false, false)
+            && user.may_access_key(&format!("{LOCKSMITH_DIR}/groups/"), true, false)
+            && user.may_access_key(SCHEDULER_LEASE_KEY, false, false)
     }
 
     pub async fn may_read_cluster(&self) -> bool {

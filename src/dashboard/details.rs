@@ -111,7 +111,9 @@ async fn read_machine(client: &Client, id: &MachineId) -> Result<Option<MachineI
     match client.get(&model::machine_info_key(id), &GetOptions::linearizable()).await {
         Ok(response) => match serde_json::from_str(&response.node.value.unwrap_or_default()) {
             Ok(info) => Ok(Some(MachineInfo { id: id.clone(), ..info })),
-            Err(error) => Err(ApiError::conflict(format!("cannot parse the record of machine {id}: {error}"))),
+            Err(error) => {
+                Err(ApiError::conflict(format!("cannot parse the record of machine {id}: {error}")))
+            }
         },
         Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(error.into()),

@@ -46,12 +46,13 @@ struct WhyResponse {
 }
 
 pub async fn explain_unit_or_machine(call: &ApiCall, client: &Client) -> ApiResult {
-    let subject = match (call.optional_param::<UnitName>("unit")?, call.optional_param::<MachineId>("machine")?) {
-        (Some(unit), None) => Subject::Unit(unit.to_string()),
-        (None, Some(id)) => Subject::Machine(id.to_string()),
-        _ => return Err(ApiError::bad_request("expected either the parameter unit or machine")),
-    };
-    let found = timeline::why(client, &subject).await?;
+    let subject =
+        match (call.optional_param::<UnitName>("unit")?, call.optional_param::<MachineId>("machine")?) {
+            (Some(unit), None) => Subject::Unit(unit.to_string()),
+            (None, Some(id)) => Subject::Machine(id.to_string()),
+            _ => return Err(ApiError::bad_request("expected either the parameter unit or machine")),
+        };
+    let found = timeline::fetch_explanation(client, &subject).await?;
     let causes = found
         .causes
         .into_iter()

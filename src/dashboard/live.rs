@@ -95,7 +95,9 @@ impl LiveCluster {
         tasks.spawn(poll_members(client.clone(), publisher.clone()));
         tasks.spawn(poll_quorum(client.clone(), publisher.clone()));
         let events = publisher.clone();
-        tasks.spawn(history::follow_timeline(client.clone(), move |new| events.publish(TableUpdate::Events(new))));
+        tasks.spawn(history::follow_timeline(client.clone(), move |new| {
+            events.publish(TableUpdate::Events(new))
+        }));
         Self { publisher, _tasks: tasks, _connection: connection }
     }
 

@@ -102,8 +102,8 @@ pub async fn open_log_stream(call: &ApiCall, client: &Client, session: Session) 
     };
     require_access(&session, &units, is_cluster_unit).await?;
     let permit = call.dashboard.log_stream_permits.clone().try_acquire_owned();
-    let permit =
-        permit.map_err(|_| ApiError::too_many_requests("too many logs are open; use another member's dashboard"))?;
+    let permit = permit
+        .map_err(|_| ApiError::too_many_requests("too many logs are open; use another member's dashboard"))?;
     let machine = require_present_machine(client, &id).await?;
     let agents = call.dashboard.agent_client(&machine)?;
     let mut parameters = vec![("follow", "true".to_string()), ("lines", lines.to_string())];

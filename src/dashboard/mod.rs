@@ -211,7 +211,8 @@ impl ApiCall {
     }
 
     fn required_param<T: FromStr<Err: Display>>(&self, name: &str) -> Result<T, ApiError> {
-        self.optional_param(name)?.ok_or_else(|| ApiError::bad_request(format!("the parameter {name} is missing")))
+        self.optional_param(name)?
+            .ok_or_else(|| ApiError::bad_request(format!("the parameter {name} is missing")))
     }
 
     fn json_body<T: DeserializeOwned>(&self) -> Result<T, ApiError> {

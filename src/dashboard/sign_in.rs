@@ -75,7 +75,7 @@ pub fn require_session(call: &ApiCall) -> Result<Session, ApiError> {
 
 async fn session_response(call: &ApiCall, account: Option<&Account>) -> ApiResult {
     let certificate_user = match &call.backend {
-        Backend::Node(caller) => caller.with_certificate(),
+        Backend::Node(caller) => caller.sign_in_with_certificate(),
         Backend::Remote(_) => None,
     };
     let rights = match account {
@@ -125,7 +125,7 @@ pub async fn sign_in(call: &ApiCall) -> ApiResult {
             check_password(&call.dashboard, caller, &user, &password).await?
         }
         (SignInRequest::Certificate { certificate }, Backend::Node(caller)) => {
-            let user = caller.with_certificate().filter(|_| certificate);
+            let user = caller.sign_in_with_certificate().filter(|_| certificate);
             let user = user
                 .ok_or_else(|| ApiError::unauthorized("the browser sent no valid certificate of a user"))?;
             Account::Delegated(user, SignInMethod::Certificate)
@@ -134,7 +134,9 @@ pub async fn sign_in(call: &ApiCall) -> ApiResult {
     let (token, user) = (random_token().map_err(ApiError::unavailable)?, account.name().unwrap_or_default());
     end_session(call);
     if !call.dashboard.sessions().add(hash_token(&token), user, account.clone(), Instant::now()) {
-        return Err(ApiError::too_many_requests("this member has too many sessions; use another member's dashboard"));
+        return Err(ApiError::too_many_requests(
+            "this member has too many sessions; use another member's dashboard",
+        ));
     }
     if let Backend::Node(caller) = &call.backend {
         tracing::info!(user, peer = %caller.address(), method = ?account.method(), "user signed in to the dashboard");
@@ -155,7 +157,7 @@ async fn check_password(
             delay.as_secs() + 1
         )));
     }
-    if let Some(user) = caller.with_password(name, password).await {
+    if let Some(user) = caller.sign_in_with_password(name, password).await {
         return Ok(Account::Delegated(user, SignInMethod::Password));
     }
     failures.record(peer.ip(), Instant::now());

@@ -67,8 +67,9 @@ async fn require_access(session: &Session) -> Result<(), ApiError> {
 pub async fn open_cluster_stream(call: &ApiCall, session: Session) -> ApiResult {
     require_access(&session).await?;
     let permit = call.dashboard.event_stream_permits.clone().try_acquire_owned();
-    let permit =
-        permit.map_err(|_| ApiError::too_many_requests("too many pages are open; use another member's dashboard"))?;
+    let permit = permit.map_err(|_| {
+        ApiError::too_many_requests("too many pages are open; use another member's dashboard")
+    })?;
     let mut shared = call.dashboard.live.lock().await;
     let live = match shared.upgrade() {
         Some(live) => live,

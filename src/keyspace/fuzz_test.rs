@@ -115,7 +115,8 @@ fn check_listing(keyspace: &Keyspace) {
 /// Fuzzes the backup reader. If `input` starts with `muster`, it is used as a complete backup file. Otherwise it is
 /// split into metadata and records, which are wrapped in a backup file with valid checksums.
 pub fn backup(input: &[u8]) {
-    let file = if input.starts_with(b"muster") { input.to_vec() } else { build_backup(split_into_chunks(input)) };
+    let file =
+        if input.starts_with(b"muster") { input.to_vec() } else { build_backup(split_into_chunks(input)) };
     let read = read(&file, file.len().max(1));
     assert_eq!(self::read(&file, 5).ok(), read.as_ref().ok().cloned(), "the result depends on the read size");
     let Ok((summary, chunks)) = read else { return };

@@ -150,7 +150,7 @@ impl Keyspace {
 
     /// Returns the version to which the cluster can be upgraded: the highest one that all members support. Returns
     /// `None` if the cluster already has that version, or if a member has not reported its version yet.
-    pub fn next_version(&self) -> Option<Version> {
+    pub fn upgrade_target_version(&self) -> Option<Version> {
         let members = self.member_list.members().keys();
         let supported = members.map(|id| self.members.get(*id).map(|attributes| attributes.version));
         let lowest = supported.min().flatten()?;
@@ -340,7 +340,7 @@ impl Keyspace {
     /// Raises the cluster version to `version` if all members support it. The check is repeated here because a member
     /// may have been downgraded after the command was proposed.
     fn raise_version(&mut self, version: Version) {
-        if self.next_version().is_some_and(|next| version <= next) {
+        if self.upgrade_target_version().is_some_and(|next| version <= next) {
             self.version = self.version.max(version);
         }
     }

@@ -143,7 +143,9 @@ impl ResourceOptions {
 
     /// Parses the options from all entries of a unit file. The last assignment wins, and an empty one resets the option.
     pub fn parse(entries: &[UnitFileEntry]) -> Result<Self, UnitFileError> {
-        let given = |resource: Resource| parse_last_option_value(entries, resource.option(), |text| resource.parse(text));
+        let given = |resource: Resource| {
+            parse_last_option_value(entries, resource.option(), |text| resource.parse(text))
+        };
         let (cpu, memory) = (given(Resource::Cpu)?, given(Resource::Memory)?);
         let priority = parse_last_option_value(entries, "Priority", |text| {
             text.parse().map_err(|_| "expected an integer, such as 100 or -10")
@@ -165,7 +167,7 @@ impl ResourceOptions {
     }
 
     /// Returns whether the unit may be placed only on machines with enough free CPU and memory for its claim.
-    pub fn requires_room(&self) -> bool {
+    pub fn requires_free_resources(&self) -> bool {
         self.enforced && !self.claim.is_zero()
     }
 
@@ -240,7 +242,7 @@ mod tests {
     fn systemd_settings_give_a_claim_that_is_not_enforced() {
         let options = parse("CPUWeight=50\nMemoryMax=2G\nMemoryHigh=1G", "").unwrap();
         assert_eq!(options.claim, ResourceAmounts { cpu_millis: 500, memory_bytes: 1 << 30 });
-        assert!(!options.requires_room() && options.to_unit_file_lines().is_empty());
+        assert!(!options.requires_free_resources() && options.to_unit_file_lines().is_empty());
         for ignored in ["MemoryMax=50%", "MemoryMax=infinity", "MemoryMax=1G\nMemoryMax=", "CPUWeight=idle"] {
             assert!(parse(ignored, "").unwrap().is_none(), "{ignored}");
         }

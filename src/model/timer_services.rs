@@ -18,7 +18,10 @@ pub fn timers_with_services(
 }
 
 /// Returns a loaded or started timer that starts `service`.
-pub fn timer_of<'a>(units: &'a BTreeMap<UnitName, UnitRecord>, service: &UnitName) -> Option<&'a UnitName> {
+pub fn find_timer_for_service<'a>(
+    units: &'a BTreeMap<UnitName, UnitRecord>,
+    service: &UnitName,
+) -> Option<&'a UnitName> {
     timers_with_services(units).find(|(_, started)| *started == service).map(|(timer, _)| timer)
 }
 
@@ -36,7 +39,8 @@ pub fn link_to_timers(units: &mut BTreeMap<UnitName, UnitRecord>) -> BTreeMap<Un
     let stored = names.filter_map(|unit| Some((unit.clone(), units.get(unit)?.clone()))).collect();
     for (timer, service) in pairs {
         let Some(timer_options) = units.get(&timer).map(|record| record.options.clone()) else { continue };
-        let is_linked = has_machine_of_chain(units, &service, &timer) || has_machine_of_chain(units, &timer, &service);
+        let is_linked =
+            has_machine_of_chain(units, &service, &timer) || has_machine_of_chain(units, &timer, &service);
         // Only the scheduler may start a scheduled job.
         let Some(record) = units.get_mut(&service).filter(|record| !record.options.job.is_scheduled()) else {
             continue;

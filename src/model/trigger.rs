@@ -49,11 +49,12 @@ pub fn timer_service(unit: &UnitName, entries: &[UnitFileEntry]) -> Option<UnitN
 
 /// Returns drop-in lines that add `OnActiveSec=` to a timer that has only `OnUnitActiveSec=` or `OnUnitInactiveSec=`.
 /// Without them, the timer would never elapse on a machine where its service has not run since boot.
-pub fn initial_timer_directives(text: &str) -> String {
+pub fn first_elapse_directives(text: &str) -> String {
     const UNIT_RELATIVE_TIMER_KEYS: [&str; 2] = ["OnUnitActiveSec", "OnUnitInactiveSec"];
     const SELF_STARTING_TIMER_KEYS: [&str; 4] = ["OnActiveSec", "OnBootSec", "OnStartupSec", "OnCalendar"];
     let entries = unitfile::parse(text).unwrap_or_default();
-    let is_tick = |key: &str| UNIT_RELATIVE_TIMER_KEYS.contains(&key) || SELF_STARTING_TIMER_KEYS.contains(&key);
+    let is_tick =
+        |key: &str| UNIT_RELATIVE_TIMER_KEYS.contains(&key) || SELF_STARTING_TIMER_KEYS.contains(&key);
     let ticks = entries.iter().rev().filter(|it| &*it.section == "Timer" && is_tick(&it.key));
     let mut lines = String::new();
     // An empty assignment to any of these settings resets them all.
@@ -96,7 +97,7 @@ mod tests {
             ("OnBootSec=1\nOnCalendar=\nOnUnitInactiveSec=2", "[Timer]\nOnActiveSec=2\n"),
             ("OnBootSec=1\nOnUnitActiveSec=2", ""),
         ] {
-            assert_eq!(initial_timer_directives(&format!("[Timer]\n{lines}")), expected);
+            assert_eq!(first_elapse_directives(&format!("[Timer]\n{lines}")), expected);
         }
     }
 

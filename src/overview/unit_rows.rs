@@ -9,7 +9,7 @@ use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::adoption::AdoptedUnit;
 use crate::model::replicas;
-use crate::model::timer_services::timer_of;
+use crate::model::timer_services::find_timer_for_service;
 use crate::model::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState, describe_exit};
 
 /// One row of the list: a unit on one machine, or an unplaced unit.
@@ -194,7 +194,7 @@ fn explain_unit_state(
     }
     if record.desired == DesiredUnitState::Loaded
         && state.active != "failed"
-        && let Some(timer) = timer_of(&view.units, unit)
+        && let Some(timer) = find_timer_for_service(&view.units, unit)
     {
         return format!("triggered by {timer}");
     }

@@ -41,7 +41,8 @@ pub trait JsonMessage: Default {
     /// Parses a message from JSON in the gateway's or etcdctl's style. Field names may also be in camel case.
     fn from_json(value: &Value) -> Result<Self, JsonError> {
         let mut message = Self::default();
-        message.read_fields(&ObjectReader(value.as_object().ok_or_else(|| type_mismatch_error("an object"))?))?;
+        message
+            .read_fields(&ObjectReader(value.as_object().ok_or_else(|| type_mismatch_error("an object"))?))?;
         Ok(message)
     }
 }

@@ -52,9 +52,10 @@ pub fn next_phase(phase: RebootPhase, event: RebootEvent) -> Result<RebootPhase,
         (RebootPhase::Draining | RebootPhase::Leaving, RebootEvent::Postponed) => {
             Ok(RebootPhase::WaitingForLock)
         }
-        (RebootPhase::WaitingForLock | RebootPhase::Draining | RebootPhase::Leaving, RebootEvent::WindowClosed) => {
-            Ok(RebootPhase::WaitingForWindow)
-        }
+        (
+            RebootPhase::WaitingForLock | RebootPhase::Draining | RebootPhase::Leaving,
+            RebootEvent::WindowClosed,
+        ) => Ok(RebootPhase::WaitingForWindow),
         // A withdrawn reboot goes through `Releasing`, because it may have just acquired the lock.
         (
             RebootPhase::WaitingForWindow
@@ -97,7 +98,12 @@ mod tests {
         let first =
             [RebootEvent::Requested, RebootEvent::WindowOpened, RebootEvent::Granted, RebootEvent::Drained];
         assert_eq!(walk(RebootPhase::Idle, &first), Ok(RebootPhase::Leaving));
-        let second = [RebootEvent::Booted, RebootEvent::PostHooksSucceeded, RebootEvent::Healthy, RebootEvent::Released];
+        let second = [
+            RebootEvent::Booted,
+            RebootEvent::PostHooksSucceeded,
+            RebootEvent::Healthy,
+            RebootEvent::Released,
+        ];
         assert_eq!(walk(RebootPhase::Leaving, &second), Ok(RebootPhase::Idle));
     }
 

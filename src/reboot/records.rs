@@ -155,7 +155,8 @@ impl RebootRecords {
     }
 
     pub async fn put_request(&self, id: &MachineId, request: &RebootRequest) -> Result<u64, RebootError> {
-        let response = self.put_json(&self.group.request_key(id), request, "write the reboot request").await?;
+        let response =
+            self.put_json(&self.group.request_key(id), request, "write the reboot request").await?;
         Ok(response.node.modified_index)
     }
 
@@ -231,7 +232,7 @@ impl RebootRecords {
     }
 
     /// Returns the reboot group that machine `id` belongs to, if that differs from this group.
-    pub async fn machine_group_if_different(
+    pub async fn find_other_group_of_machine(
         &self,
         id: &MachineId,
     ) -> Result<Option<RebootGroup>, RebootError> {
@@ -280,7 +281,8 @@ impl RebootRecords {
     }
 
     pub async fn group_pause(&self) -> Result<Option<RebootPause>, RebootError> {
-        let (response, _) = self.read_key(&self.group.pause_key(), "check whether reboots are paused").await?;
+        let (response, _) =
+            self.read_key(&self.group.pause_key(), "check whether reboots are paused").await?;
         response.map(|response| Ok(parse_record(&response.node)?.0)).transpose()
     }
 

@@ -14,7 +14,7 @@ use crate::model::RecordTime;
 use crate::model::budget::{
     BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_budget_key, record_key,
 };
-use crate::model::timer_services::timer_of;
+use crate::model::timer_services::find_timer_for_service;
 use crate::model::tree::DirectoryTree;
 use crate::model::unit::DesiredUnitState;
 use crate::model::update::is_extra_replica;
@@ -115,7 +115,7 @@ pub(super) fn moved_units_needing_heartbeat(cluster: &ClusterState) -> Vec<(Unit
 /// Returns whether `unit` is a loaded service that a running timer starts. Such a service is available between its runs.
 pub(super) fn has_running_timer(cluster: &ClusterState, unit: &UnitName) -> bool {
     cluster.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Loaded)
-        && timer_of(&cluster.units, unit).is_some_and(|timer| is_unit_running(cluster, timer))
+        && find_timer_for_service(&cluster.units, unit).is_some_and(|timer| is_unit_running(cluster, timer))
 }
 
 /// Returns the machines that match a disruption budget but are not in its `known_machines` yet.

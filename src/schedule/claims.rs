@@ -132,7 +132,8 @@ impl<'a> ResourceStartGate<'a> {
     /// preempted units on the machine have stopped.
     pub fn must_wait(&self, id: &MachineId, unit: &UnitName, wanted: &AssignmentRecord) -> bool {
         let cluster = self.cluster;
-        let record = cluster.units.get(unit).filter(|record| record.options.resources.requires_room());
+        let record =
+            cluster.units.get(unit).filter(|record| record.options.resources.requires_free_resources());
         let Some(record) = record.filter(|record| !record.options.global) else { return false };
         let Some(placement) = cluster.placements.get(unit) else { return false };
         // For a scheduled job, delay even the loading, because a loaded job may start a run at any time.

@@ -111,7 +111,7 @@ impl IncrementalPlanner {
     fn with_claims(mut self, cluster: &ClusterState) -> Option<Self> {
         for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| !record.options.global) {
             let resources = &record.options.resources;
-            if resources.requires_room() && !self.placed.contains_key(unit) {
+            if resources.requires_free_resources() && !self.placed.contains_key(unit) {
                 if resources.preempt {
                     return None;
                 }

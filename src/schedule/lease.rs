@@ -161,7 +161,11 @@ impl LeaseClient {
     }
 
     /// Renews the lease until it is lost.
-    async fn renew_until_lost(&mut self, lease_sender: &watch::Sender<Option<HeldLease>>, acquired: HeldLease) {
+    async fn renew_until_lost(
+        &mut self,
+        lease_sender: &watch::Sender<Option<HeldLease>>,
+        acquired: HeldLease,
+    ) {
         let mut until = acquired.expires_at;
         // Count the interval from when the last renewal was sent, so that latency is not added to it.
         let lead_time = self.ttl - self.ttl / 3;

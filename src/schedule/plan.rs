@@ -194,7 +194,9 @@ impl<'a> Planner<'a> {
                     self.best_machine(unit, self.eligible_machines(unit), &self.failed_machines(unit))
                 else {
                     if let Some((machine, victims)) = preemptor.choose_preemption_for(self, unit) {
-                        actions.extend(victims.into_iter().map(|victim| self.preempt_action(victim, machine, unit)));
+                        actions.extend(
+                            victims.into_iter().map(|victim| self.preempt_action(victim, machine, unit)),
+                        );
                         return false;
                     }
                     // Try the unit again in the next pass only if it has `MachineOf=`. Placing other units cannot

@@ -22,8 +22,12 @@ impl Store {
         let Some((journal, start_index)) = self.pending.journal.as_ref().zip(request.start_index) else {
             return Err(refusal);
         };
-        let replay =
-            journal.replay_watch(&request.path, request.recursive, start_index, max_replay_events(request.mode));
+        let replay = journal.replay_watch(
+            &request.path,
+            request.recursive,
+            start_index,
+            max_replay_events(request.mode),
+        );
         let replay = replay.await.ok_or(refusal)?;
         let request = WatchRequest { start_index: Some(replay.next_index), ..request };
         let (state, hub) = (self.node.state(), &self.pending.hub);

@@ -59,7 +59,9 @@ impl CompactionSchedule {
         while self.samples.get(1).filter(is_old).is_some() {
             self.samples.pop_front();
         }
-        let is_due = self.last_compaction.is_none_or(|last| now - last >= period.min(MAX_PERIODIC_COMPACTION_INTERVAL));
+        let is_due = self
+            .last_compaction
+            .is_none_or(|last| now - last >= period.min(MAX_PERIODIC_COMPACTION_INTERVAL));
         self.samples.front().filter(is_old).map(|(_, revision)| *revision).filter(|_| is_due)
     }
 }
@@ -69,10 +71,13 @@ pub async fn run_compaction_loop(store: Arc<Store>, mode: AutoCompaction, stop: 
     let (mut schedule, started_at) = (CompactionSchedule::new(mode), Instant::now());
     let run = async {
         loop {
-            let (now, (revision, compact_revision)) = (started_at.elapsed(), current_and_compact_revision(&store));
+            let (now, (revision, compact_revision)) =
+                (started_at.elapsed(), current_and_compact_revision(&store));
             // Skip revision 1. Compacting it would remove nothing, yet would add a v3 command to the Raft log of a
             // cluster that does not use v3.
-            let target = schedule.sample_and_get_due_revision(now, revision).filter(|target| *target > compact_revision.max(1));
+            let target = schedule
+                .sample_and_get_due_revision(now, revision)
+                .filter(|target| *target > compact_revision.max(1));
             if let Some(target) = target
                 && store.node().is_leader()
                 && compact(&store, target).await

@@ -71,7 +71,11 @@ pub async fn run(bus: &Bus, command: &TransientCommand) -> Result<TransientOutco
     running.await.unwrap_or(Err(BusError::ConnectionLost { what }))
 }
 
-async fn run_and_release_unit(bus: Bus, command: TransientCommand, what: String) -> Result<TransientOutcome, BusError> {
+async fn run_and_release_unit(
+    bus: Bus,
+    command: TransientCommand,
+    what: String,
+) -> Result<TransientOutcome, BusError> {
     static NEXT_UNIT_NUMBER: AtomicU64 = AtomicU64::new(0);
     let count = NEXT_UNIT_NUMBER.fetch_add(1, Ordering::Relaxed);
     let unit = format!("muster-run-{}-{}-{count}.service", command.purpose, std::process::id());

@@ -162,7 +162,8 @@ impl<'a> EventHistory<'a> {
     fn current_state_report(&self, placement: Option<usize>) -> Option<usize> {
         if let Some(machine) = placement.and_then(|at| self.events[at].machine.as_deref()) {
             // Ignore a stop or loss that precedes the current placement on this machine.
-            let is_current = |at: &usize| Some(*at) > placement || !self.has_kind(*at, &[UnitStopped, UnitLost]);
+            let is_current =
+                |at: &usize| Some(*at) > placement || !self.has_kind(*at, &[UnitStopped, UnitLost]);
             return self
                 .last_of_unit_on(self.events.len(), Some(machine), &UNIT_STATE_EVENTS)
                 .filter(is_current);
@@ -190,7 +191,9 @@ impl<'a> EventHistory<'a> {
                 return own_cause(stop, State::Stopped, "is stopped");
             }
             // A later start ends the pending state, because a global unit starts without a new placement event.
-            if !report.is_some_and(|report| report > at && self.has_kind(report, &[UnitStarted, UnitFinished])) {
+            if !report
+                .is_some_and(|report| report > at && self.has_kind(report, &[UnitStarted, UnitFinished]))
+            {
                 return own_cause(at, State::Pending, "is pending");
             }
         }
@@ -241,7 +244,8 @@ impl<'a> EventHistory<'a> {
         let presence = last(&[MachineUp, MachineLost, AgentStopped]);
         let reboot = last(&REBOOT_EVENTS);
         let ongoing_reboot = reboot.filter(|at| !self.has_kind(*at, &[RebootDone, RebootCancelled]));
-        let restriction = last(&CORDON_AND_DRAIN_EVENTS).filter(|at| !self.has_kind(*at, &[MachineUncordoned]));
+        let restriction =
+            last(&CORDON_AND_DRAIN_EVENTS).filter(|at| !self.has_kind(*at, &[MachineUncordoned]));
         let kind = |at: Option<usize>| at.map(|at| self.events[at].kind);
         let has_shut_down = last(&[RebootStarted]) > last(&[RebootDone, RebootCancelled]);
         let (at, state, what) = match (kind(presence), kind(ongoing_reboot), kind(restriction)) {
@@ -314,8 +318,8 @@ impl<'a> EventHistory<'a> {
         let broke = broke.filter(|_| !self.has_kind(at, &[UnitFailed]));
         let cause = placed.max(requested).max(booted).max(broke)?;
         // If the unit has already started once since the cause, that cause does not explain this restart.
-        let is_answered =
-            self.has_kind(at, &[UnitStarted]) && self.last_of_unit_on(at, machine, &[UnitStarted]) > Some(cause);
+        let is_answered = self.has_kind(at, &[UnitStarted])
+            && self.last_of_unit_on(at, machine, &[UnitStarted]) > Some(cause);
         (!is_answered).then_some(cause)
     }
 

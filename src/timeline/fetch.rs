@@ -84,7 +84,9 @@ pub async fn fetch(client: &Client, query: &TimelineQuery) -> Result<Timeline, J
         found += query.events_of(&mut Interpreter::default(), &page.entries).len();
         entries.append(&mut page.entries);
         match page.next {
-            Some(next) if found <= limit && entries.len() < MAX_JOURNAL_ENTRIES => request.continue_from(next),
+            Some(next) if found <= limit && entries.len() < MAX_JOURNAL_ENTRIES => {
+                request.continue_from(next)
+            }
             next => break next.is_some(),
         }
         page = client.read_journal(&request).await?;
@@ -202,11 +204,14 @@ async fn read_hostname(client: &Client, id: &str) -> Result<Option<String>, Jour
 }
 
 /// Explains the present state of a unit or machine.
-pub async fn why(client: &Client, subject: &Subject) -> Result<Explanation, JournalError> {
+pub async fn fetch_explanation(client: &Client, subject: &Subject) -> Result<Explanation, JournalError> {
     let read = |topics: Vec<String>| async move {
         let selector = JournalSelector::Topics(topics);
-        let query =
-            JournalQuery { newest_first: true, limit: MAX_EXPLANATION_ENTRIES, ..JournalQuery::new(selector) };
+        let query = JournalQuery {
+            newest_first: true,
+            limit: MAX_EXPLANATION_ENTRIES,
+            ..JournalQuery::new(selector)
+        };
         client.read_journal_pages(&query).await
     };
     let mut topics = match subject {
@@ -289,7 +294,8 @@ fn add_records_missing_from_journal(
     topics: &[String],
     journal_since: Option<Timestamp>,
 ) {
-    let recorded: BTreeSet<&str> = entries.iter().filter_map(key_change_of).map(|it| it.key.as_str()).collect();
+    let recorded: BTreeSet<&str> =
+        entries.iter().filter_map(key_change_of).map(|it| it.key.as_str()).collect();
     let is_missing = |change: &JournalKeyChange| {
         !recorded.contains(change.key.as_str())
             && topics_of_key(&change.key, [b"", b""]).iter().any(|topic| topics.contains(topic))

@@ -19,5 +19,5 @@ pub use event::{
     Cause, EventKind, Explanation, MAX_EVENTS, Severity, State, Subject, Timeline, TimelineEvent,
     TimelineQuery,
 };
-pub use fetch::{TimelineFeed, fetch, why};
+pub use fetch::{TimelineFeed, fetch, fetch_explanation};
 pub use past_value::{PastValue, PointInTime, read_past_value};

@@ -71,7 +71,8 @@ pub async fn read_past_value(
         }
         _ => point,
     };
-    value_from_adjacent_entries(key, point, earlier.entries.first(), &later, present).map_err(JournalError::NoJournal)
+    value_from_adjacent_entries(key, point, earlier.entries.first(), &later, present)
+        .map_err(JournalError::NoJournal)
 }
 
 /// Returns the store index of the first change of any key since `time`; `None` if a journal gap comes first or access
@@ -139,11 +140,13 @@ fn value_from_adjacent_entries(
     }
     match next {
         None => Ok(present),
-        Some(JournalChange::Key(change)) if key_depth(&change.key) > key_depth(key) => match change.prev_index {
-            Some(_) => Ok(PastValue::Directory),
-            None if earlier.is_none() && begins_after == 0 => Ok(PastValue::Missing),
-            None => Err("the journal cannot tell whether this directory existed then".into()),
-        },
+        Some(JournalChange::Key(change)) if key_depth(&change.key) > key_depth(key) => {
+            match change.prev_index {
+                Some(_) => Ok(PastValue::Directory),
+                None if earlier.is_none() && begins_after == 0 => Ok(PastValue::Missing),
+                None => Err("the journal cannot tell whether this directory existed then".into()),
+            }
+        }
         Some(JournalChange::Key(change)) if key_depth(&change.key) < key_depth(key) => {
             Err("the key was written before the journal began, and removed with its directory".into())
         }

@@ -56,8 +56,9 @@ impl UnitDriver {
             let prepare = async {
                 let text = unit_text::fetch_unit_file(&client, &unit, &hash).await;
                 let text = text.map_err(FetchOutcome::ReadFailed)?;
-                let service =
-                    containers::convert_quadlet(&unit, &text).await.map_err(FetchOutcome::ConversionFailed)?;
+                let service = containers::convert_quadlet(&unit, &text)
+                    .await
+                    .map_err(FetchOutcome::ConversionFailed)?;
                 if let Some(service) = service.as_ref().filter(|_| is_update) {
                     let pulled = containers::pull_images(&systemd, &files, &unit, service, &cancel).await;
                     pulled.map_err(FetchOutcome::PullFailed)?;

@@ -40,7 +40,7 @@ use super::presence::UnitStates;
 use super::report;
 pub(super) use adopted::AdoptionObserver;
 use key_sync::{DesiredHeartbeat, HeartbeatKeys};
-use run_history::{RunHistory, InvocationKey};
+use run_history::{InvocationKey, RunHistory};
 
 /// Maximum time between two updates of the unit heartbeats. This limits the delay if a change notification is missed.
 const MAX_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
@@ -162,17 +162,14 @@ impl UnitHeartbeatSender {
 
     /// Reports the units that have been unhealthy for so long that their heartbeat counts as lost. Returns the time
     /// until the next check.
-    fn report_lost_heartbeats(
-        &mut self,
-        states: &UnitStates,
-        heartbeats: &mut UnitHeartbeats,
-    ) -> Duration {
+    fn report_lost_heartbeats(&mut self, states: &UnitStates, heartbeats: &mut UnitHeartbeats) -> Duration {
         let timeout = |(unit, state): (&UnitName, &UnitState)| {
             let heartbeat = heartbeats.get(unit)?.1.as_ref().filter(|one| !one.on_lost.is_nothing())?;
             let timeout = heartbeat.loss_timeout(state, self.presence_ttl)?;
             Some(((unit.clone(), current_invocation(state)), timeout))
         };
-        let timeout: BTreeMap<(UnitName, InvocationKey), Duration> = states.iter().filter_map(timeout).collect();
+        let timeout: BTreeMap<(UnitName, InvocationKey), Duration> =
+            states.iter().filter_map(timeout).collect();
         let unhealthy = self.unhealthy.update(timeout.keys().cloned().collect(), self.epoch.elapsed());
         let (mut losses, mut next) = (LostHeartbeats::new(), MAX_UPDATE_INTERVAL);
         for (unit_run, time) in unhealthy {

@@ -61,7 +61,8 @@ impl SimulatedMachines {
         {
             self.last_power_change = Instant::now();
             if self.is_outage_active {
-                self.power_off_tokens[self.outage_machine_index] = self.boot_machine(self.outage_machine_index);
+                self.power_off_tokens[self.outage_machine_index] =
+                    self.boot_machine(self.outage_machine_index);
                 self.outage_machine_index = (self.outage_machine_index + 1) % MACHINE_COUNT;
             } else {
                 self.power_off_tokens[self.outage_machine_index].cancel();

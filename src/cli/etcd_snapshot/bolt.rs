@@ -60,7 +60,10 @@ fn read_meta_page(file: &File, offset: u64) -> io::Result<MetaPage> {
     let checksum = page[PAGE_HEADER_BYTES..META_CHECKSUM_OFFSET].iter().fold(0xcbf2_9ce4_8422_2325, fnv);
     let page_bytes = read_le_uint(&page, 24, 4)?;
     let is_known = (read_le_uint(&page, 16, 4)?, read_le_uint(&page, 20, 4)?) == (MAGIC, FILE_VERSION);
-    if !is_known || checksum != read_le_uint(&page, META_CHECKSUM_OFFSET, 8)? || page_bytes < page.len() as u64 {
+    if !is_known
+        || checksum != read_le_uint(&page, META_CHECKSUM_OFFSET, 8)?
+        || page_bytes < page.len() as u64
+    {
         return Err(corruption_error("a meta page is invalid"));
     }
     let (root_page, pages, transaction) =

@@ -86,12 +86,19 @@ fn verify_checksum_if_present(mut file: &File) -> io::Result<bool> {
     }
     let mut expected = [0; SHA256_BYTES as usize];
     file.read_exact(&mut expected)?;
-    if hash.finalize()[..] == expected { Ok(true) } else { Err(corruption_error("its SHA-256 does not match")) }
+    if hash.finalize()[..] == expected {
+        Ok(true)
+    } else {
+        Err(corruption_error("its SHA-256 does not match"))
+    }
 }
 
 /// Parses the first 8 bytes of an etcd revision key, which hold the main revision in big-endian order.
 fn parse_main_revision(key: &[u8]) -> io::Result<i64> {
-    key.first_chunk().copied().map(i64::from_be_bytes).ok_or_else(|| corruption_error("a revision is too short"))
+    key.first_chunk()
+        .copied()
+        .map(i64::from_be_bytes)
+        .ok_or_else(|| corruption_error("a revision is too short"))
 }
 
 /// Updates the CRC-32C (Castagnoli) value `crc` with `bytes`.

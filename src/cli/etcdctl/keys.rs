@@ -98,7 +98,9 @@ fn read_options_from_flags(args: &EtcdctlArgs) -> GetOptions {
 /// etcdctl, which converts the TTL to 64-bit nanoseconds.
 fn ttl_flag(args: &EtcdctlArgs) -> Option<u64> {
     const NANOS_PER_SECOND: i64 = 1_000_000_000;
-    u64::try_from(args.int_flag("ttl").wrapping_mul(NANOS_PER_SECOND) / NANOS_PER_SECOND).ok().filter(|ttl| *ttl > 0)
+    u64::try_from(args.int_flag("ttl").wrapping_mul(NANOS_PER_SECOND) / NANOS_PER_SECOND)
+        .ok()
+        .filter(|ttl| *ttl > 0)
 }
 
 /// Returns an index flag's value, or `None` for 0. Negative values wrap around, as in etcdctl.

@@ -141,8 +141,7 @@ async fn set_desired_state(
 ) -> Result<Vec<UnitName>, Failure> {
     let mut pending = Vec::new();
     for (index, name) in units.iter().enumerate() {
-        let Some(unit) = fleet.fetch_unit(name).await.map_err(append_remaining_units(units, index))?
-        else {
+        let Some(unit) = fleet.fetch_unit(name).await.map_err(append_remaining_units(units, index))? else {
             return Err(Failure::new(format!("unit {name} no longer exists")));
         };
         // `load` must not stop a launched unit.

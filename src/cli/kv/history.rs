@@ -50,7 +50,8 @@ impl KeyHistoryArgs {
         let (since, limit) = (since.transpose().map_err(Failure::usage)?, self.lines as usize);
         let query = JournalQuery::for_key(&self.key, self.recursive);
         let query = JournalQuery { since, newest_first: true, limit: limit + 1, ..query };
-        let mut page = client.read_journal_pages(&query).await.map_err(|error| report_journal_error(output, error))?;
+        let mut page =
+            client.read_journal_pages(&query).await.map_err(|error| report_journal_error(output, error))?;
         if page.entries.len() > limit {
             errln!("muster: showing the last {limit} changes; use --lines for more");
             page.entries.truncate(limit);
@@ -108,7 +109,12 @@ pub(super) async fn print_past_value(
     let index = if let PointInTime::Index(index) = point { index } else { 0 };
     match read_past_value(client, &key, point).await.map_err(|error| report_journal_error(output, error))? {
         PastValue::Missing => {
-            let error = EtcdError { code: KEY_NOT_FOUND_ERROR_CODE, message: "Key not found".into(), cause: key, index };
+            let error = EtcdError {
+                code: KEY_NOT_FOUND_ERROR_CODE,
+                message: "Key not found".into(),
+                cause: key,
+                index,
+            };
             Err(output.report_store_error(ClientError::Api(error)))
         }
         PastValue::Directory => {

@@ -22,7 +22,11 @@ macro_rules! call_and_print {
     }};
 }
 
-pub(super) async fn run_auth_command(command: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn run_auth_command(
+    command: &str,
+    args: &Arguments,
+    context: &V3Context,
+) -> Result<(), Failure> {
     args.require_operands(0..=0, &format!("auth {command} command does not accept any arguments"))?;
     if command == "disable" {
         return context.print_confirmation(
@@ -46,7 +50,11 @@ pub(super) async fn run_auth_command(command: &str, args: &Arguments, context: &
     context.print_confirmation(&response, "Authentication Enabled")
 }
 
-pub(super) async fn run_user_command(command: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn run_user_command(
+    command: &str,
+    args: &Arguments,
+    context: &V3Context,
+) -> Result<(), Failure> {
     let (count, message) = match command {
         "list" => (0, "list command requires no arguments".into()),
         "grant-role" => (2, "grant command requires user name and role name as its argument".into()),
@@ -134,7 +142,11 @@ async fn print_user(name: String, with_permissions: bool, context: &V3Context) -
     Ok(())
 }
 
-pub(super) async fn run_role_command(command: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn run_role_command(
+    command: &str,
+    args: &Arguments,
+    context: &V3Context,
+) -> Result<(), Failure> {
     let (count, message) = match command {
         "list" => (0..=0, "list command requires no arguments".into()),
         "grant-permission" => (
@@ -162,10 +174,11 @@ pub(super) async fn run_role_command(command: &str, args: &Arguments, context: &
             })
         }
         "grant-permission" => {
-            let kind =
-                (0..).zip(PermissionType::NAMES).find(|(_, known)| known.eq_ignore_ascii_case(&args.operand_text(1)));
-            let (perm_type, _) =
-                kind.ok_or_else(|| bad_arguments(format!("invalid permission type: {}", args.operand_text(1))))?;
+            let kind = (0..)
+                .zip(PermissionType::NAMES)
+                .find(|(_, known)| known.eq_ignore_ascii_case(&args.operand_text(1)));
+            let (perm_type, _) = kind
+                .ok_or_else(|| bad_arguments(format!("invalid permission type: {}", args.operand_text(1))))?;
             let (key, range_end) = permission_range(args, 2)?;
             let perm = Some(Permission { perm_type, key, range_end });
             call_and_print!(
@@ -230,7 +243,9 @@ fn describe_range(permission: &Permission) -> String {
     match &permission.range_end[..] {
         b"" => key,
         b"\0" => format!("[{key}, <open ended>"),
-        end if prefix_range_end(&permission.key) == end => format!("[{key}, {}) (prefix {key})", lossy_text(end)),
+        end if prefix_range_end(&permission.key) == end => {
+            format!("[{key}, {}) (prefix {key})", lossy_text(end))
+        }
         end => format!("[{key}, {})", lossy_text(end)),
     }
 }

@@ -44,7 +44,9 @@ impl Arguments {
                 let value = match attached {
                     Some(value) => value.into(),
                     None if flag.kind == FlagType::Boolean => "true".into(),
-                    None => lossy_text(words.next().ok_or_else(|| format!("flag needs an argument: {text}"))?),
+                    None => {
+                        lossy_text(words.next().ok_or_else(|| format!("flag needs an argument: {text}"))?)
+                    }
                 };
                 parsed.set(flag, &value)?;
             }

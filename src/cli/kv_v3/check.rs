@@ -56,7 +56,8 @@ fn workload_parameters(args: &Arguments) -> Result<(usize, u32, u32), Failure> {
 pub(super) async fn check_performance(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let (clients, rate, _) = workload_parameters(args)?;
     let interval = Duration::from_secs(1) / rate;
-    let load = Workload { clients, writes: rate * PERF_TEST_SECONDS, interval, key_bytes: 256, value_bytes: 1024 };
+    let load =
+        Workload { clients, writes: rate * PERF_TEST_SECONDS, interval, key_bytes: 256, value_bytes: 1024 };
     require_unused_prefix(args, context).await?;
     let measured = write_keys(args.text("prefix"), &load, context).await;
     clean_up_after_test(args, context).await?;
@@ -150,7 +151,11 @@ async fn require_unused_prefix(args: &Arguments, context: &V3Context) -> Result<
     }
 }
 
-async fn write_keys(prefix: &str, load: &Workload, context: &V3Context) -> Result<WriteMeasurements, Failure> {
+async fn write_keys(
+    prefix: &str,
+    load: &Workload,
+    context: &V3Context,
+) -> Result<WriteMeasurements, Failure> {
     let (start, value) = (Instant::now(), &Bytes::from(vec![0; load.value_bytes]));
     let write = |number: u32| async move {
         sleep_until(start + load.interval * number).await;
@@ -180,7 +185,8 @@ async fn write_keys(prefix: &str, load: &Workload, context: &V3Context) -> Resul
 }
 
 async fn clean_up_after_test(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    let (client, failure) = (context.client.with_timeout(CLEANUP_TIMEOUT), |error| context.to_failure(&error));
+    let (client, failure) =
+        (context.client.with_timeout(CLEANUP_TIMEOUT), |error| context.to_failure(&error));
     let report = |text: String| -> Result<(), Failure> {
         if !context.needs_json() {
             outln!("{text}");

@@ -100,7 +100,8 @@ pub(super) const CONNECTION_FLAGS: &[Flag] = &[
     text("discovery-srv", "DOMAIN", "Find the endpoints in this domain's SRV records").short('d'),
     text("discovery-srv-name", "NAME", "Suffix of the SRV service name"),
     switch("insecure-discovery", "Accept SRV records of endpoints without TLS").with_default("true"),
-    switch("insecure-transport", "Use no TLS unless a certificate or an https URL is given").with_default("true"),
+    switch("insecure-transport", "Use no TLS unless a certificate or an https URL is given")
+        .with_default("true"),
     switch("insecure-skip-tls-verify", "Accept any server certificate"),
     switch("debug", "Print the endpoints in use"),
 ];
@@ -146,7 +147,8 @@ const RESTORE_FLAGS: &[Flag] = &[
     text("data-dir", "DIR", "Data directory to create [default: NAME.etcd]"),
     text("name", "NAME", "Name of the member").with_default("default"),
     text("initial-cluster", "NAME=URL,...", "Members of the new cluster [default: this member]"),
-    text("initial-advertise-peer-urls", "URLS", "Peer URLs of the member").with_default("http://localhost:2380"),
+    text("initial-advertise-peer-urls", "URLS", "Peer URLs of the member")
+        .with_default("http://localhost:2380"),
     text("initial-cluster-token", "TOKEN", "Token that distinguishes clusters").with_default("etcd-cluster"),
     switch("skip-hash-check", "Accept a database that was copied from etcd's data directory"),
     text("wal-dir", "DIR", "Not supported: the log is in the data directory"),
@@ -164,7 +166,8 @@ const MIRROR_FLAGS: &[Flag] = &[
     text("dest-cert", "FILE", "Client certificate for the destination"),
     text("dest-key", "FILE", "Private key of --dest-cert"),
     text("dest-user", "NAME[:PASSWORD]", "User at the destination; prompts if there is no password"),
-    switch("dest-insecure-transport", "Use no TLS unless a certificate or an https URL is given").with_default("true"),
+    switch("dest-insecure-transport", "Use no TLS unless a certificate or an https URL is given")
+        .with_default("true"),
 ];
 const COPY_FLAGS: &[Flag] = &[
     text("from", "URLS", "Client URLs of the source store"),

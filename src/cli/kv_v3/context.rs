@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use url::Url;
 
 use super::arguments::Arguments;
-use super::output::{CONNECTION_ERROR_STATUS, OutputFormat, Printer, bad_arguments, json, json_string, print_json};
+use super::output::{
+    CONNECTION_ERROR_STATUS, OutputFormat, Printer, bad_arguments, json, json_string, print_json,
+};
 use crate::cli::Failure;
 use crate::cli::terminal::password;
 use crate::cli::terminal::say::MessageStyle;
@@ -32,8 +34,10 @@ impl V3Context {
     }
 
     pub fn to_failure(&self, error: &V3ClientError) -> Failure {
-        let cannot_log_in = error.is_unavailable() && self.settings.credentials.is_some() && self.is_etcdctl();
-        let status = if error.is(&V3Error::AuthFailed) || cannot_log_in { CONNECTION_ERROR_STATUS } else { 1 };
+        let cannot_log_in =
+            error.is_unavailable() && self.settings.credentials.is_some() && self.is_etcdctl();
+        let status =
+            if error.is(&V3Error::AuthFailed) || cannot_log_in { CONNECTION_ERROR_STATUS } else { 1 };
         Failure::with_code(status, self.error_text(error))
     }
 

@@ -7,7 +7,9 @@ use url::Url;
 use super::arguments::Arguments;
 use super::context::V3Context;
 use super::go_text::{self, quote};
-use super::output::{OutputBuffer, OutputFormat, Printer, json, json_list, json_string, print_json, unsupported};
+use super::output::{
+    OutputBuffer, OutputFormat, Printer, json, json_list, json_string, print_json, unsupported,
+};
 use crate::cli::Failure;
 use crate::proto::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, HashKvRequest,
@@ -138,8 +140,12 @@ fn status_report(printer: Printer, name: String, status: &StatusResponse) -> End
     fields.field("Endpoint", quote(&name));
     let json = format!(r#"{{"Endpoint":{},"Status":{}}}"#, json_string(&name), json(status));
     let id = status.header.as_ref().map_or(0, |header| header.member_id);
-    let mut row =
-        vec![name, format!("{id:x}"), status.version.clone(), go_text::format_size(status.db_size.unsigned_abs())];
+    let mut row = vec![
+        name,
+        format!("{id:x}"),
+        status.version.clone(),
+        go_text::format_size(status.db_size.unsigned_abs()),
+    ];
     row.extend([status.leader == id, status.is_learner].map(|flag| flag.to_string()));
     row.extend(
         [status.raft_term, status.raft_index, status.raft_applied_index].map(|number| number.to_string()),
@@ -186,7 +192,11 @@ pub(super) async fn defragment(args: &Arguments, context: &V3Context) -> Result<
 }
 
 /// Runs `alarm list` or `alarm disarm`.
-pub(super) async fn run_alarm_command(name: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn run_alarm_command(
+    name: &str,
+    args: &Arguments,
+    context: &V3Context,
+) -> Result<(), Failure> {
     args.require_operands(0..=0, &format!("alarm {name} command accepts no arguments"))?;
     let listed = context.client.call_idempotent(AlarmRequest::default()).await;
     let mut response = listed.map_err(|error| context.to_failure(&error))?;

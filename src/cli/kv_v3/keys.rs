@@ -158,7 +158,11 @@ pub(super) async fn compact(args: &Arguments, context: &V3Context) -> Result<(),
 }
 
 pub(super) fn print_range(printer: Printer, response: &RangeResponse) -> Result<(), Failure> {
-    printer.print(response, |lines| lines.write_key_values(&response.kvs), |lines| write_range_fields(lines, response))
+    printer.print(
+        response,
+        |lines| lines.write_key_values(&response.kvs),
+        |lines| write_range_fields(lines, response),
+    )
 }
 
 pub(super) fn write_put_simple(lines: &mut OutputBuffer, response: &PutResponse) {

@@ -10,7 +10,8 @@ use super::arguments::{Arguments, lossy_text};
 use super::context::V3Context;
 use super::go_text::{self, lease_id, quote};
 use super::output::{
-    CONNECTION_ERROR_STATUS, OutputBuffer, OutputFormat, bad_arguments, json, json_list, json_string, print_json,
+    CONNECTION_ERROR_STATUS, OutputBuffer, OutputFormat, bad_arguments, json, json_list, json_string,
+    print_json,
 };
 use crate::cli::Failure;
 use crate::client::v3::NO_TIMEOUT;
@@ -42,8 +43,10 @@ fn write_lease_fields(lines: &mut OutputBuffer, header: &Option<ResponseHeader>,
 pub(super) async fn grant(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let ttl = go_text::parse_int(&args.single_operand("lease grant command needs TTL argument")?, 10)
         .map_err(|error| bad_arguments(format!("bad TTL ({error})")))?;
-    let response =
-        context.call(LeaseGrantRequest { ttl, id: 0 }).await.map_err(|error| lease_action_failure("grant", error))?;
+    let response = context
+        .call(LeaseGrantRequest { ttl, id: 0 })
+        .await
+        .map_err(|error| lease_action_failure("grant", error))?;
     let (id, ttl) = (response.id, response.ttl);
     if context.printer.has_format(OutputFormat::Json) {
         let error = json_string(&response.error);
@@ -62,8 +65,10 @@ fn lease_action_failure(verb: &str, failure: Failure) -> Failure {
 
 pub(super) async fn revoke(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let id = parse_id(args, "lease revoke command needs 1 argument")?;
-    let response =
-        context.call(LeaseRevokeRequest { id }).await.map_err(|error| lease_action_failure("revoke", error))?;
+    let response = context
+        .call(LeaseRevokeRequest { id })
+        .await
+        .map_err(|error| lease_action_failure("revoke", error))?;
     context.printer.print(
         &response,
         |lines| lines.line(format!("lease {} revoked", lease_id(id))),

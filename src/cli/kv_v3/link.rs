@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Command;
 
-use super::arguments::{Arguments, os_string_to_bytes, lossy_text};
+use super::arguments::{Arguments, lossy_text, os_string_to_bytes};
 use super::commands::{self, CONNECTION_FLAGS, FlagType, OUTPUT_FLAGS};
 use super::context::{V3Context, endpoint_name, settings_from_flags};
 use super::dispatch;

@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::Instant;
 
-use super::arguments::{Arguments, lossy_text, bytes_to_os_string};
+use super::arguments::{Arguments, bytes_to_os_string, lossy_text};
 use super::context::{V3Context, header_revision};
 use super::keys::{prefix_range, print_range};
 use super::leases::renew_until_lost;
@@ -38,7 +38,9 @@ pub(super) async fn elect(args: &Arguments, context: &V3Context) -> Result<(), F
     match (args.operands.get(1), args.is_on("listen")) {
         (None, false) => Err(bad_arguments("no proposal argument but -l not set")),
         (Some(_), true) => Err(bad_arguments("proposal given but -l is set")),
-        (Some(proposal), false) => acquire_and_hold_lock(context, &name, proposal.clone(), DEFAULT_TTL_SECONDS, &[]).await,
+        (Some(proposal), false) => {
+            acquire_and_hold_lock(context, &name, proposal.clone(), DEFAULT_TTL_SECONDS, &[]).await
+        }
         (None, true) => {
             let mut signals = ShutdownSignals::listen()?;
             tokio::select! {

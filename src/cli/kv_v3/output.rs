@@ -164,7 +164,11 @@ impl OutputBuffer {
         self.field("RaftTerm", header.raft_term);
     }
 
-    pub fn write_key_value_fields<'a>(&mut self, prefix: &str, pairs: impl IntoIterator<Item = &'a KeyValue>) {
+    pub fn write_key_value_fields<'a>(
+        &mut self,
+        prefix: &str,
+        pairs: impl IntoIterator<Item = &'a KeyValue>,
+    ) {
         for pair in pairs {
             self.field(&format!("{prefix}Key"), quote(&pair.key));
             self.field(&format!("{prefix}CreateRevision"), pair.create_revision);

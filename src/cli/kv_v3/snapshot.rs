@@ -84,7 +84,12 @@ pub(super) fn print_status(args: &Arguments, printer: Printer) -> Result<(), Fai
     };
     match printer.format {
         OutputFormat::Simple | OutputFormat::Table => {
-            let row = vec![format!("{hash:x}"), revision.to_string(), keys.to_string(), go_text::format_size(bytes)];
+            let row = vec![
+                format!("{hash:x}"),
+                revision.to_string(),
+                keys.to_string(),
+                go_text::format_size(bytes),
+            ];
             printer.print_rows(&["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"], &[row])
         }
         OutputFormat::Json => print_json(&format!(

@@ -32,7 +32,11 @@ pub(super) async fn run(args: &Arguments, context: &V3Context) -> Result<(), Fai
     if context.printer.has_format(OutputFormat::Json) {
         return print_json(&to_json(&response));
     }
-    context.printer.print(&response, |lines| write_txn_simple(lines, &response), |lines| write_txn_fields(lines, &response))
+    context.printer.print(
+        &response,
+        |lines| write_txn_simple(lines, &response),
+        |lines| write_txn_fields(lines, &response),
+    )
 }
 
 /// Parses the lines up to the next empty line. Fails if the input ends first, because it may be truncated.
@@ -150,7 +154,9 @@ fn to_json(response: &TxnResponse) -> String {
         succeeded: response.succeeded,
         responses: vec![],
     });
-    let (start, Some(_)) = (&summary[..summary.len() - 1], operation_results(response).next()) else { return summary };
+    let (start, Some(_)) = (&summary[..summary.len() - 1], operation_results(response).next()) else {
+        return summary;
+    };
     let list = json_list(operation_results(response).map(|result| {
         let (name, body) = match result {
             TxnResult::Range(range) => ("Range", json(range)),

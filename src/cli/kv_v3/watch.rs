@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, mpsc};
 
-use super::arguments::{Arguments, os_string_to_bytes, lossy_text, bytes_to_os_string};
+use super::arguments::{Arguments, bytes_to_os_string, lossy_text, os_string_to_bytes};
 use super::commands::find_command;
 use super::context::{V3Context, header_revision};
 use super::go_text::{self, quote};
@@ -129,7 +129,11 @@ async fn run_interactive(context: &V3Context) -> Result<(), Failure> {
 }
 
 /// Prints events until the server cancels the watch.
-async fn print_until_cancelled(subscription: Subscription, progress: &Notify, context: &V3Context) -> Result<(), Failure> {
+async fn print_until_cancelled(
+    subscription: Subscription,
+    progress: &Notify,
+    context: &V3Context,
+) -> Result<(), Failure> {
     let Subscription { mut watch, command } = subscription;
     let mut has_warned = false;
     loop {

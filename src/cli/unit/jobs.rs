@@ -14,7 +14,7 @@ use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::UnitName;
 use crate::model::job::{FinishedRun, JobState, RunOutcome, RunStart};
-use crate::model::timer_services::timer_of;
+use crate::model::timer_services::find_timer_for_service;
 use crate::model::unit::{DesiredUnitState, UnitRecord};
 use crate::overview::job_status::{cause_text, job_state, machine_name, next_run_text, result_text};
 use crate::overview::{ClusterView, LiveClusterView};
@@ -60,7 +60,8 @@ fn require_job<'a>(view: &'a ClusterView, unit: &UnitName) -> Result<&'a UnitRec
     if record.options.job.is_scheduled() {
         return Ok(record);
     }
-    let service = record.options.job.service.as_ref().or(timer_of(&view.units, unit).map(|_| unit));
+    let service =
+        record.options.job.service.as_ref().or(find_timer_for_service(&view.units, unit).map(|_| unit));
     let hint = service.map(|service| {
         format!("; `muster unit start {service}` runs a timer's service, and `muster unit logs {service}` shows its runs")
     });

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{MachineId, UnitName};
-use crate::model::timer_services::timer_of;
+use crate::model::timer_services::find_timer_for_service;
 use crate::model::trigger::parse_missing_target;
 use crate::model::unit::{DesiredUnitState, UnitJobType, UnitState};
 use crate::overview::ClusterView;
@@ -58,7 +58,7 @@ pub(super) fn unit_operation_status(
         }
         AwaitedUnitState::Removed(_)
             if view.units.get(unit).is_some_and(|record| record.desired > DesiredUnitState::Inactive)
-                && timer_of(&view.units, unit).is_some() =>
+                && find_timer_for_service(&view.units, unit).is_some() =>
         {
             Reached("stays loaded while its timer is loaded".into())
         }

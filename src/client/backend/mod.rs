@@ -38,7 +38,8 @@ pub(super) trait Backend: Send + Sync {
     fn write<'a>(&'a self, key: &'a str, options: &'a PutOptions) -> BackendFuture<'a, KeyResponse>;
 
     /// Creates a key with a generated name in `dir`.
-    fn append<'a>(&'a self, dir: &'a str, value: &'a str, ttl: Option<u64>) -> BackendFuture<'a, KeyResponse>;
+    fn append<'a>(&'a self, dir: &'a str, value: &'a str, ttl: Option<u64>)
+    -> BackendFuture<'a, KeyResponse>;
 
     fn remove<'a>(&'a self, key: &'a str, options: &'a DeleteOptions) -> BackendFuture<'a, KeyResponse>;
 

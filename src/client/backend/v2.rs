@@ -4,7 +4,7 @@ use futures_util::future::BoxFuture;
 use reqwest::Method;
 use url::Url;
 
-use super::{Backend, BackendWatch, RemainingTtls, BackendFuture};
+use super::{Backend, BackendFuture, BackendWatch, RemainingTtls};
 use crate::client::options::{DeleteOptions, GetOptions, PutOptions, encode_form};
 use crate::client::request::EndpointRequest;
 use crate::client::response::{KeyResponse, MemberInfo, MembersResponse, WatchEvent};
@@ -12,7 +12,12 @@ use crate::client::watch::LongPollWatch;
 use crate::client::{Client, ClientError};
 
 impl Backend for Client {
-    fn read<'a>(&'a self, key: &'a str, options: &'a GetOptions, _: RemainingTtls) -> BackendFuture<'a, KeyResponse> {
+    fn read<'a>(
+        &'a self,
+        key: &'a str,
+        options: &'a GetOptions,
+        _: RemainingTtls,
+    ) -> BackendFuture<'a, KeyResponse> {
         let request = EndpointRequest::for_key(Method::GET, key, options.query_string(), None);
         Box::pin(self.send_key_request(request, true))
     }
@@ -23,7 +28,12 @@ impl Backend for Client {
         Box::pin(self.send_key_request(request, options.is_idempotent()))
     }
 
-    fn append<'a>(&'a self, dir: &'a str, value: &'a str, ttl: Option<u64>) -> BackendFuture<'a, KeyResponse> {
+    fn append<'a>(
+        &'a self,
+        dir: &'a str,
+        value: &'a str,
+        ttl: Option<u64>,
+    ) -> BackendFuture<'a, KeyResponse> {
         let request =
             EndpointRequest::for_key(Method::POST, dir, String::new(), Some(encode_form(Some(value), ttl)));
         Box::pin(self.send_key_request(request, false))

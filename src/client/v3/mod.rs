@@ -240,7 +240,8 @@ impl V3Client {
             outcome => outcome?,
         };
         let response: AuthenticateResponse = stream.decode_first()?;
-        let mut value = HeaderValue::from_str(&response.token).map_err(|error| stream.malformed_error(&error))?;
+        let mut value =
+            HeaderValue::from_str(&response.token).map_err(|error| stream.malformed_error(&error))?;
         value.set_sensitive(true);
         Ok(AuthTokenState::Issued(value))
     }

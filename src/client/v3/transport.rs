@@ -121,12 +121,16 @@ impl Call {
         let response = request.send().await.map_err(transport_failure)?;
         let has_ended = has_ok_status(response.headers())?;
         if !response.status().is_success() {
-            return Err(CallFailure::protocol_error(format!("not a gRPC response: status {}", response.status())));
+            return Err(CallFailure::protocol_error(format!(
+                "not a gRPC response: status {}",
+                response.status()
+            )));
         }
         let (endpoint, buffer) = (endpoint.clone(), BytesMut::new());
         let mut stream =
             RawStream { endpoint, body: response.into(), buffer, first: None, has_ended, requests };
-        let first = stream.next().await?.ok_or_else(|| CallFailure::protocol_error("the response is empty"))?;
+        let first =
+            stream.next().await?.ok_or_else(|| CallFailure::protocol_error("the response is empty"))?;
         if matches!(self.kind, CallKind::Read | CallKind::Write) && stream.next().await?.is_some() {
             return Err(CallFailure::protocol_error("more than one response"));
         }

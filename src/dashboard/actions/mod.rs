@@ -100,7 +100,9 @@ fn prepare_change(
     match action {
         Action::Start { unit } => Box::pin(units::prepare_state_change(context, unit, UnitCommand::Start)),
         Action::Stop { unit } => Box::pin(units::prepare_state_change(context, unit, UnitCommand::Stop)),
-        Action::Restart { unit } => Box::pin(units::prepare_state_change(context, unit, UnitCommand::Restart)),
+        Action::Restart { unit } => {
+            Box::pin(units::prepare_state_change(context, unit, UnitCommand::Restart))
+        }
         Action::Scale { unit, replicas } => Box::pin(units::prepare_scale(context, unit, replicas)),
         Action::Update { unit, text } => Box::pin(units::prepare_update(context, unit, text)),
         Action::Rollback { unit, revision } => Box::pin(units::prepare_rollback(context, unit, revision)),

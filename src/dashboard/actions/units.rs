@@ -149,7 +149,9 @@ pub async fn prepare_scale(
             registry::set_replica_count(client, &name, count).await?;
             Ok(Vec::new())
         });
-    change.with_placement_preview(context, move |cluster| apply_scale(cluster, &template, count, &surplus)).await
+    change
+        .with_placement_preview(context, move |cluster| apply_scale(cluster, &template, count, &surplus))
+        .await
 }
 
 pub async fn prepare_update(

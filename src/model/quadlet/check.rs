@@ -91,7 +91,11 @@ fn file_reference_error(files: &QuadletFiles, entry: &UnitFileEntry) -> Option<S
     }
 }
 
-fn unsupported_setting_error(unit: &UnitName, entry: &UnitFileEntry, stops_on_partition: bool) -> Option<&'static str> {
+fn unsupported_setting_error(
+    unit: &UnitName,
+    entry: &UnitFileEntry,
+    stops_on_partition: bool,
+) -> Option<&'static str> {
     let value = entry.value.as_str();
     if unitfile::has_line_continuation(value) {
         return Some("white space follows the backslash at the end of the line");

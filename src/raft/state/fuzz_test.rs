@@ -14,7 +14,8 @@ const HISTORY_LIMITS: HistoryLimits = HistoryLimits { events: 1000, bytes: 1 << 
 /// Fuzzes snapshot loading. If `input` starts like a snapshot file, it is loaded as is. Otherwise it is split into a
 /// header and records, which are given valid checksums.
 pub fn snapshot(input: &[u8]) {
-    let made = if input.starts_with(b"muster") { input.to_vec() } else { build_snapshot(split_into_chunks(input)) };
+    let made =
+        if input.starts_with(b"muster") { input.to_vec() } else { build_snapshot(split_into_chunks(input)) };
     let Ok((meta, mut keyspace)) = decode_snapshot(&mut made.as_slice(), HISTORY_LIMITS) else { return };
     let written = format::encode(&meta).expect("encode the decoded value");
     assert_eq!(

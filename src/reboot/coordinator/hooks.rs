@@ -42,7 +42,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
             if let Some(trigger) = trigger {
                 // Retry here instead of returning the error. The hooks may have removed the trigger, so calling this
                 // method again would not find it.
-                while let Err(error) = self.ensure_aborted_reboot_is_retried(reboot, &trigger.description).await {
+                while let Err(error) =
+                    self.ensure_aborted_reboot_is_retried(reboot, &trigger.description).await
+                {
                     tracing::warn!(%error, "cannot store a new request for the aborted reboot; retrying");
                     tokio::time::sleep(self.settings.check_interval).await;
                 }

@@ -372,7 +372,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ///
     /// Even a reboot that is recorded as waiting may hold the lock. This happens if rebootd fails between taking the
     /// lock and storing the next phase.
-    pub(super) async fn release_lock_and_clear_flag(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
+    pub(super) async fn release_lock_and_clear_flag(
+        &self,
+        reboot: &mut ActiveReboot,
+    ) -> Result<(), RebootError> {
         self.release_lock(reboot).await?;
         reboot.record.took_lock = false;
         Ok(())

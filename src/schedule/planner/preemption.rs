@@ -59,7 +59,11 @@ struct BudgetAllowance<'a> {
 impl<'a> Preemptor<'a> {
     /// Chooses units to preempt so that the unplaced `unit` fits on a machine. Returns that machine and the victims. No
     /// other unit is placed on the machine in this plan.
-    pub fn choose_preemption_for(&mut self, planner: &mut Planner<'a>, unit: usize) -> Option<(usize, Vec<usize>)> {
+    pub fn choose_preemption_for(
+        &mut self,
+        planner: &mut Planner<'a>,
+        unit: usize,
+    ) -> Option<(usize, Vec<usize>)> {
         let planned = &planner.units[unit];
         let options = &planned.record.options.resources;
         let may_preempt = options.preempt
@@ -196,7 +200,7 @@ impl<'a> Preemptor<'a> {
         let may_give_way = |other: &usize| {
             let other = &planner.units[*other];
             other.priority() < planner.units[unit].priority()
-                && other.record.options.resources.requires_room()
+                && other.record.options.resources.requires_free_resources()
                 && other.is_on_stored_machine()
                 && !colocated.contains(other.name)
                 && (template.is_none() || replica_template(other) != template)

@@ -49,7 +49,7 @@ impl Planner<'_> {
         let candidates = prefer(candidates.intersection(&running), candidates);
         let mut candidates = prefer(candidates.difference(failed), candidates);
         let resources = &planned.record.options.resources;
-        if resources.requires_room() {
+        if resources.requires_free_resources() {
             candidates = prefer(candidates.intersection(&self.room.known), candidates);
         }
         let narrow = |key: &String| {

@@ -69,7 +69,7 @@ impl Planner<'_> {
 
     fn machine_too_small_for(&self, unit: usize) -> Option<usize> {
         let (cluster, planned) = (self.cluster, &self.units[unit]);
-        let id = planned.placed_on.filter(|_| planned.record.options.resources.requires_room())?;
+        let id = planned.placed_on.filter(|_| planned.record.options.resources.requires_free_resources())?;
         let machine = planned.machines.first()?;
         let (free, admitted) = (self.room.free[machine]?, planned.stored?.claim);
         let is_outgrown = |it: Resource| planned.claim().get(it) > admitted.get(it) && free.get(it) < 0;

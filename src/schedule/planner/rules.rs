@@ -158,7 +158,8 @@ impl<'a> Planner<'a> {
             outcome.keep_only(PlacementRule::MachineId(name), &self.machines.machines_matching_name(name));
         }
         for (key, values) in &options.machine_metadata {
-            outcome.keep_only(PlacementRule::Metadata(key, values), &self.machines.with_metadata(key, values));
+            outcome
+                .keep_only(PlacementRule::Metadata(key, values), &self.machines.with_metadata(key, values));
         }
         if options.quadlet {
             outcome.keep_only(PlacementRule::Quadlet, &self.machines.with_quadlet);
@@ -209,7 +210,7 @@ impl<'a> Planner<'a> {
         );
         outcome.exclude(PlacementRule::Replaces, &replaced);
         // A placed unit stays on a full machine; `evict_units_that_no_longer_fit` handles a claim that has grown.
-        if kind == PlacementKind::New && options.resources.requires_room() {
+        if kind == PlacementKind::New && options.resources.requires_free_resources() {
             for resource in Resource::ALL {
                 let rule = PlacementRule::Room(resource, options.resources.claim.get(resource));
                 outcome.exclude(rule, &self.machines_lacking(unit, resource));

@@ -195,7 +195,9 @@ impl TemplateUpdate<'_> {
     fn roll_out(&self, next: &mut UpdateProgress) -> ReplicaSteps {
         let (target, policy, count) = (self.request.id, self.policy(), self.replica_count());
         let updated = || self.all_replicas().filter(|replica| replica.version == target);
-        if let Some(failure) = updated().find_map(Replica::failure_reason).or_else(|| self.surge_blocked_reason()) {
+        if let Some(failure) =
+            updated().find_map(Replica::failure_reason).or_else(|| self.surge_blocked_reason())
+        {
             next.failure = failure;
             (next.phase, next.waiting_for) = match policy.reverts_on_failure() {
                 true => (UpdatePhase::Reverting, "the scheduler".into()),
@@ -223,7 +225,8 @@ impl TemplateUpdate<'_> {
             _ => step_size.saturating_sub(self.all_replicas().filter(is_changing).count()),
         };
         let min_available = count.saturating_sub(policy.max_unavailable(count)) as usize;
-        let steps = self.change_versions(target, self.all_replicas(), StepLimits { min_available, max_new_steps });
+        let steps =
+            self.change_versions(target, self.all_replicas(), StepLimits { min_available, max_new_steps });
         next.waiting_for = match next.phase {
             UpdatePhase::Canary => "muster unit resume".into(),
             _ if self.request.paused => "muster unit resume".into(),
@@ -251,8 +254,11 @@ impl TemplateUpdate<'_> {
         if !self.regular.iter().all(is_settled) {
             let max_unavailable = self.policy().max_unavailable(count).max(1) as usize;
             // Do not wait for replicas that fail even with the stable version, because they may never recover.
-            let broken =
-                self.regular.iter().filter(|it| it.version == stable && it.failure_reason().is_some()).count();
+            let broken = self
+                .regular
+                .iter()
+                .filter(|it| it.version == stable && it.failure_reason().is_some())
+                .count();
             let is_paused = self.request.paused && next.phase == UpdatePhase::Done;
             let limits = StepLimits {
                 min_available: self.regular.len().saturating_sub(max_unavailable + broken),
@@ -339,7 +345,8 @@ impl TemplateUpdate<'_> {
         if let Some(replica) = self.all_replicas().find(|replica| replica.is_withdrawn) {
             return format!("{} to leave service discovery", replica.name);
         }
-        let mut unavailable: Vec<&Replica> = self.all_replicas().filter(|it| !self.is_available(it)).collect();
+        let mut unavailable: Vec<&Replica> =
+            self.all_replicas().filter(|it| !self.is_available(it)).collect();
         unavailable.sort_by_key(|replica| replica.version != version);
         match (steps.first(), unavailable.first()) {
             (Some((unit, _)), _) => format!("the update of {unit} to begin, if budgets allow"),

@@ -133,8 +133,8 @@ impl ReplicaTimers {
         let unverified = unverified.map(|(replica, _)| key(&replica.name, TimedCondition::Unverified));
         let ages = self.deadlines.update(unverified.collect(), now);
         let check_deadline = |(mut replica, _): (Replica, _)| {
-            if has_lasted(&ages, &replica.name, TimedCondition::Unverified, policy.deadline()) {
-                replica.exceeded_limit = Some(policy.deadline());
+            if has_lasted(&ages, &replica.name, TimedCondition::Unverified, policy.replica_timeout()) {
+                replica.exceeded_limit = Some(policy.replica_timeout());
             }
             replica
         };
@@ -150,7 +150,9 @@ impl Replica {
         let placement = cluster.placements.get(unit);
         let health = match placement {
             _ if cluster.is_finished(unit) => ReplicaHealth::Healthy,
-            Some(placement) if placement.machine.is_some() => health_of_placed_replica(record, placement, report),
+            Some(placement) if placement.machine.is_some() => {
+                health_of_placed_replica(record, placement, report)
+            }
             Some(placement) => ReplicaHealth::Pending(format!("is pending: {}", placement.reason)),
             None => ReplicaHealth::Pending("is not placed yet".into()),
         };
@@ -190,7 +192,11 @@ impl Replica {
     }
 }
 
-fn health_of_placed_replica(record: &UnitRecord, placement: &PlacementRecord, report: &ReplicaReport) -> ReplicaHealth {
+fn health_of_placed_replica(
+    record: &UnitRecord,
+    placement: &PlacementRecord,
+    report: &ReplicaReport,
+) -> ReplicaHealth {
     let Some(state) = &report.state else {
         return ReplicaHealth::Pending("has not been reported by its machine".into());
     };

@@ -199,7 +199,11 @@ async fn list_peers_or_add_self(
     }
     match client.add_member(own_urls, settings.read_replica).await {
         Ok(member) => {
-            tracing::info!(member = member.id, replica = settings.read_replica, "added this node to the cluster's member list");
+            tracing::info!(
+                member = member.id,
+                replica = settings.read_replica,
+                "added this node to the cluster's member list"
+            );
             Ok(None)
         }
         // The node was already added, by another client or by an earlier attempt whose response was lost.

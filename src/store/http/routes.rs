@@ -83,7 +83,8 @@ async fn handle_members(request: &RoutedRequest, body: impl BodyStream) -> Respo
 
 /// Returns error responses for invalid requests to the v3 JSON gateway. Valid requests are handled before routing.
 fn v3_gateway_routes() -> RouteFilter {
-    let handler = |path: FullPath| ready(v3::gateway::invalid_request_response(path.as_str()).ok_or_else(warp::reject));
+    let handler =
+        |path: FullPath| ready(v3::gateway::invalid_request_response(path.as_str()).ok_or_else(warp::reject));
     warp::path::full().and_then(handler).boxed()
 }
 

@@ -42,7 +42,8 @@ impl Journal {
         while started.elapsed() < REPLAY_TIMEOUT && !is_token_key(path) {
             let (view, path) = (self.current_view().await.ok()?, path.to_vec());
             let head = view.head.index;
-            let read = move |view: &JournalView| read_watch_events(view, &path, recursive, start_index, max_events);
+            let read =
+                move |view: &JournalView| read_watch_events(view, &path, recursive, start_index, max_events);
             let replay = self.run_read(view, read).await.ok()??;
             if !replay.events.is_empty() || replay.next_index > head {
                 return Some(replay);

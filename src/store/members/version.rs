@@ -60,7 +60,7 @@ pub async fn run_version_upgrade_loop(store: Arc<Store>, stop: CancellationToken
             stop.run_until_cancelled(tokio::time::sleep(RETRY_DELAY)).await;
             continue;
         }
-        let next = store.node().state().read().keyspace.next_version();
+        let next = store.node().state().read().keyspace.upgrade_target_version();
         // Propose only a version that this process supports. A leader that runs a newer Muster will propose a higher
         // version.
         let Some(version) = next.filter(|version| *version <= max_supported_version()) else {

@@ -21,7 +21,8 @@ pub async fn list(
     if request.linearizable {
         call.store.wait_for_consistency(Consistency::Linearizable).await?;
     }
-    let members: Vec<_> = call.store.members_after_catch_up().await.into_iter().map(member_to_proto).collect();
+    let members: Vec<_> =
+        call.store.members_after_catch_up().await.into_iter().map(member_to_proto).collect();
     // Before it applies its first entry, a node knows no members. An empty list would erase a client's endpoints.
     if members.is_empty() {
         return Err(V3Error::NoLeader);

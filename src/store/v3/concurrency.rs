@@ -98,7 +98,11 @@ async fn observe_one_leader(
     }
 }
 
-async fn wait_for_next_candidate(call: &V3Call, queue: &KeyQueue<'_>, since: i64) -> Result<KeyValue, V3Error> {
+async fn wait_for_next_candidate(
+    call: &V3Call,
+    queue: &KeyQueue<'_>,
+    since: i64,
+) -> Result<KeyValue, V3Error> {
     let mut watch = KeyWatch::new(call, queue.prefix.clone(), queue.range_end.clone(), since + 1)?;
     loop {
         if let Some(kv) =

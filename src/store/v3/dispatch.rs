@@ -46,7 +46,8 @@ async fn admit(call: &V3Call) -> Result<(), V3Error> {
 
 fn check_call_limit(method: &Method, call: &V3Call) -> Result<(), V3Error> {
     let class = method.class();
-    let limit = if class == CallClass::LongRunning { call.store.v3.max_watchers } else { MAX_CONCURRENT_SHORT_CALLS };
+    let limit =
+        if class == CallClass::LongRunning { call.store.v3.max_watchers } else { MAX_CONCURRENT_SHORT_CALLS };
     if call.metrics().calls_in_progress(class).get().unsigned_abs() > limit {
         call.store.metrics().http.overload_rejections.inc();
         return Err(V3Error::TooManyRequests);

@@ -70,7 +70,9 @@ async fn read_tail(filter_args: &[&str]) -> Vec<String> {
     let boot = boot_id().unwrap_or_default().replace('-', "");
     let boot = format!("--boot={boot}");
     let mut journal = Command::new("journalctl");
-    journal.args([&boot, "--quiet", "--no-pager", "--output=cat", "--lines", TAIL_LINE_COUNT]).args(filter_args);
+    journal
+        .args([&boot, "--quiet", "--no-pager", "--output=cat", "--lines", TAIL_LINE_COUNT])
+        .args(filter_args);
     let read = journal.stdin(Stdio::null()).kill_on_drop(true).output();
     match tokio::time::timeout(JOURNALCTL_TIMEOUT, read).await {
         Ok(Ok(output)) => sanitize_lines(&String::from_utf8_lossy(&output.stdout)),

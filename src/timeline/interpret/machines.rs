@@ -26,14 +26,19 @@ pub(super) fn presence_events(change: &RecordChange, id: &str) -> Vec<TimelineEv
 }
 
 pub(super) fn info_event(change: &RecordChange, id: &str) -> Option<TimelineEvent> {
-    let event = |kind, what: &str| change.event(kind, format!("{} {what}", change.hostname(id))).with_machine(id);
+    let event =
+        |kind, what: &str| change.event(kind, format!("{} {what}", change.hostname(id))).with_machine(id);
     let up = |what| Some(event(EventKind::MachineUp, what).with_state(State::Up));
     match () {
         () if change.raw.is_removal() => None,
         () if change.is_new() => up("came online"),
         () if change.changes_field("boot_id") => up("came online after a new boot"),
-        () if change.enables_flag("agent_stopped") => Some(event(EventKind::AgentStopped, "stopped its agent")),
-        () if change.enables_flag("leaving") => Some(event(EventKind::MachineChanged, "began to leave the cluster")),
+        () if change.enables_flag("agent_stopped") => {
+            Some(event(EventKind::AgentStopped, "stopped its agent"))
+        }
+        () if change.enables_flag("leaving") => {
+            Some(event(EventKind::MachineChanged, "began to leave the cluster"))
+        }
         () if change.old["agent_stopped"] == true && change.changes_field("agent_stopped") => {
             up("started its agent again")
         }
@@ -47,10 +52,13 @@ pub(super) fn settings_event(change: &RecordChange, id: &str) -> Option<Timeline
         (_, true) => State::Cordoned,
         _ => State::Up,
     };
-    let event = |kind, what: &str| change.event(kind, format!("{} {what}", change.hostname(id))).with_machine(id);
+    let event =
+        |kind, what: &str| change.event(kind, format!("{} {what}", change.hostname(id))).with_machine(id);
     let state = state_of(&change.new);
     if state == state_of(&change.old) {
-        return change.changes_field("metadata").then(|| event(EventKind::MachineChanged, "got new metadata"));
+        return change
+            .changes_field("metadata")
+            .then(|| event(EventKind::MachineChanged, "got new metadata"));
     }
     let event = match state {
         State::Draining => event(EventKind::MachineDrained, "was drained"),
@@ -66,7 +74,11 @@ pub(super) fn settings_event(change: &RecordChange, id: &str) -> Option<Timeline
 
 /// Returns the event for a reboot request that was made or withdrawn. `is_unanswered` means that rebootd has not yet
 /// acted on the machine's last request.
-pub(super) fn reboot_request_event(change: &RecordChange, id: &str, is_unanswered: bool) -> Option<TimelineEvent> {
+pub(super) fn reboot_request_event(
+    change: &RecordChange,
+    id: &str,
+    is_unanswered: bool,
+) -> Option<TimelineEvent> {
     let host = change.hostname(id);
     let Some(value) = &change.raw.value else {
         // Not every deletion is a withdrawal: rebootd also deletes the request after the reboot.
@@ -76,13 +88,17 @@ pub(super) fn reboot_request_event(change: &RecordChange, id: &str, is_unanswere
     };
     let reason = if change.new.is_object() { text_of(&change.new["reason"]) } else { value };
     Some(
-        change.event(EventKind::RebootRequested, format!("{host} was told to reboot")).with_machine(id).with_reason(reason),
+        change
+            .event(EventKind::RebootRequested, format!("{host} was told to reboot"))
+            .with_machine(id)
+            .with_reason(reason),
     )
 }
 
 pub(super) fn reboot_phase_event(change: &RecordChange, id: &str) -> Option<TimelineEvent> {
     let RecordChange { old, new, .. } = change;
-    let event = |kind, what: &str| change.event(kind, format!("{} {what}", change.hostname(id))).with_machine(id);
+    let event =
+        |kind, what: &str| change.event(kind, format!("{} {what}", change.hostname(id))).with_machine(id);
     let reason = text_of(&new["reason"]);
     // Both a completed and a cancelled reboot end in the phase `releasing`; the previous phase tells them apart.
     if change.raw.is_removal() || new["phase"] == "releasing" {
@@ -107,12 +123,12 @@ pub(super) fn reboot_phase_event(change: &RecordChange, id: &str) -> Option<Time
     Some(match text_of(&new["phase"]) {
         "waiting-for-window" => progress("began to wait for its reboot window").with_reason(reason),
         "waiting-for-lock" => progress("began to wait for the reboot lock").with_reason(reason),
-        "draining" => {
-            progress("began to move its units away for a reboot").with_reason(reason).with_state(State::Draining)
-        }
-        "leaving" => {
-            event(EventKind::RebootStarted, "began to reboot").with_reason(reason).with_state(State::Rebooting)
-        }
+        "draining" => progress("began to move its units away for a reboot")
+            .with_reason(reason)
+            .with_state(State::Draining),
+        "leaving" => event(EventKind::RebootStarted, "began to reboot")
+            .with_reason(reason)
+            .with_state(State::Rebooting),
         "checking" => progress("began its health checks after the reboot"),
         _ => return None,
     })

@@ -66,14 +66,17 @@ pub(super) fn placement_event(change: &RecordChange, unit: &str) -> Option<Timel
     let (from, to) = (old["machine"].as_str(), new["machine"].as_str());
     let mut reason = text_of(&new["reason"]).to_string();
     if let Some(id) = from {
-        reason = reason
-            .replace(&format!("machine {} ", id.get(..8).unwrap_or(id)), &format!("{} ", change.hostname(id)));
+        reason = reason.replace(
+            &format!("machine {} ", id.get(..8).unwrap_or(id)),
+            &format!("{} ", change.hostname(id)),
+        );
     }
     let event = |kind, what: String| TimelineEvent {
         from_machine: from.filter(|_| from != to).map(String::from),
         ..change.event(kind, format!("{unit} {what}")).with_unit(unit)
     };
-    if let Some(machine) = new["preempted"]["machine"].as_str().filter(|_| change.changes_field("preempted")) {
+    if let Some(machine) = new["preempted"]["machine"].as_str().filter(|_| change.changes_field("preempted"))
+    {
         let what =
             format!("was preempted on {} by {}", change.hostname(machine), text_of(&new["preempted"]["by"]));
         return Some(event(EventKind::UnitPreempted, what).into_warning().with_state(State::Pending));
@@ -83,11 +86,14 @@ pub(super) fn placement_event(change: &RecordChange, unit: &str) -> Option<Timel
         (_, None) => {
             event(EventKind::UnitPending, "cannot be placed".into()).into_warning().with_state(State::Pending)
         }
-        (None, Some(to)) => event(EventKind::UnitPlaced, format!("was placed on {}", change.hostname(to))).with_machine(to),
-        (Some(from), Some(to)) if from != to => {
-            event(EventKind::UnitMoved, format!("moved from {} to {}", change.hostname(from), change.hostname(to)))
-                .with_machine(to)
+        (None, Some(to)) => {
+            event(EventKind::UnitPlaced, format!("was placed on {}", change.hostname(to))).with_machine(to)
         }
+        (Some(from), Some(to)) if from != to => event(
+            EventKind::UnitMoved,
+            format!("moved from {} to {}", change.hostname(from), change.hostname(to)),
+        )
+        .with_machine(to),
         (Some(_), Some(to)) if new["failures"]["count"].as_u64() > old["failures"]["count"].as_u64() => {
             event(EventKind::UnitPlaced, format!("was retried on {}", change.hostname(to))).with_machine(to)
         }
@@ -132,8 +138,9 @@ pub(super) fn unit_state_event(change: &RecordChange, machine: &str, unit: &str)
     // The report of an adopted unit nests the unit state in the field `state`.
     let [old, new] = [&change.old, &change.new].map(|report| report.get("state").unwrap_or(report));
     let host = change.hostname(machine);
-    let event =
-        |kind, verb: &str| change.event(kind, format!("{unit} {verb} on {host}")).with_unit(unit).with_machine(machine);
+    let event = |kind, verb: &str| {
+        change.event(kind, format!("{unit} {verb} on {host}")).with_unit(unit).with_machine(machine)
+    };
     if !new["lost"].is_null() && new["lost"] != old["lost"] {
         return Some(event(EventKind::HeartbeatLost, "lost its heartbeat").into_error());
     }
@@ -178,7 +185,9 @@ pub(super) fn update_event(change: &RecordChange, unit: &str) -> Option<Timeline
         "reverted" if old["phase"] == "reverting" => {
             event(EventKind::UpdateRolledBack, "was rolled back").into_warning()
         }
-        "reverted" => event(EventKind::UpdateRolledBack, "was rolled back").with_reason(failure).into_warning(),
+        "reverted" => {
+            event(EventKind::UpdateRolledBack, "was rolled back").with_reason(failure).into_warning()
+        }
         _ => return None,
     })
 }
@@ -186,9 +195,9 @@ pub(super) fn update_event(change: &RecordChange, unit: &str) -> Option<Timeline
 pub(super) fn heartbeat_event(change: &RecordChange, machine: &str, name: &str) -> Option<TimelineEvent> {
     let host = change.hostname(machine);
     let event = match change.raw.action.as_str() {
-        "expire" => {
-            change.event(EventKind::HeartbeatLost, format!("{name} lost its heartbeat on {host}")).into_error()
-        }
+        "expire" => change
+            .event(EventKind::HeartbeatLost, format!("{name} lost its heartbeat on {host}"))
+            .into_error(),
         _ if change.raw.is_removal() => {
             change.event(EventKind::HeartbeatStopped, format!("{name} ended its heartbeat on {host}"))
         }
@@ -197,5 +206,8 @@ pub(super) fn heartbeat_event(change: &RecordChange, machine: &str, name: &str) 
         }
         _ => return None,
     };
-    Some(TimelineEvent { unit: name.parse::<UnitName>().is_ok().then(|| name.into()), ..event.with_machine(machine) })
+    Some(TimelineEvent {
+        unit: name.parse::<UnitName>().is_ok().then(|| name.into()),
+        ..event.with_machine(machine)
+    })
 }

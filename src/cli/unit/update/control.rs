@@ -125,7 +125,12 @@ async fn read_status(client: &Client, template: &UnitName) -> Result<Option<Upda
     Ok(UpdateStatus::of(&ClusterView::load(client).await?, template))
 }
 
-async fn show_latest_update(client: &Client, template: &UnitName, watch: bool, format: Format) -> Result<(), Failure> {
+async fn show_latest_update(
+    client: &Client,
+    template: &UnitName,
+    watch: bool,
+    format: Format,
+) -> Result<(), Failure> {
     match read_status(client, template).await? {
         Some(status) if watch => watch_update(client, template, status.id, None, format).await,
         Some(status) => print_update_status(&status, format).and_then(|()| update_result(&status)),

@@ -37,7 +37,8 @@ impl V3Backend {
     /// serve such reads, so only its reported errors count.
     pub(super) async fn is_healthy(&self, endpoint: &Url) -> bool {
         let member = self.calls.with_endpoint(endpoint.clone());
-        let read = RangeRequest { key: path::dir_marker_key(MUSTER_ROOT), count_only: true, ..Default::default() };
+        let read =
+            RangeRequest { key: path::dir_marker_key(MUSTER_ROOT), count_only: true, ..Default::default() };
         let (read, status) = tokio::join!(member.call(read), member.call(StatusRequest {}));
         match status {
             // `status.errors` includes a missing leader and alarms, such as a full database.

@@ -40,8 +40,9 @@ impl V3Backend {
         if ttls == RemainingTtls::Needed && !ids.is_empty() {
             let leases = self.fetch_lease_ttls(ids).await.map_err(failed)?;
             let remaining = |id| leases.get(&id).map_or(0, remaining_seconds);
-            node =
-                state.node_with_children(options.recursive, &mut |node, id| set_remaining_ttl(node, remaining(id)))?;
+            node = state.node_with_children(options.recursive, &mut |node, id| {
+                set_remaining_ttl(node, remaining(id))
+            })?;
             // An election resets all lease TTLs. Report the highest term seen, so that the caller can detect this.
             let terms = leases.values().filter_map(|lease| Some(lease.header.as_ref()?.raft_term));
             header.raft_term = terms.fold(header.raft_term, u64::max);
@@ -70,8 +71,13 @@ impl V3Backend {
             let mut state = self.read_state(path, MAX_KEYS_PER_PAGE, serializable).await?;
             while let Some(key) = state.next_page_start(options.recursive) {
                 let revision = state.header.revision;
-                let request =
-                    RangeRequest { key, limit: MAX_KEYS_PER_PAGE, revision, serializable, ..path.contents_range() };
+                let request = RangeRequest {
+                    key,
+                    limit: MAX_KEYS_PER_PAGE,
+                    revision,
+                    serializable,
+                    ..path.contents_range()
+                };
                 match self.calls.call(request).await {
                     Ok(page) => state.add_page(page.kvs, page.more),
                     Err(V3ClientError::Server(V3Error::Compacted | V3Error::FutureRevision))

@@ -60,7 +60,12 @@ impl V3Backend {
     /// A leader renews a lease without asking a quorum, so a deposed leader could report success. A renewal from a term
     /// older than that of `state` is therefore not trusted. A later election is harmless, because a new leader resets
     /// every lease to its full TTL.
-    pub(super) async fn renew_lease(&self, id: i64, ttl: u64, state: &PathState) -> Result<LeaseRenewalOutcome, V3ClientError> {
+    pub(super) async fn renew_lease(
+        &self,
+        id: i64,
+        ttl: u64,
+        state: &PathState,
+    ) -> Result<LeaseRenewalOutcome, V3ClientError> {
         let renewed = match self.calls.call(LeaseKeepAliveRequest { id }).await {
             Err(error) if error.is(&V3Error::LeaseNotFound) => return Ok(LeaseRenewalOutcome::ReadAgain),
             outcome => outcome?,

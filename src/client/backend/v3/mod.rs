@@ -29,7 +29,7 @@ use std::sync::atomic::AtomicI64;
 use futures_util::future::BoxFuture;
 use url::Url;
 
-use super::{Backend, BackendWatch, RemainingTtls, BackendFuture};
+use super::{Backend, BackendFuture, BackendWatch, RemainingTtls};
 use crate::client::endpoints::Endpoints;
 use crate::client::error::{ClientError, EtcdError, FailedAttempt};
 use crate::client::options::{DeleteOptions, GetOptions, PutOptions};
@@ -179,7 +179,12 @@ impl Backend for V3Backend {
         Box::pin(self.put(key, options))
     }
 
-    fn append<'a>(&'a self, dir: &'a str, value: &'a str, ttl: Option<u64>) -> BackendFuture<'a, KeyResponse> {
+    fn append<'a>(
+        &'a self,
+        dir: &'a str,
+        value: &'a str,
+        ttl: Option<u64>,
+    ) -> BackendFuture<'a, KeyResponse> {
         Box::pin(self.post(dir, value, ttl))
     }
 

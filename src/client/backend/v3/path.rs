@@ -45,7 +45,8 @@ impl KeyPath {
             status: 400,
             message: format!("cannot use the key {text} with client.api = 3: {reason}"),
         };
-        let Some(root) = ROOTS.iter().find(|root| text == **root || relative_path(&text, root).is_some()) else {
+        let Some(root) = ROOTS.iter().find(|root| text == **root || relative_path(&text, root).is_some())
+        else {
             return Err(invalid(format!("it is not below {}", ROOTS.join(" or "))));
         };
         if names.len() > MAX_DEPTH {
@@ -73,7 +74,11 @@ impl KeyPath {
 
     /// Returns the range of the directory's marker and everything below it.
     pub fn contents_range(&self) -> RangeRequest {
-        RangeRequest { key: dir_marker_key(&self.text), range_end: dir_range_end(&self.text), ..Default::default() }
+        RangeRequest {
+            key: dir_marker_key(&self.text),
+            range_end: dir_range_end(&self.text),
+            ..Default::default()
+        }
     }
 
     /// Returns the start and end of the v3 key range to watch for this path. The range covers the key, its tombstone,

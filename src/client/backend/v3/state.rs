@@ -199,7 +199,8 @@ impl PathState {
         }
         if top.dir {
             let visible = self.contents.iter().filter_map(|entry| {
-                let relative = path::relative_path(std::str::from_utf8(&entry.key).ok()?, self.path.as_str())?;
+                let relative =
+                    path::relative_path(std::str::from_utf8(&entry.key).ok()?, self.path.as_str())?;
                 (!path::is_hidden(relative)).then_some((relative, entry))
             });
             let lease = self.own_lease().unwrap_or_else(|| self.inherited_lease());
@@ -233,8 +234,13 @@ fn build_child_nodes(
                 let unmarked = || KeyNode { key: format!("{dir}/{name}"), dir: true, ..KeyNode::default() };
                 let (mut child, lease) =
                     if has_marker { (to_v2_node(first), first.lease) } else { (unmarked(), dir_lease) };
-                child.nodes =
-                    build_child_nodes(&child.key, &below[usize::from(has_marker)..], lease, depth - 1, on_lease);
+                child.nodes = build_child_nodes(
+                    &child.key,
+                    &below[usize::from(has_marker)..],
+                    lease,
+                    depth - 1,
+                    on_lease,
+                );
                 (child, lease, below.len())
             }
         };

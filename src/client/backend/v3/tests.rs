@@ -16,7 +16,14 @@ fn path(key: &str) -> KeyPath {
 }
 
 fn entry(key: &str, lease: i64) -> KeyValue {
-    KeyValue { key: to_bytes(key), value: to_bytes("v"), lease, create_revision: 3, mod_revision: 5, version: 1 }
+    KeyValue {
+        key: to_bytes(key),
+        value: to_bytes("v"),
+        lease,
+        create_revision: 3,
+        mod_revision: 5,
+        version: 1,
+    }
 }
 
 /// Returns the state of `key` in a store with these keys and leases.
@@ -114,7 +121,8 @@ fn a_listing_is_a_tree_without_hidden_keys() {
         .map(|name| format!("/muster/{name}"));
     let stored: Vec<_> = stored.iter().map(String::as_str).zip([0, 0, 7, 7, 7, 8, 0, 0]).collect();
     let list = |recursive| {
-        let listing = state("/muster", &stored).node_with_children(recursive, &mut |node, lease| node.ttl = Some(lease));
+        let listing = state("/muster", &stored)
+            .node_with_children(recursive, &mut |node, lease| node.ttl = Some(lease));
         names(&listing.unwrap())[1..].join(" ").replace("/muster/", "")
     };
     assert_eq!(list(true), "a@7 a/x a/y@8 a-b u u/v");

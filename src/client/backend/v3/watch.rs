@@ -11,7 +11,7 @@ use super::V3Backend;
 use super::events::translate_revision;
 use super::path::KeyPath;
 use super::state::revision_to_index;
-use crate::client::backend::{BackendWatch, BackendFuture};
+use crate::client::backend::{BackendFuture, BackendWatch};
 use crate::client::endpoints::backoff::Backoff;
 use crate::client::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError};
 use crate::client::response::WatchEvent;
@@ -193,7 +193,9 @@ impl StreamReader {
             return Ok(());
         }
         // Treat this as temporary. If the cause is a missing permission, the read in the next `open` reports it.
-        Err(self.backend.unavailable_error(&format!("the server canceled a watch: {}", response.cancel_reason)))
+        Err(self
+            .backend
+            .unavailable_error(&format!("the server canceled a watch: {}", response.cancel_reason)))
     }
 
     fn translate_response(&mut self, response: &WatchResponse) -> Result<EventBatch, ClientError> {

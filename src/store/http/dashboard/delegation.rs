@@ -71,12 +71,12 @@ impl DashboardCaller {
     }
 
     /// Returns the user that the caller's client certificate names, if that user exists.
-    pub fn with_certificate(&self) -> Option<DelegatedUser> {
+    pub fn sign_in_with_certificate(&self) -> Option<DelegatedUser> {
         let certificate = self.connection.certificate.clone()?;
         self.user_if_valid(Some(certificate.common_name.clone()?), IdentityProof::Certificate(certificate))
     }
 
-    pub async fn with_password(&self, name: &str, password: &str) -> Option<DelegatedUser> {
+    pub async fn sign_in_with_password(&self, name: &str, password: &str) -> Option<DelegatedUser> {
         let auth = auth_state(&self.store);
         let hash_of = |name: &str| auth.user(name.as_bytes()).map(|(_, user)| user.hash.clone());
         // For an unknown user, check against root's hash so that timing does not reveal which users exist.
@@ -121,7 +121,7 @@ impl DelegatedUser {
     }
 
     /// Returns whether the user may read `key`, or write it if `write` is set. Uses this node's local auth state.
-    pub fn may(&self, key: &str, recursive: bool, write: bool) -> bool {
+    pub fn may_access_key(&self, key: &str, recursive: bool, write: bool) -> bool {
         let auth = auth_state(&self.store);
         let user = self.name().and_then(|name| auth.user(name.as_bytes()));
         let access = KeyAccess { path: key.as_bytes(), recursive, write };

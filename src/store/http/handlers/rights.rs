@@ -26,7 +26,9 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     for (key, value) in form_urlencoded::parse(head.query.as_bytes()) {
         match &*key {
             "user" => user = Some(value.into_owned()),
-            "key" => return serve_caller_permissions(api, RequestHead { path: value.as_bytes(), ..head }).await,
+            "key" => {
+                return serve_caller_permissions(api, RequestHead { path: value.as_bytes(), ..head }).await;
+            }
             "unit" => name = value.parse::<UnitName>().ok(),
             _ => {}
         }

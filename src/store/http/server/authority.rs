@@ -47,7 +47,13 @@ pub struct AuthorityRepair<S> {
 
 impl<S> AuthorityRepair<S> {
     pub fn new(socket: S) -> Self {
-        Self { socket, held: Vec::new(), checked: HTTP2_PREFACE_BYTES, is_done: false, checks_all_requests: false }
+        Self {
+            socket,
+            held: Vec::new(),
+            checked: HTTP2_PREFACE_BYTES,
+            is_done: false,
+            checks_all_requests: false,
+        }
     }
 
     fn scan_buffered_frames(&mut self) {
