@@ -11,8 +11,8 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::clock::wall_time;
 
-/// Log formatter that writes each audit event as one line of JSON. The JSON keys are the field names used in the
-/// journal.
+/// Log formatter that writes each audit event as one line of JSON. The JSON keys match the event's field names in the
+/// systemd journal.
 pub(super) struct JsonAuditFormat;
 
 impl<S, N> FormatEvent<S, N> for JsonAuditFormat

@@ -103,8 +103,8 @@ enum OutputFlag {
 }
 
 impl OutputFlag {
-    /// Splits this `--output` value into the [`Format`] that all commands use and an optional [`ServiceListFormat`]. The
-    /// `ServiceListFormat` is set for values such as `hosts`, which only `muster heartbeat ls` accepts.
+    /// Converts this `--output` value to a general [`Format`]. For export formats such as `hosts`, also returns the
+    /// [`ServiceListFormat`] for `muster heartbeat ls`.
     fn to_formats(self) -> (Format, Option<ServiceListFormat>) {
         match self {
             Self::Simple => (Format::Simple, None),
@@ -185,8 +185,8 @@ impl Context {
         self.client_settings_with_identity(|tls| tls)
     }
 
-    /// Adds a hint to a failure's message. If a setting is invalid, the hint names the file or variable that set it. If
-    /// the store is unreachable and no cluster is configured, the hint says so.
+    /// Adds a troubleshooting hint to a failure's message in three cases: a setting is invalid, the server has no v2
+    /// API, or the store is unreachable and no cluster is configured.
     pub fn add_hint_to_failure(&self, failure: Failure) -> Failure {
         let message = match self.no_cluster_hint() {
             Some(hint)
@@ -213,8 +213,8 @@ impl Context {
         (!has_endpoints).then_some("muster: no cluster is configured on this machine: run `muster init` or `muster join`, or pass --endpoints")
     }
 
-    /// Appends to a configuration error the name of the file or environment variable that holds the invalid setting.
-    /// `error` must start with the setting's name (`section.key: …`). Appends nothing if the value came from a flag.
+    /// Extends a configuration error with the file or environment variable that set the invalid value. `error` must
+    /// start with the setting's name (`section.key: …`). Returns `error` unchanged if the value came from a flag.
     pub fn append_setting_source(&self, error: String) -> String {
         let Some((key, _)) = error.split_once(": ") else { return error };
         let is_overridden = match key {

@@ -31,10 +31,10 @@ pub(super) struct GoFlag<'a, D> {
     pub value: &'a str,
 }
 
-/// Parses the flag at the start of `arguments` and advances `arguments` past it. Returns `None` at the end of the flags.
-/// A `--` that ends the flags is consumed.
+/// Parses the first flag in `arguments` and removes it from the slice. Returns `None` if no flag is left. A terminating
+/// `--` is also removed.
 ///
-/// `find` looks up a flag's definition by name. `is_boolean` returns whether a definition is that of a boolean flag.
+/// `find` looks up a flag's definition by name. `is_boolean` returns whether the defined flag is boolean.
 pub(super) fn take_flag<'a, D>(
     arguments: &mut &'a [String],
     find: impl Fn(&'a str) -> Option<D>,

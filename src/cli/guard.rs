@@ -32,7 +32,7 @@ const PLACEMENT_GENERATION_ENV_VAR: &str = "MUSTER_GENERATION";
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if args.end {
-        return kill_overdue_units(context);
+        return kill_units_past_stop_deadline(context);
     }
     let store = context.machine_client_settings()?;
     let client = Client::new(&store)?;
@@ -58,7 +58,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     })
 }
 
-fn kill_overdue_units(context: &Context) -> Result<(), Failure> {
+fn kill_units_past_stop_deadline(context: &Context) -> Result<(), Failure> {
     logging::init()?;
     let settings: AgentSettings = context.section::<AgentFragment>()?.try_into()?;
     let files = AgentFiles::open(&settings.run_directory, &settings.systemd_directory);

@@ -70,7 +70,7 @@ pub(super) fn lock_directory(service: &str, directory: &Path) -> Result<(), Fail
 }
 
 /// If `failure` is an "address in use" error, appends a hint that `service` may already be running.
-pub(super) fn explain_port_conflict(service: &str, mut failure: Failure) -> Failure {
+pub(super) fn add_port_conflict_hint(service: &str, mut failure: Failure) -> Failure {
     if failure.message.contains(&io::Error::from(nix::errno::Errno::EADDRINUSE).to_string()) {
         failure.message += &format!(
             "; {service} or another program is already running there (run `ss -tulpn` to see which)"
@@ -80,11 +80,11 @@ pub(super) fn explain_port_conflict(service: &str, mut failure: Failure) -> Fail
 }
 
 /// Takes the lock that prevents a second instance of `service`. Fails with exit status 1 if another instance holds the
-/// lock. That status makes systemd retry, so the service starts after the other instance exits.
+/// lock. systemd restarts a service after status 1, so the new instance starts once the lock is free.
 fn acquire_instance_lock(service: &str, key: &str, scope: &str) -> Result<(), Failure> {
     let to_failure =
         |error| Failure::new(format!("cannot check whether {service} is already running: {error}"));
-    let name = socket_name(service, key);
+    let name = lock_socket_name(service, key);
     let address = SocketAddr::from_abstract_name(&name).map_err(to_failure)?;
     for _ in 0..MAX_LOCK_ATTEMPTS {
         match UnixListener::bind_addr(&address) {
@@ -92,7 +92,7 @@ fn acquire_instance_lock(service: &str, key: &str, scope: &str) -> Result<(), Fa
             Err(error) if error.kind() == ErrorKind::AddrInUse => {}
             Err(error) => return Err(to_failure(error)),
         }
-        match holder_credentials(&name) {
+        match lock_holder_credentials(&name) {
             Ok(holder) if is_trusted_uid(holder.uid()) => {
                 let pid = holder.pid();
                 return Err(Failure::new(format!(
@@ -109,18 +109,18 @@ fn acquire_instance_lock(service: &str, key: &str, scope: &str) -> Result<(), Fa
     tracing::warn!(
         service,
         socket = name,
-        "an unrelated process holds the instance lock; starting without the check for a second instance"
+        "an unknown process holds the single-instance lock; starting anyway, so a duplicate daemon would go undetected"
     );
     Ok(())
 }
 
-fn socket_name(service: &str, key: &str) -> String {
+fn lock_socket_name(service: &str, key: &str) -> String {
     let digest = Sha256::digest(format!("{service} {key}"));
     format!("muster/{}", digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
 }
 
-/// Holds the single-instance lock by keeping its socket open. Keeps accepting connections, because other instances
-/// connect to find out which process holds the lock.
+/// Holds the single-instance lock by keeping `listener` open on a background thread. The thread accepts connections,
+/// because a second instance connects to learn the PID of the lock's holder.
 fn hold_lock_socket(listener: UnixListener) -> io::Result<()> {
     let drain = move || {
         for _ in listener.incoming().filter(Result::is_err) {
@@ -130,7 +130,7 @@ fn hold_lock_socket(listener: UnixListener) -> io::Result<()> {
     std::thread::Builder::new().name("instance-lock".into()).spawn(drain).map(drop)
 }
 
-fn holder_credentials(name: &str) -> io::Result<UnixCredentials> {
+fn lock_holder_credentials(name: &str) -> io::Result<UnixCredentials> {
     let socket = socket(
         AddressFamily::Unix,
         SockType::Stream,
@@ -189,7 +189,7 @@ mod tests {
     fn an_unidentified_holder_does_not_block_the_service() {
         let service = unique_service();
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
-        socket.bind(&SockAddr::unix(format!("\0{}", socket_name(&service, "key"))).unwrap()).unwrap();
+        socket.bind(&SockAddr::unix(format!("\0{}", lock_socket_name(&service, "key"))).unwrap()).unwrap();
         acquire_instance_lock(&service, "key", "here").unwrap();
     }
 }

@@ -85,7 +85,7 @@ struct LocksmithFlags {
 
 impl LocksmithFlags {
     /// Returns the values of a repeatable, comma-separated flag, falling back to its environment variable.
-    fn all_values(&self, name: &str) -> Vec<String> {
+    fn flag_values(&self, name: &str) -> Vec<String> {
         let explicit: Vec<String> = self
             .values
             .iter()
@@ -100,7 +100,7 @@ impl LocksmithFlags {
     }
 
     /// Returns the last value of a flag, falling back to its environment variable.
-    fn last_value(&self, name: &str) -> Option<String> {
+    fn last_flag_value(&self, name: &str) -> Option<String> {
         let explicit =
             self.values.iter().rev().find(|(flag, _)| flag == name).map(|(_, value)| value.clone());
         explicit.or_else(|| std::env::var(env_var_name(name)).ok()).filter(|value| !value.is_empty())
@@ -150,7 +150,7 @@ fn run(argv: &[String]) -> Result<(), Failure> {
             }
         },
         "status" | "lock" | "unlock" | "set-max" | "reboot" => {
-            let (lock, records) = open_reboot_group(&flags)?;
+            let (lock, records) = reboot_lock_and_records(&flags)?;
             block_on(dispatch(command, arguments, &lock, &records))
         }
         "send-need-reboot" => Err(Failure::new(
@@ -165,21 +165,21 @@ fn run(argv: &[String]) -> Result<(), Failure> {
 
 /// Connects to the store and returns the reboot lock and reboot records of the group given by `--group`. Without
 /// `--endpoint`, takes the endpoints from this machine's Muster configuration.
-fn open_reboot_group(flags: &LocksmithFlags) -> Result<(RebootLock, RebootRecords), Failure> {
+fn reboot_lock_and_records(flags: &LocksmithFlags) -> Result<(RebootLock, RebootRecords), Failure> {
     let to_failure =
         |reason: &dyn std::fmt::Display| Failure::new(format!("Error initializing etcd client: {reason}"));
-    let group = match flags.last_value("group") {
+    let group = match flags.last_flag_value("group") {
         Some(text) if !text.is_empty() => text.parse().map_err(|error| to_failure(&error))?,
         _ => RebootGroup::default(),
     };
-    let endpoints = flags.all_values("endpoint");
+    let endpoints = flags.flag_values("endpoint");
     let fragment = if endpoints.is_empty() {
         let config = Config::load_default().map_err(|error| to_failure(&error))?;
         config.section().map_err(|error| to_failure(&error))?
     } else {
         ClientFragment { endpoints: Some(endpoints), ..ClientFragment::default() }
     };
-    let file = |name: &str| flags.last_value(name).map(Into::into);
+    let file = |name: &str| flags.last_flag_value(name).map(Into::into);
     // Unlike locksmith, accept a CA file without a client certificate.
     let (authority, cert, key) = (file("etcd-cafile"), file("etcd-certfile"), file("etcd-keyfile"));
     let tls = match (&authority, &cert, &key) {
@@ -191,7 +191,7 @@ fn open_reboot_group(flags: &LocksmithFlags) -> Result<(RebootLock, RebootRecord
             ..ClientTlsFragment::default()
         }),
     };
-    let (username, password) = (flags.last_value("etcd-username"), flags.last_value("etcd-password"));
+    let (username, password) = (flags.last_flag_value("etcd-username"), flags.last_flag_value("etcd-password"));
     let fragment = ClientFragment {
         tls,
         username: username.or(fragment.username.clone()),
@@ -252,8 +252,8 @@ async fn dispatch(
     }
 }
 
-/// Acquires the reboot lock and reboots this machine. Also writes a reboot record, so that `muster rebootd` releases the
-/// lock after the boot, as locksmithd does.
+/// Acquires the reboot lock and reboots this machine. If the machine runs `muster rebootd`, also records the reboot in
+/// the store, so that `rebootd` releases the lock after the boot.
 async fn lock_and_reboot(lock: &RebootLock, records: &RebootRecords, id: &MachineId) -> Result<(), Failure> {
     let to_failure = |error: &dyn std::fmt::Display| Failure::new(format!("Error rebooting: {error}"));
     if let Some(other) = records.find_other_group_of_machine(id).await.map_err(|error| to_failure(&error))? {
@@ -339,10 +339,10 @@ mod tests {
     fn flags_use_go_syntax() {
         let all = words("-endpoint=http://a:1 --endpoint http://b:1,http://c:1 -debug -group g lock -x");
         let (flags, rest) = parse_global_flags(&all).unwrap();
-        assert_eq!(flags.all_values("endpoint"), ["http://a:1", "http://b:1", "http://c:1"]);
-        assert_eq!((flags.last_value("group").as_deref(), rest), (Some("g"), &words("lock -x")[..]));
+        assert_eq!(flags.flag_values("endpoint"), ["http://a:1", "http://b:1", "http://c:1"]);
+        assert_eq!((flags.last_flag_value("group").as_deref(), rest), (Some("g"), &words("lock -x")[..]));
         let comma = words("-etcd-password=a,b status");
-        assert_eq!(parse_global_flags(&comma).unwrap().0.last_value("etcd-password").as_deref(), Some("a,b"));
+        assert_eq!(parse_global_flags(&comma).unwrap().0.last_flag_value("etcd-password").as_deref(), Some("a,b"));
         for bad in ["-nope lock", "-group"] {
             assert_eq!(
                 parse_global_flags(&words(bad)).map(drop).unwrap_err().code,

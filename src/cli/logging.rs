@@ -40,9 +40,9 @@ pub(super) fn init() -> Result<(), Failure> {
 /// Fails with status 64 if `MUSTER_LOG` is invalid.
 pub(super) fn init_with(level: LevelFilter, output: LogOutput) -> Result<(), Failure> {
     let filter = match std::env::var(LOG_LEVEL_ENV_VAR) {
-        Ok(directives) if !directives.is_empty() => parse_levels(&directives)?,
+        Ok(directives) if !directives.is_empty() => parse_log_filter(&directives)?,
         Ok(_) | Err(VarError::NotPresent) => filter_for_level(level),
-        Err(error @ VarError::NotUnicode(_)) => return Err(invalid_levels_failure(error)),
+        Err(error @ VarError::NotUnicode(_)) => return Err(invalid_log_filter_failure(error)),
     };
     let (filter, handle) = reload::Layer::new(filter);
     log_level::install_setter(move |level| {
@@ -50,13 +50,13 @@ pub(super) fn init_with(level: LevelFilter, output: LogOutput) -> Result<(), Fai
     });
     // The filter must be the outermost layer, so that `tracing` knows the maximum enabled level. Otherwise every
     // `trace!` call in a library would query the subscriber.
-    output_subscriber(output).with(filter).init();
+    build_log_subscriber(output).with(filter).init();
     Ok(())
 }
 
 /// Returns a subscriber that writes all events: audit events in their own format, the others as log lines.
-fn output_subscriber(output: LogOutput) -> impl Subscriber + Send + Sync {
-    let to_journal = output == LogOutput::Journal && connected_to_journal();
+fn build_log_subscriber(output: LogOutput) -> impl Subscriber + Send + Sync {
+    let to_journal = output == LogOutput::Journal && is_stderr_connected_to_journal();
     let lines = layer().fmt_fields(SanitizingFieldFormatter);
     let json = layer().event_format(JsonAuditFormat);
     let (lines, audit) = match (tracing_journald::layer().ok().filter(|_| to_journal), output) {
@@ -75,8 +75,8 @@ fn output_subscriber(output: LogOutput) -> impl Subscriber + Send + Sync {
     tracing_subscriber::registry().with(lines.and_then(audit.with_filter(filter_fn(is_audit_event))))
 }
 
-/// Log field formatter that strips terminal escape sequences. The default formatter of `tracing` lets them through in
-/// fields that are logged with `Display`.
+/// Log field formatter that strips terminal escape sequences. The default formatter of `tracing` does not strip them
+/// from `Display` values.
 struct SanitizingFieldFormatter;
 
 impl<'writer> FormatFields<'writer> for SanitizingFieldFormatter {
@@ -93,25 +93,25 @@ fn is_audit_event(event: &Metadata<'_>) -> bool {
 
 /// Parses the value of `MUSTER_LOG`. Rejects a bare word that is not a level: `tracing` would treat it as a module name
 /// and silently disable all other logging.
-fn parse_levels(directives: &str) -> Result<Targets, Failure> {
+fn parse_log_filter(directives: &str) -> Result<Targets, Failure> {
     for part in directives.split(',').filter(|part| !part.trim().is_empty()) {
         let (module, level) =
             part.rsplit_once('=').map_or((None, part), |(module, level)| (Some(module), level));
         if level.trim().is_empty() || level.parse::<LevelFilter>().is_err() {
-            return Err(invalid_levels_failure(format!("invalid level \"{}\"", level.trim())));
+            return Err(invalid_log_filter_failure(format!("invalid level \"{}\"", level.trim())));
         }
         if module.is_some_and(|module| module.trim().is_empty()) {
-            return Err(invalid_levels_failure(format!("missing module name in \"{part}\"")));
+            return Err(invalid_log_filter_failure(format!("missing module name in \"{part}\"")));
         }
     }
     // Always let audit events through: a store setting turns them on or off, not `MUSTER_LOG`.
     directives
         .parse()
         .map(|targets: Targets| targets.with_target(AUDIT_LOG_TARGET, LevelFilter::INFO))
-        .map_err(invalid_levels_failure)
+        .map_err(invalid_log_filter_failure)
 }
 
-fn invalid_levels_failure(error: impl std::fmt::Display) -> Failure {
+fn invalid_log_filter_failure(error: impl std::fmt::Display) -> Failure {
     let expected = "expected levels such as debug or info,muster::raft=trace";
     Failure::usage(format!("{LOG_LEVEL_ENV_VAR}: {expected}: {error}"))
 }
@@ -129,8 +129,9 @@ fn filter_for_level(level: LevelFilter) -> Targets {
     all.with_target("hickory_server", dns_level).with_target(AUDIT_LOG_TARGET, LevelFilter::INFO)
 }
 
-/// Whether standard error is the journal's stream: `JOURNAL_STREAM` holds its device and inode (systemd.exec(5)).
-fn connected_to_journal() -> bool {
+/// Returns whether standard error is connected to the systemd journal. Compares the device and inode of standard error
+/// with `$JOURNAL_STREAM` (systemd.exec(5)).
+fn is_stderr_connected_to_journal() -> bool {
     let Ok(stream) = std::env::var("JOURNAL_STREAM") else { return false };
     let Ok(stat) = nix::sys::stat::fstat(std::io::stderr()) else { return false };
     stream == format!("{}:{}", stat.st_dev, stat.st_ino)
@@ -159,14 +160,14 @@ mod tests {
     fn subscriber_reports_the_configured_level_as_its_maximum() {
         let (filter, _handle) = reload::Layer::new(filter_for_level(LevelFilter::INFO));
         assert_eq!(
-            output_subscriber(LogOutput::Stderr).with(filter).max_level_hint(),
+            build_log_subscriber(LogOutput::Stderr).with(filter).max_level_hint(),
             Some(LevelFilter::INFO)
         );
     }
 
     #[test]
     fn global_and_per_module_levels_are_parsed() {
-        let chosen = parse_levels("warn,muster::raft=trace").unwrap();
+        let chosen = parse_log_filter("warn,muster::raft=trace").unwrap();
         assert!(chosen.would_enable("muster::raft::node", &Level::TRACE));
         assert!(chosen.would_enable("muster::store", &Level::WARN));
         assert!(!chosen.would_enable("muster::store", &Level::INFO));
@@ -175,7 +176,7 @@ mod tests {
     #[test]
     fn invalid_level_is_a_usage_error() {
         for wrong in ["muster=loud", "a=b=c", "loud", "muster", "junk=,=", "=debug", "info,=", "muster="] {
-            let failure = parse_levels(wrong).unwrap_err();
+            let failure = parse_log_filter(wrong).unwrap_err();
             assert_eq!(failure.code, crate::cli::EX_USAGE);
             assert!(failure.message.starts_with("MUSTER_LOG: expected levels"), "{}", failure.message);
         }

@@ -9,8 +9,8 @@ use crate::ids::MachineId;
 use crate::model::builtin_roles;
 use crate::trust::Certificate;
 
-/// A mismatch between `/etc/machine-id` and the ID in this machine's certificate. With that certificate, the machine may
-/// not write the store keys that belong to its new ID.
+/// A mismatch between `/etc/machine-id` and the ID in this machine's certificate. The certificate grants write access
+/// to the store keys of the old ID, not to those of the new ID.
 #[derive(Debug)]
 pub(super) struct MachineIdChange {
     certificate_id: MachineId,
@@ -48,8 +48,7 @@ pub(super) fn require_unchanged_machine_id() -> Result<(), Failure> {
     MachineIdChange::detect().map_or(Ok(()), |change| Err(change.to_failure()))
 }
 
-/// Fails if a service would run under the machine ID `id` with a certificate that was issued for the machine's previous
-/// ID.
+/// Fails if the machine ID has changed to `id` but `settings` still authenticates with the certificate for the old ID.
 pub(super) fn require_matching_certificate(id: &MachineId, settings: &ClientSettings) -> Result<(), Failure> {
     let is_enrolled = |path: &std::path::Path| {
         EnrollmentDir::system()

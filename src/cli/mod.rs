@@ -221,7 +221,7 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Join(args) => args.run(context),
         Command::Leave(args) => args.run(context),
         Command::Store(args) => store::run(*args, context)
-            .map_err(|failure| instance::explain_port_conflict("muster-store", failure)),
+            .map_err(|failure| instance::add_port_conflict_hint("muster-store", failure)),
         Command::Kv(args) => kv::run(args, context),
         Command::Member(args) => member::run(args, context),
         Command::User(command) => kv::run(command.into(), context),
@@ -239,7 +239,7 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Reboot(args) => reboot::run(args, context),
         Command::Heartbeat(args) => heartbeat::run(args, context),
         Command::Dns(args) => {
-            dns::run(args, context).map_err(|failure| instance::explain_port_conflict("muster-dns", failure))
+            dns::run(args, context).map_err(|failure| instance::add_port_conflict_hint("muster-dns", failure))
         }
         Command::Lock(args) => lock::run(args, context),
         Command::Elect(args) => lock::run_election(args, context),

@@ -5,7 +5,8 @@ use std::process::ExitCode;
 
 use super::{etcd, etcdctl, fleetctl, kv_v3, locksmithctl};
 
-/// Runs the program named by `argv[0]`. Returns `None` if it is not an emulated program.
+/// Runs the emulation of etcd, etcdctl, fleetctl or locksmithctl if `argv[0]` names one of these programs. Otherwise
+/// returns `None`.
 pub(super) fn run() -> Option<ExitCode> {
     let program = std::env::args_os().next()?;
     match Path::new(&program).file_name()?.to_str()? {

@@ -60,7 +60,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 Some(
                     HttpServer::bind(url, tls.as_ref(), ListenerKind::FleetLock)
                         .await
-                        .map_err(listen_failure)?,
+                        .map_err(server_error_to_failure)?,
                 )
             }
             None => None,
@@ -86,8 +86,8 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     })
 }
 
-/// Runs the reboot coordinator. If the machine changed its reboot group during a reboot, first finishes that reboot in
-/// the previous group.
+/// Runs the reboot coordinator. If this machine has an unfinished reboot in a group that it has since left, finishes
+/// that reboot first.
 async fn run_coordinator(
     driver: &RebootCoordinator<SystemdRebootHost>,
     coordinator_for: impl Fn(RebootGroup) -> RebootCoordinator<SystemdRebootHost>,
@@ -95,7 +95,7 @@ async fn run_coordinator(
     loop {
         let Err(error) = driver.run().await;
         let RebootError::Unfinished(group) = &error else { return error };
-        tracing::info!(%error, "reboot group changed during a reboot; finishing that reboot in the old group before joining the new one");
+        tracing::info!(%error, "this machine has an unfinished reboot in its previous reboot group; finishing that reboot first");
         if let Err(error) = coordinator_for(group.clone()).finish().await {
             return error;
         }
@@ -106,7 +106,7 @@ async fn run_coordinator(
 ///
 /// A bind error may be temporary, so it gets exit status 1 and systemd restarts the service. A certificate error gets
 /// status 64, which prevents a restart.
-fn listen_failure(error: HttpServerError) -> Failure {
+fn server_error_to_failure(error: HttpServerError) -> Failure {
     match error {
         HttpServerError::Listen { .. } => Failure::new(error),
         HttpServerError::Trust { .. } => Failure::usage(error),

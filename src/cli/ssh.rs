@@ -68,12 +68,12 @@ fn ssh_address(view: &ClusterView, machine: &MachineId) -> Option<String> {
     let info = view.machines.get(machine)?;
     let api = info.api_url.as_deref().and_then(|text| Url::parse(text).ok());
     let host = api.and_then(|url| Some(url.host_str()?.trim_matches(['[', ']']).to_string()));
-    host.or_else(|| info.addresses.first().cloned()).filter(|host| is_plain_host(host))
+    host.or_else(|| info.addresses.first().cloned()).filter(|host| is_safe_ssh_host(host))
 }
 
 /// Returns whether `word` is a plain IP address or host name, and so is safe to pass to ssh. Addresses reported by
 /// machines are untrusted, and ssh interprets special characters in a destination.
-pub(super) fn is_plain_host(word: &str) -> bool {
+pub(super) fn is_safe_ssh_host(word: &str) -> bool {
     let is_name = |word: &str| {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
         !word.is_empty() && !word.starts_with('-') && word.chars().all(is_allowed)
@@ -88,11 +88,11 @@ mod tests {
     #[test]
     fn host_cannot_inject_ssh_options() {
         for is_allowed in ["10.0.0.1", "fd00::1", "m1", "m1.example.com", "web_1"] {
-            assert!(is_plain_host(is_allowed), "{is_allowed}");
+            assert!(is_safe_ssh_host(is_allowed), "{is_allowed}");
         }
         for bad in ["", "-oProxyCommand=id", "-oProxyCommand=sh -c id", "a b", "root@m1", "m1;id", "ssh://m1"]
         {
-            assert!(!is_plain_host(bad), "{bad}");
+            assert!(!is_safe_ssh_host(bad), "{bad}");
         }
     }
 }

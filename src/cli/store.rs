@@ -32,7 +32,7 @@ const MAX_RESPONSE_THREADS: usize = 2;
 /// tenth of a processor.
 const RESPONSE_THREAD_NICE: i32 = 10;
 
-/// Limit on threads for TLS handshakes, which are busy when many clients connect at once.
+/// Maximum number of threads that perform TLS handshakes.
 const MAX_HANDSHAKE_THREADS: usize = 2;
 
 /// Nice value of the TLS handshake threads. On a busy machine, each thread gets about a quarter of a processor, which is
@@ -42,7 +42,7 @@ const HANDSHAKE_THREAD_NICE: i32 = 5;
 /// Exit status of a node that was removed from its cluster and should not be restarted.
 const MEMBER_REMOVED_EXIT_STATUS: u8 = 3;
 
-/// Exit status of a node that was started with the wrong data directory for its member. An operator must intervene.
+/// Exit status of a store node whose data directory does not match its cluster membership. A restart does not help.
 const WRONG_DATA_DIR_EXIT_STATUS: u8 = 4;
 
 /// Run a node of the replicated store, which serves the etcd v2 and v3 APIs.
@@ -64,8 +64,8 @@ pub struct Args {
     tls: StoreTlsFlags,
 }
 
-/// Returns the TLS settings with which a store node asks to join a cluster. Uses `client` if its private key is
-/// readable. Otherwise replaces the certificate and key with those of `member`, the node's peer TLS settings.
+/// Returns the TLS settings for a store node's request to join a cluster. These are normally the `client` settings. If
+/// the client's private key is unreadable, the certificate and key are taken from the peer settings in `member`.
 fn tls_settings_for_join(member: ClientTls, client: ClientTls) -> ClientTls {
     let is_key_readable = client.identity.as_ref().is_none_or(|pair| File::open(&pair.key).is_ok());
     if is_key_readable { client } else { ClientTls { identity: member.identity, ..client } }
@@ -74,7 +74,7 @@ fn tls_settings_for_join(member: ClientTls, client: ClientTls) -> ClientTls {
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let fragment = args.tls.merge_over(args.settings.merge_over(context.section()?));
     if fragment.listen_client_urls.is_none() {
-        reject_store_on_non_member()?;
+        refuse_start_on_non_member_machine()?;
     }
     let mut settings = StoreSettings::try_from(fragment)?;
     if context.has_client_tls()? {
@@ -84,14 +84,14 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if settings.join_urls.is_some() && settings.join_credentials.is_none() {
         settings.join_credentials = context.client_settings()?.credentials;
     }
-    reject_root_in_service_data_dir(&settings.data_dir)?;
+    refuse_root_if_service_owns_data_dir(&settings.data_dir)?;
     logging::init()?;
     run_node(settings)
 }
 
 /// Fails if this process runs as root and the data directory belongs to the `muster` user. Root would create files there
 /// that `muster-store.service` could not open later.
-fn reject_root_in_service_data_dir(data_dir: &Path) -> Result<(), Failure> {
+fn refuse_root_if_service_owns_data_dir(data_dir: &Path) -> Result<(), Failure> {
     // If the directory does not exist yet, check its nearest existing ancestor.
     let absolute = std::path::absolute(data_dir)?;
     let existing =
@@ -124,7 +124,7 @@ fn is_data_dir_in_use(data_dir: &Path) -> bool {
 
 /// Fails if this machine belongs to a cluster but is not a store member. A node started here would bootstrap a second,
 /// separate store.
-fn reject_store_on_non_member() -> Result<(), Failure> {
+fn refuse_start_on_non_member_machine() -> Result<(), Failure> {
     // Without the service user, this machine cannot have joined a cluster.
     let Ok(directory) = EnrollmentDir::system() else { return Ok(()) };
     let has = |file| directory.read(file).is_ok_and(|text| text.is_some());

@@ -130,7 +130,7 @@ async fn receive_backup(
             Err(error @ BackupTransferError::Interrupted(_)) => return Ok(Err(Failure::new(error))),
             Err(error) => return Err(Failure::new(error)),
         }
-        if let Err(error) = verify_chunks(&mut reader) {
+        if let Err(error) = verify_available_chunks(&mut reader) {
             return Ok(Err(invalid_backup_failure(download, &error)));
         }
         let (bytes, counts) = reader.progress();
@@ -144,13 +144,13 @@ fn write_backup_from_data_dir(directory: &Path, target: &mut BackupTarget) -> Re
     let mut reader = BackupReader::default();
     store::backup_data_dir(directory, |chunk| {
         reader.push(chunk);
-        verify_chunks(&mut reader)?;
+        verify_available_chunks(&mut reader)?;
         target.write(chunk)
     })?;
     Ok(reader.finish()?)
 }
 
-fn verify_chunks(reader: &mut BackupReader) -> Result<(), BackupError> {
+fn verify_available_chunks(reader: &mut BackupReader) -> Result<(), BackupError> {
     while reader.next_chunk()?.is_some() {}
     Ok(())
 }

@@ -104,16 +104,16 @@ pub(in crate::cli) async fn revoke_user(client: &Client, name: &str) -> Result<u
 pub(super) async fn revoke_certificates(client: &Client, user_or_id: &str) -> Result<(), Failure> {
     let mut machines = BTreeSet::new();
     let admission = user_or_id.parse::<AdmissionId>().ok();
-    let is_selected = |known: &AdmissionId, record: &AdmissionRecord| {
-        let is_selected =
+    let should_revoke = |known: &AdmissionId, record: &AdmissionRecord| {
+        let is_match =
             admission.as_ref() == Some(known) || record.common_names.iter().any(|name| name == user_or_id);
-        let is_machine = record.machine.is_some() && (is_selected || record.hostname == user_or_id);
+        let is_machine = record.machine.is_some() && (is_match || record.hostname == user_or_id);
         if is_machine {
             machines.insert(record.hostname.clone());
         }
-        is_selected && !is_machine
+        is_match && !is_machine
     };
-    let count = revoke_matching_certificates(client, "they were revoked", is_selected).await?;
+    let count = revoke_matching_certificates(client, "they were revoked", should_revoke).await?;
     let machines: Vec<String> = machines.into_iter().collect();
     match (count, machines.as_slice()) {
         (0, [machine]) => Err(Failure::new(format!(
@@ -135,12 +135,12 @@ pub(super) async fn revoke_certificates(client: &Client, user_or_id: &str) -> Re
     }
 }
 
-/// Revokes the certificates of each machine or user whose [`AdmissionRecord`] satisfies `is_selected`. Returns the
-/// number of records that were newly revoked.
+/// Revokes the certificates of every machine and user that `should_revoke` selects. Each [`AdmissionRecord`] stands for
+/// the certificates issued to one machine or user. Returns the number of newly revoked records.
 async fn revoke_matching_certificates(
     client: &Client,
     reason: &str,
-    mut is_selected: impl FnMut(&AdmissionId, &AdmissionRecord) -> bool,
+    mut should_revoke: impl FnMut(&AdmissionId, &AdmissionRecord) -> bool,
 ) -> Result<usize, Failure> {
     let revocations = read_tree(client, REVOCATIONS_DIR).await?.files;
     let mut count = 0;
@@ -148,7 +148,7 @@ async fn revoke_matching_certificates(
         let Some(admission) = certificate::parse_admission_key(&key) else { continue };
         let revocation_key = certificate::revocation_key(&admission);
         let record = serde_json::from_str::<AdmissionRecord>(&file.value).ok();
-        let Some(record) = record.filter(|record| is_selected(&admission, record)) else { continue };
+        let Some(record) = record.filter(|record| should_revoke(&admission, record)) else { continue };
         if revocations.contains_key(&revocation_key) {
             continue;
         }

@@ -70,9 +70,8 @@ pub(super) fn sign_certificates_locally() -> Result<(), Failure> {
 
 /// Decrypts the CA key before the local store node starts. The node needs the key only to sign certificates.
 ///
-/// If the node's own certificate has expired, this function also signs new certificates for this machine. That breaks a
-/// deadlock: the agent normally renews certificates, but it waits for the node, and the node needs a valid certificate
-/// to rejoin the cluster.
+/// Also signs new certificates for this machine if the node's certificate has expired. The agent cannot renew them in
+/// that case: it waits for the node, and the node needs a valid certificate to rejoin the cluster.
 pub(super) fn unseal_ca_key() -> Result<(), Failure> {
     let directory = EnrollmentDir::system()?;
     directory.unseal_keys_for_store().map_err(|error| {

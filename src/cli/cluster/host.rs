@@ -74,10 +74,10 @@ impl LocalMachine {
     }
 }
 
-/// Checks that the advertised host resolves to an address of this machine, because the store must listen on it.
+/// Checks that the advertised host resolves to an address of this machine, because the store must listen there.
 ///
-/// Rejects loopback addresses, which other machines cannot reach: Debian maps the host name to 127.0.1.1 in
-/// `/etc/hosts`.
+/// Rejects loopback addresses, because other machines cannot reach them. A host name can resolve to one: Debian's
+/// `/etc/hosts` maps it to 127.0.1.1.
 pub(super) fn require_local_address(advertised_host: &str) -> Result<(), Failure> {
     let host = advertised_host.trim_matches(['[', ']']);
     let to_failure = |error| Failure::usage(format!("--listen: cannot resolve {host}: {error}"));

@@ -33,9 +33,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Number of machines that may join with the token that `muster init` prints. The resulting cluster of three tolerates
 /// one failure.
-const FIRST_TOKEN_MAX_USES: u32 = 2;
+const INITIAL_JOIN_TOKEN_MAX_USES: u32 = 2;
 
-const FIRST_TOKEN_TTL: Duration = Duration::from_secs(60 * 60);
+const INITIAL_JOIN_TOKEN_TTL: Duration = Duration::from_secs(60 * 60);
 
 /// Create a new cluster with this machine as its first member
 ///
@@ -73,7 +73,7 @@ impl Init {
             let client = create_client(&directory.client_settings(endpoint, Some(EnrollmentFile::Root)))?;
             wait_for_store(&client).await?;
             enable_access_control(&client, &host).await?;
-            record_first_certificates(&client, &directory, &host, &advertised_host, wall_time()).await?;
+            write_initial_certificate_records(&client, &directory, &host, &advertised_host, wall_time()).await?;
             // Update the peer URL only if `advertised_host` matches the existing configuration. Without --listen, a
             // repeated `muster init` may detect a different address.
             if require_same_address(&directory, &advertised_host).is_ok() {
@@ -87,8 +87,8 @@ impl Init {
             services.start_daemons(changed).await?;
             let spec = TokenSpec {
                 role: JoinRole::Auto,
-                max_machines: Some(FIRST_TOKEN_MAX_USES),
-                lifetime: Some(FIRST_TOKEN_TTL),
+                max_machines: Some(INITIAL_JOIN_TOKEN_MAX_USES),
+                lifetime: Some(INITIAL_JOIN_TOKEN_TTL),
             };
             let new_token = token::create_token(&client, &directory, &spec).await?;
             match output {
@@ -262,7 +262,7 @@ async fn enable_access_control(client: &Client, host: &LocalMachine) -> Result<(
 }
 
 /// Writes three records to the store: the certificates issued to this machine, its store membership, and the trusted CA.
-async fn record_first_certificates(
+async fn write_initial_certificate_records(
     client: &Client,
     directory: &EnrollmentDir,
     host: &LocalMachine,
@@ -296,8 +296,8 @@ async fn record_first_certificates(
     put_if_absent(client, CA_RECORD_KEY, &trusted).await
 }
 
-/// Updates the peer URL if the store has a single member with a different URL. A store that was started before `muster
-/// init` advertises localhost by default.
+/// Sets the peer URL of a single-member store to `advertised_host`. This matters if the store was started before
+/// `muster init`, because the member then advertises localhost by default.
 async fn update_peer_url(client: &Client, advertised_host: &str) -> Result<(), Failure> {
     let (members, url) = (client.members().await?, GeneratedConfig::peer_url(advertised_host));
     let [member] = members.as_slice() else { return Ok(()) };

@@ -25,10 +25,10 @@ use crate::trust::fingerprint::Fingerprint;
 use crate::trust::token::{ParsedJoinToken, TokenError};
 
 /// Argument that makes the command read the token from standard input.
-const READ_STDIN_ARGUMENT: &str = "-";
+const STDIN_PLACEHOLDER: &str = "-";
 
-/// Time for which a failed join request is retried. It covers a brief cluster outage. It also covers a machine that has
-/// just rebooted, which cannot join until its old registration expires (up to 10 seconds).
+/// Time for which a failed join request is retried. It must outlast a brief cluster outage. It must also outlast the
+/// old registration of a machine that has just rebooted, which blocks the join for up to 10 seconds.
 const JOIN_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ impl Join {
             let services = LocalServices::connect().await?;
             let is_new = obtain_certificates(&directory, &host, &advertised_host, &token).await?;
             if !is_new {
-                refresh_members(&directory, &token).await?;
+                refresh_saved_endpoints(&directory, &token).await?;
             }
             let has_store = directory.read(EnrollmentFile::Store)?.is_some();
             if is_new || !configured {
@@ -97,7 +97,7 @@ impl Join {
 /// Parses the token from the argument, or from standard input for `-`.
 fn read_token(argument: &str) -> Result<ParsedJoinToken, Failure> {
     let mut text = argument.to_string();
-    if argument == READ_STDIN_ARGUMENT {
+    if argument == STDIN_PLACEHOLDER {
         text.clear();
         // Read at most 64 KiB, which is more than any token needs.
         let mut input = std::io::stdin().lock().take(1 << 16);
@@ -151,8 +151,9 @@ async fn obtain_certificates(
     Ok(true)
 }
 
-/// Checks that an already joined machine has not been removed, and saves the current member list.
-async fn refresh_members(directory: &EnrollmentDir, token: &ParsedJoinToken) -> Result<(), Failure> {
+/// Saves the current store members as the endpoints of a machine that has already joined. Fails if the machine has been
+/// removed from the cluster.
+async fn refresh_saved_endpoints(directory: &EnrollmentDir, token: &ParsedJoinToken) -> Result<(), Failure> {
     let members =
         create_client(&directory.client_settings(token_endpoints(token)?, Some(EnrollmentFile::Machine)))?
             .members()

@@ -67,7 +67,7 @@ impl Leave {
         if directory.is_unused()? {
             return remove_partial_join(&directory);
         }
-        require_enrollment(&directory, is_configured)?;
+        require_cluster_files_exist(&directory, is_configured)?;
         let host = LocalMachine::detect()?;
         let fragment = context.section::<StoreFragment>()?;
         let has_store = has(EnrollmentFile::Store)? || is_configured && fragment.listen_client_urls.is_some();
@@ -77,7 +77,7 @@ impl Leave {
         let is_other = |url: &Url| !store_settings.listen_client_urls.contains(url);
         let mut others: Vec<Url> = endpoints.iter().filter(|url| is_other(url)).cloned().collect();
         let can_contact =
-            !self.must_not_contact_cluster() && is_configured && has_credentials(&directory, has_store)?;
+            !self.is_local_cleanup_only() && is_configured && has_credentials(&directory, has_store)?;
         if !can_contact && !self.force {
             return Err(Failure::new(NO_CREDENTIALS_MESSAGE));
         }
@@ -128,11 +128,12 @@ impl Leave {
         })
     }
 
-    /// Returns whether `--force` is set and the machine ID has changed. `muster leave` then only cleans up locally.
+    /// Returns whether `muster leave` must clean up only locally. That is the case if `--force` is set and the machine
+    /// ID has changed.
     ///
-    /// A changed ID suggests that this machine is a clone. A clone has the original machine's certificates, so the
-    /// cluster would remove the original machine by mistake.
-    fn must_not_contact_cluster(&self) -> bool {
+    /// A changed ID suggests that this machine is a clone, which still has the original machine's certificates. A leave
+    /// request with those certificates would remove the original machine from the cluster.
+    fn is_local_cleanup_only(&self) -> bool {
         let may_be_clone = self.force && MachineIdChange::detect().is_some();
         if may_be_clone {
             progress!(
@@ -203,7 +204,7 @@ impl Leave {
 }
 
 /// Fails if this machine has no cluster configuration, CA key or certificate.
-fn require_enrollment(directory: &EnrollmentDir, is_configured: bool) -> Result<(), Failure> {
+fn require_cluster_files_exist(directory: &EnrollmentDir, is_configured: bool) -> Result<(), Failure> {
     let has = |file| directory.has_file(file).map_err(Failure::new);
     let has_key = has(EnrollmentFile::AuthorityKey)? || has(EnrollmentFile::SealedKey)?;
     if !is_configured && !has_key && !directory.has_certificates()? {
@@ -268,8 +269,8 @@ async fn cancel_cluster_leave(store: &Client, id: &MachineId) {
     }
 }
 
-/// Lists the store's members and retries after errors. Retrying helps to detect a revoked certificate, because the
-/// server's rejection sometimes arrives only as a closed connection.
+/// Lists the store's members, with retries. A server sometimes rejects a revoked certificate by just closing the
+/// connection. A retry can then get the explicit rejection, which shows that this machine was removed.
 async fn list_members_with_retry(store: &Client) -> Result<Vec<MemberInfo>, ClientError> {
     let mut listed = store.members().await;
     for _ in 1..MAX_MEMBER_LIST_ATTEMPTS {

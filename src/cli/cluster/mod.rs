@@ -41,8 +41,8 @@ pub(super) fn indicates_machine_removed<T>(members: &Result<T, ClientError>) -> 
         .is_err_and(|error| error.is_denied() || matches!(error, ClientError::Http { status: 403, .. }))
 }
 
-/// Returns whether any store member rejects this machine because the machine was removed from the cluster. Asks every
-/// endpoint, because the local store node may not have learned of the removal.
+/// Returns whether any store member rejects this machine as removed from the cluster. Asks every endpoint, because the
+/// local store node may not know of the removal yet.
 pub(super) async fn is_rejected_by_members(client: &Client) -> bool {
     let is_rejected_by = async |url| indicates_machine_removed(&client.with_endpoint(url).members().await);
     join_all(client.endpoints().into_iter().map(is_rejected_by)).await.contains(&true)

@@ -13,7 +13,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Promotes read replicas to voters once the store has three members and the replicas have caught up.
+/// Waits until the store's non-voting members have caught up with the leader, then promotes them to voters. Promotes
+/// none while the store has fewer than three members.
 pub(super) async fn promote_replicas(client: &Client, own_name: &str) -> Result<(), Failure> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mut has_reported = false;

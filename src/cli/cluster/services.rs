@@ -51,15 +51,15 @@ impl LocalServices {
     }
 
     async fn reload(&self) -> Result<(), Failure> {
-        const RELOAD_ACTION: &str = "reload systemd";
+        const RELOAD_DESCRIPTION: &str = "reload systemd";
         match self.systemd.reload().await {
             // systemd keeps reloading after the call times out, and a second reload would take just as long. Wait until
             // systemd responds again, which means that the reload has finished.
             Err(error) if is_transient(&error) => {
                 progress!("systemd is busy; waiting for it to finish reloading");
-                retry_while_busy(RELOAD_ACTION, || systemd1::version(&self.bus)).await.map(drop)
+                retry_while_busy(RELOAD_DESCRIPTION, || systemd1::version(&self.bus)).await.map(drop)
             }
-            result => result.map_err(|error| bus_failure(RELOAD_ACTION, &error)),
+            result => result.map_err(|error| dbus_error_to_failure(RELOAD_DESCRIPTION, &error)),
         }
     }
 
@@ -142,7 +142,7 @@ where
                 progress!("systemd is not responding; still trying to {action}");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            result => return result.map_err(|error| bus_failure(action, &error)),
+            result => return result.map_err(|error| dbus_error_to_failure(action, &error)),
         }
     }
 }
@@ -151,7 +151,7 @@ fn is_transient(error: &BusError) -> bool {
     matches!(error, BusError::Call { .. } | BusError::ConnectionLost { .. })
 }
 
-fn bus_failure(action: &str, error: &BusError) -> Failure {
+fn dbus_error_to_failure(action: &str, error: &BusError) -> Failure {
     let advice = match error {
         BusError::Unreachable { .. } => {
             "Muster needs systemd and D-Bus (systemctl status dbus). When both are running"

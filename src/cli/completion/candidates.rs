@@ -18,8 +18,8 @@ use crate::model::budget::BUDGETS_DIR;
 use crate::model::{self, UNITS_DIR};
 use crate::schedule::budget;
 
-/// Timeout for fetching completion candidates from the store. It is short because the shell blocks meanwhile, but
-/// allows for the 2 seconds that a request to a distant store node can take.
+/// Timeout for fetching completion candidates from the store. The user's shell is blocked during the request, so the
+/// timeout is only just above the 2 seconds that a distant store node can need.
 const COMPLETION_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Commands that accept unit files as well as unit names.
@@ -37,22 +37,21 @@ fn with_value_completer(argument: Arg, takes_files: bool) -> Arg {
     let value_name = argument.get_value_names().and_then(|names| names.first()).map(|name| name.to_string());
     let completer = match value_name.unwrap_or_else(|| argument.get_id().as_str().to_uppercase()).as_str() {
         "UNIT" if takes_files => ArgValueCompleter::new(complete_unit_or_file),
-        "UNIT" | "TEMPLATE" => ArgValueCompleter::new(|word: &OsStr| matching_names(word, fetch_unit_names)),
-        "MACHINE" => ArgValueCompleter::new(|word: &OsStr| matching_names(word, fetch_machine_names)),
+        "UNIT" | "TEMPLATE" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_unit_names)),
+        "MACHINE" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_machine_names)),
         "MACHINE|UNIT" => ArgValueCompleter::new(complete_machine_or_unit),
-        "MEMBER" => ArgValueCompleter::new(|word: &OsStr| matching_names(word, fetch_member_names)),
-        "USER" => ArgValueCompleter::new(|word: &OsStr| matching_names(word, fetch_user_names)),
-        "ROLE" => ArgValueCompleter::new(|word: &OsStr| matching_names(word, fetch_role_names)),
-        "BUDGET" => ArgValueCompleter::new(|word: &OsStr| matching_names(word, fetch_budget_names)),
+        "MEMBER" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_member_names)),
+        "USER" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_user_names)),
+        "ROLE" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_role_names)),
+        "BUDGET" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_budget_names)),
         "KEY" | "DIRECTORY" => ArgValueCompleter::new(complete_key),
         _ => return argument,
     };
     argument.add(completer)
 }
 
-/// Fetches names from the store with the function `names`, and returns those that start with `word` as completion
-/// candidates.
-fn matching_names(
+/// Returns completion candidates for the prefix `word`. The callback `names` fetches all possible names from the store.
+fn complete_from_store(
     word: &OsStr,
     names: impl AsyncFn(&Client) -> Result<Vec<String>, Failure>,
 ) -> Vec<CompletionCandidate> {
@@ -69,13 +68,13 @@ fn complete_unit_or_file(word: &OsStr) -> Vec<CompletionCandidate> {
             || name.ends_with(crate::model::quadlet::CONTAINER_SUFFIX)
     };
     let files = PathCompleter::any().filter(is_unit).complete(word);
-    matching_names(word, fetch_unit_names).into_iter().chain(files).collect()
+    complete_from_store(word, fetch_unit_names).into_iter().chain(files).collect()
 }
 
 fn complete_machine_or_unit(word: &OsStr) -> Vec<CompletionCandidate> {
-    matching_names(word, fetch_machine_names)
+    complete_from_store(word, fetch_machine_names)
         .into_iter()
-        .chain(matching_names(word, fetch_unit_names))
+        .chain(complete_from_store(word, fetch_unit_names))
         .collect()
 }
 

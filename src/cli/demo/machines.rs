@@ -22,8 +22,8 @@ const PRESENCE_TTL: Duration = Duration::from_secs(4);
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(20);
 const OUTAGE_DURATION: Duration = Duration::from_secs(12);
 
-/// Stack size of the thread that runs a simulated machine's agent. A real agent runs on the main thread, so this is the
-/// usual size of a main thread's stack.
+/// Stack size of the thread that runs a simulated machine's agent. Matches the usual 8 MiB stack of the main thread, on
+/// which a real agent runs.
 const AGENT_STACK_BYTES: usize = 8 << 20;
 
 /// The simulated machines of `muster demo`. One machine after another suffers a simulated power outage.
@@ -54,7 +54,7 @@ impl SimulatedMachines {
     }
 
     /// Starts or ends a power outage if one is due. Returns a status line.
-    pub fn update_outage(&mut self) -> String {
+    pub fn start_or_end_outage_if_due(&mut self) -> String {
         let name = machine_name(self.outage_machine_index);
         if self.last_power_change.elapsed()
             > if self.is_outage_active { OUTAGE_DURATION } else { OUTAGE_INTERVAL }

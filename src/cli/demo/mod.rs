@@ -25,7 +25,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Exit status that shells report for a process killed by SIGTERM.
-const SIGTERM_STATUS: u8 = 143;
+const SIGTERM_EXIT_STATUS: u8 = 143;
 
 /// Names and contents of the demo's units: a replicated template and a single service.
 const DEMO_UNITS: [(&str, &str); 2] = [
@@ -99,7 +99,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
                     // Leave Ctrl-C to the user's command.
                     "SIGINT" if !args.command.is_empty() => {}
                     "SIGINT" => return Ok(()),
-                    _ => return Err(Failure::with_code(SIGTERM_STATUS, "")),
+                    _ => return Err(Failure::with_code(SIGTERM_EXIT_STATUS, "")),
                 }
             }
         };
@@ -157,7 +157,7 @@ async fn show_live_status(
     let mut screen = RefreshingScreen::default();
     loop {
         let (_, text) = status::fetch_health_and_status_text(client).await;
-        let outage_status = machines.update_outage();
+        let outage_status = machines.start_or_end_outage_if_due();
         screen.show(format!(
             "{text}\n\
              {outage_status}\n\

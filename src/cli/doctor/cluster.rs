@@ -145,10 +145,10 @@ async fn check_agent_ports(view: &ClusterView) -> Vec<Finding> {
      read locally").await
 }
 
-/// Returns a failed check if the store records a machine's agent as stopped.
+/// Returns a failed check if the store marks a machine's agent as stopped.
 ///
-/// The suggested fix is `systemctl restart`, not `start`, because version 0.1 could wrongly record a running agent as
-/// stopped.
+/// Muster 0.1 could set this mark while the agent was still running. `systemctl start` would then do nothing, so the
+/// suggested fix is `systemctl restart`.
 fn check_agent_stopped(info: &crate::model::machine::MachineInfo) -> Option<Finding> {
     let name = &info.hostname;
     info.agent_stopped.then(|| {

@@ -81,7 +81,7 @@ impl Finding {
 pub(super) fn run(_: Args, context: &Context) -> Result<(), Failure> {
     let findings = block_on(async {
         let mut all = check_configuration(context);
-        let setup_fault = setup::check_setup(context).await;
+        let setup_fault = setup::check_machine_id_and_setup(context).await;
         all.extend(setup_fault.clone());
         all.extend(services::check_services().await);
         all.extend(files::check_certificates_and_keys(wall_time()));
@@ -139,7 +139,7 @@ fn render_findings(findings: &[Finding], colours: ColourMode) -> String {
 
 /// Validates every section of the configuration.
 fn check_configuration(context: &Context) -> Vec<Finding> {
-    fn section_error<F: ConfigSection, S: TryFrom<F>>(context: &Context) -> Option<String>
+    fn config_section_error<F: ConfigSection, S: TryFrom<F>>(context: &Context) -> Option<String>
     where
         S::Error: std::fmt::Display,
     {
@@ -148,11 +148,11 @@ fn check_configuration(context: &Context) -> Vec<Finding> {
     }
     let faults = [
         context.client_settings().err().map(|failure| failure.message),
-        section_error::<StoreFragment, StoreSettings>(context),
-        section_error::<AgentFragment, AgentSettings>(context),
-        section_error::<RebootdFragment, RebootdSettings>(context),
-        section_error::<HeartbeatFragment, HeartbeatSettings>(context),
-        section_error::<DnsFragment, DnsSettings>(context),
+        config_section_error::<StoreFragment, StoreSettings>(context),
+        config_section_error::<AgentFragment, AgentSettings>(context),
+        config_section_error::<RebootdFragment, RebootdSettings>(context),
+        config_section_error::<HeartbeatFragment, HeartbeatSettings>(context),
+        config_section_error::<DnsFragment, DnsSettings>(context),
     ];
     let failures: Vec<Finding> = faults
         .into_iter()

@@ -33,7 +33,7 @@ pub(super) async fn check_records(client: &Client) -> Vec<Finding> {
         };
         for (key, file) in &files {
             if let Err(reason) = validate_record(key, &file.value) {
-                invalid.insert(key_to_remove(directory, key), reason);
+                invalid.insert(key_to_delete_for_repair(directory, key), reason);
             }
         }
     }
@@ -96,9 +96,10 @@ fn validate_record(key: &str, value: &str) -> Result<(), String> {
     }
 }
 
-/// Returns the key that an operator should delete to remove the invalid `key`. Normally this is the direct child of
-/// `directory` on the path to `key`. Below [`ADOPTIONS_DIR`] it is `key` itself, which keeps other adoption records.
-fn key_to_remove(directory: &str, key: &str) -> String {
+/// Returns the key that an operator should delete to get rid of the invalid record at `key`. For `directory/a/b`, that
+/// is normally `directory/a`. Below [`ADOPTIONS_DIR`], `key` itself is returned, because deleting its parent would also
+/// delete valid records.
+fn key_to_delete_for_repair(directory: &str, key: &str) -> String {
     if key.starts_with(&format!("{ADOPTIONS_DIR}/")) {
         return key.into();
     }
@@ -137,9 +138,9 @@ mod tests {
                 .is_err_and(|reason| reason.contains("cannot be parsed"))
         );
         assert_eq!(
-            key_to_remove(BUDGETS_DIR, "/muster/budgets/nm/00000000000000000253"),
+            key_to_delete_for_repair(BUDGETS_DIR, "/muster/budgets/nm/00000000000000000253"),
             "/muster/budgets/nm"
         );
-        assert_eq!(key_to_remove(PLACEMENTS_DIR, "/muster/schedule/a.service"), "/muster/schedule/a.service");
+        assert_eq!(key_to_delete_for_repair(PLACEMENTS_DIR, "/muster/schedule/a.service"), "/muster/schedule/a.service");
     }
 }

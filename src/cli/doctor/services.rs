@@ -18,8 +18,8 @@ const CHECKED_SERVICES: [(&str, &str, &str); 3] = [
     ("muster-rebootd", "muster-rebootd.service", include_str!("../../../units/muster-rebootd.service")),
 ];
 
-/// Name of a pseudo-property that holds a service's last error message from the journal. `muster doctor` adds it to the
-/// properties that it reads from systemd.
+/// Key under which `muster doctor` adds a service's last logged error to the map of that service's systemd properties.
+/// systemd itself has no such property.
 const LAST_ERROR_PROPERTY: &str = "reason";
 
 const QUERIED_PROPERTIES: [&str; 10] = [
@@ -100,7 +100,8 @@ fn check_load_state(service: &'static str, load_state: &str) -> Option<Finding> 
     Some(Finding::failed(service, fault, fix))
 }
 
-/// Returns a unit's problems, or a single `ok` finding.
+/// Checks a systemd unit's state. Returns one finding per problem, or a single `ok` finding. `check` is the name shown
+/// in the report, and `text` is the expected content of the unit file.
 fn check_unit(check: &'static str, unit_properties: &BTreeMap<String, String>, text: &str) -> Vec<Finding> {
     let property = |name: &str| unit_properties.get(name).map_or("", String::as_str);
     let failed = |message: &str, fix: String| Finding::failed(check, message, fix);

@@ -8,7 +8,7 @@ use crate::config::AgentFragment;
 use crate::enrollment::{EnrollmentDir, EnrollmentFile};
 use crate::systemd::systemctl::read_properties;
 
-pub(super) async fn check_setup(context: &Context) -> Option<Finding> {
+pub(super) async fn check_machine_id_and_setup(context: &Context) -> Option<Finding> {
     let overrides_id = context.section::<AgentFragment>().is_ok_and(|agent| agent.machine_id.is_some());
     if let Some(change) = MachineIdChange::detect().filter(|_| !overrides_id) {
         return Some(Finding::failed("machine-id", change.description(), MachineIdChange::RECOVERY_HINT));

@@ -12,12 +12,12 @@ pub(super) enum EtcdInvocation {
     Help,
     Version,
     /// Run the store with these flags. For a repeated flag, only the last value is kept.
-    Serve(Vec<FlagSetting>),
+    Serve(Vec<ParsedFlag>),
 }
 
-/// A flag with its value.
+/// An etcd flag as set by the user, on the command line or in an environment variable.
 #[derive(Clone, Debug)]
-pub(super) struct FlagSetting {
+pub(super) struct ParsedFlag {
     pub flag: &'static EtcdFlag,
     /// The flag's value; `true` or `false` for a boolean flag.
     pub text: String,
@@ -46,11 +46,11 @@ impl fmt::Display for FlagSource {
 /// Fails with status 2 on a syntax error, and with status 1 on a positional argument.
 pub(super) fn parse(arguments: &[String]) -> Result<EtcdInvocation, EtcdStartError> {
     if let Some(command @ ("gateway" | "grpc-proxy")) = arguments.first().map(String::as_str) {
-        return Err(EtcdStartError::with_etcd_prefix(format!(
+        return Err(EtcdStartError::muster_specific_error(format!(
             "{command} is not supported: Muster provides only the server"
         )));
     }
-    let mut settings: Vec<FlagSetting> = Vec::new();
+    let mut settings: Vec<ParsedFlag> = Vec::new();
     let mut rest = arguments;
     loop {
         let GoFlag { definition: flag, name, value: text } =
@@ -67,7 +67,7 @@ pub(super) fn parse(arguments: &[String]) -> Result<EtcdInvocation, EtcdStartErr
             EtcdStartError::usage(format!("invalid {kind} \"{text}\" for {flag_prefix}-{name}: {reason}"))
         })?;
         settings.retain(|earlier| earlier.flag.name != flag.name);
-        settings.push(FlagSetting { flag, text, source: FlagSource::CommandLine(flag.name) });
+        settings.push(ParsedFlag { flag, text, source: FlagSource::CommandLine(flag.name) });
     }
     if let Some(argument) = rest.first() {
         return Err(positional_argument_error(argument));
@@ -89,8 +89,8 @@ fn positional_argument_error(argument: &str) -> EtcdStartError {
 /// Fails with exit status 1 on an invalid value, as etcd does.
 pub(super) fn flags_from_environment(
     environment: &[(String, String)],
-    command_line: &[FlagSetting],
-) -> Result<(Vec<FlagSetting>, Vec<String>), EtcdStartError> {
+    command_line: &[ParsedFlag],
+) -> Result<(Vec<ParsedFlag>, Vec<String>), EtcdStartError> {
     let (mut settings, mut warnings) = (Vec::new(), Vec::new());
     for (name, text) in environment {
         let Some(flag_name) = name.strip_prefix("ETCD_") else { continue };
@@ -108,7 +108,7 @@ pub(super) fn flags_from_environment(
         let text = parse_value(flag, text).map_err(|reason| {
             EtcdStartError::invalid_flags(format!("invalid value \"{text}\" for {name}: {reason}"))
         })?;
-        settings.push(FlagSetting { flag, text, source: FlagSource::EnvironmentVariable(name.clone()) });
+        settings.push(ParsedFlag { flag, text, source: FlagSource::EnvironmentVariable(name.clone()) });
     }
     Ok((settings, warnings))
 }

@@ -26,7 +26,7 @@ pub(super) enum EtcdFlagType {
     Number(&'static str),
     /// Comma-separated URLs.
     Urls(&'static str),
-    /// The flag takes one of the values in the slice. The string is the default value.
+    /// Flag with a fixed set of values. The fields are the allowed values and the default.
     Choice(&'static [&'static str], &'static str),
 }
 
@@ -34,7 +34,7 @@ pub(super) enum EtcdFlagType {
 pub(super) enum FlagHandling {
     /// The flag's value is assigned to these settings of the `[store]` configuration section.
     Sets(&'static [&'static str]),
-    /// The flag is ignored because it makes no difference to a v2 client. The string is the explanation that is logged.
+    /// The flag is accepted but has no effect. The string is the reason, which is logged as a warning.
     Ignored(&'static str),
     /// The flag accepts only the listed values or an empty value. The string is the error message for any other value.
     Restricted(&'static [&'static str], &'static str),
@@ -63,12 +63,12 @@ const fn flag(
     EtcdFlag { name, kind, handling, help }
 }
 
-const FIXED_HTTP2_REASON: &str = "the limits and pings of HTTP/2 connections are fixed";
-const NO_DATABASE_REASON: &str = "the store keeps its keys in memory, not in a bbolt database";
-const NO_PROXY_REASON: &str =
+const HTTP2_NOT_TUNABLE_MESSAGE: &str = "the limits and pings of HTTP/2 connections are fixed";
+const NO_BBOLT_DATABASE_MESSAGE: &str = "the store keeps its keys in memory, not in a bbolt database";
+const NO_PROXY_MODE_MESSAGE: &str =
     "there is no proxy mode; use a read replica instead (see `muster store --join`)";
-const REMOVED_FLAG_REASON: &str = "etcd removed it in 2.0";
-const AUTO_RETENTION_REASON: &str =
+const REMOVED_IN_ETCD_2_MESSAGE: &str = "etcd removed it in 2.0";
+const AUTOMATIC_CLEANUP_MESSAGE: &str =
     "the store keeps one log and one snapshot, and removes old data automatically";
 
 /// Returns all flags, grouped under the headings of the help.
@@ -78,8 +78,8 @@ pub(super) fn flags_by_heading() -> impl Iterator<Item = (&'static str, &'static
     [("Store settings", STORE_SETTING_FLAGS.as_slice())].into_iter().chain(FLAG_GROUPS.iter().copied())
 }
 
-/// Builds the etcd flag that corresponds to a store setting. Returns `None` if etcd has no such flag, or if [`FLAG_GROUPS`]
-/// already defines the flag.
+/// Derives the definition of an etcd flag from a store setting. Returns `None` if etcd has no flag for the setting, or
+/// if [`FLAG_GROUPS`] defines the flag explicitly.
 fn flag_for_setting(setting: &SettingDeclaration) -> Option<EtcdFlag> {
     let kind = match setting.etcd_syntax? {
         EtcdSyntax::Switch => Switch("false"),
@@ -121,40 +121,40 @@ const MEMBER_FLAGS: &[EtcdFlag] = &[
         Ignored("a starting node waits at most one election timeout"),
         "Whether a starting node calls an election sooner",
     ),
-    flag("max-snapshots", Number("5"), Ignored(AUTO_RETENTION_REASON), "Snapshots to keep"),
-    flag("max-wals", Number("5"), Ignored(AUTO_RETENTION_REASON), "Log files to keep"),
+    flag("max-snapshots", Number("5"), Ignored(AUTOMATIC_CLEANUP_MESSAGE), "Snapshots to keep"),
+    flag("max-wals", Number("5"), Ignored(AUTOMATIC_CLEANUP_MESSAGE), "Log files to keep"),
     flag(
         "backend-batch-interval",
         Text(""),
-        Ignored(NO_DATABASE_REASON),
+        Ignored(NO_BBOLT_DATABASE_MESSAGE),
         "Time between commits of the v3 database",
     ),
     flag(
         "backend-batch-limit",
         Number("0"),
-        Ignored(NO_DATABASE_REASON),
+        Ignored(NO_BBOLT_DATABASE_MESSAGE),
         "Operations between commits of the v3 database",
     ),
     flag(
         "backend-bbolt-freelist-type",
         Text(""),
-        Ignored(NO_DATABASE_REASON),
+        Ignored(NO_BBOLT_DATABASE_MESSAGE),
         "Kind of free list in the v3 database",
     ),
     flag(
         "max-concurrent-streams",
         Number("4294967295"),
-        Ignored(FIXED_HTTP2_REASON),
+        Ignored(HTTP2_NOT_TUNABLE_MESSAGE),
         "v3 streams of one client",
     ),
     flag(
         "grpc-keepalive-min-time",
         Text("5s"),
-        Ignored(FIXED_HTTP2_REASON),
+        Ignored(HTTP2_NOT_TUNABLE_MESSAGE),
         "Shortest time between v3 pings",
     ),
-    flag("grpc-keepalive-interval", Text("2h"), Ignored(FIXED_HTTP2_REASON), "Time between v3 pings"),
-    flag("grpc-keepalive-timeout", Text("20s"), Ignored(FIXED_HTTP2_REASON), "Timeout of v3 pings"),
+    flag("grpc-keepalive-interval", Text("2h"), Ignored(HTTP2_NOT_TUNABLE_MESSAGE), "Time between v3 pings"),
+    flag("grpc-keepalive-timeout", Text("20s"), Ignored(HTTP2_NOT_TUNABLE_MESSAGE), "Timeout of v3 pings"),
     flag(
         "socket-reuse-port",
         Switch("false"),
@@ -269,7 +269,7 @@ const PROXY_FLAGS: &[EtcdFlag] = &[
     flag(
         "proxy",
         Choice(&["off", "readonly", "on"], "off"),
-        Restricted(&["off"], NO_PROXY_REASON),
+        Restricted(&["off"], NO_PROXY_MODE_MESSAGE),
         "Proxy mode",
     ),
     flag(
@@ -311,7 +311,7 @@ const EXPERIMENTAL_FLAGS: &[EtcdFlag] = &[
     flag(
         "experimental-backend-bbolt-freelist-type",
         Text("array"),
-        Ignored(NO_DATABASE_REASON),
+        Ignored(NO_BBOLT_DATABASE_MESSAGE),
         "Kind of free list in the v3 database",
     ),
     flag(
@@ -323,7 +323,7 @@ const EXPERIMENTAL_FLAGS: &[EtcdFlag] = &[
     flag(
         "experimental-compaction-batch-limit",
         Number("1000"),
-        Ignored(NO_DATABASE_REASON),
+        Ignored(NO_BBOLT_DATABASE_MESSAGE),
         "v3 revisions to remove at once",
     ),
     flag(
@@ -375,26 +375,26 @@ const ETCD_0_4_FLAGS: &[EtcdFlag] = &[
         Restricted(&[], "Muster does not read etcd 0.4's configuration file; use flags or ETCD_* variables"),
         "Configuration file",
     ),
-    flag("cluster-active-size", Number("9"), Ignored(REMOVED_FLAG_REASON), "Number of voting members"),
+    flag("cluster-active-size", Number("9"), Ignored(REMOVED_IN_ETCD_2_MESSAGE), "Number of voting members"),
     flag(
         "cluster-remove-delay",
         Text("1800"),
-        Ignored(REMOVED_FLAG_REASON),
+        Ignored(REMOVED_IN_ETCD_2_MESSAGE),
         "Delay before removing an unreachable member",
     ),
     flag(
         "cluster-sync-interval",
         Text("5"),
-        Ignored(REMOVED_FLAG_REASON),
+        Ignored(REMOVED_IN_ETCD_2_MESSAGE),
         "Interval between membership syncs",
     ),
     flag("cpuprofile", Text(""), Ignored("profiles are not written"), "Output file for a CPU profile"),
     flag("f", Switch("false"), Ignored("data is never removed by a flag"), "Discard existing data"),
     flag("force", Switch("false"), Ignored("data is never removed by a flag"), "Discard existing data"),
     flag("graphite-host", Text(""), Ignored("see /metrics"), "Graphite host to send metrics to"),
-    flag("http-read-timeout", Text("10"), Ignored(REMOVED_FLAG_REASON), "HTTP read timeout"),
-    flag("http-write-timeout", Text("10"), Ignored(REMOVED_FLAG_REASON), "HTTP write timeout"),
-    flag("max-result-buffer", Number("1024"), Ignored(REMOVED_FLAG_REASON), "Results to keep"),
+    flag("http-read-timeout", Text("10"), Ignored(REMOVED_IN_ETCD_2_MESSAGE), "HTTP read timeout"),
+    flag("http-write-timeout", Text("10"), Ignored(REMOVED_IN_ETCD_2_MESSAGE), "HTTP write timeout"),
+    flag("max-result-buffer", Number("1024"), Ignored(REMOVED_IN_ETCD_2_MESSAGE), "Results to keep"),
     flag(
         "max-retry-attempts",
         Number("3"),

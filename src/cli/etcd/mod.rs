@@ -18,7 +18,7 @@ use crate::config::{
     SettingAssignment, StoreFragment, StoreSettings, section_from_strings, setting_key_for_env_var,
 };
 use crate::store::http::ETCD_VERSION;
-use args::{FlagSetting, FlagSource};
+use args::{FlagSource, ParsedFlag};
 use flags::{EtcdFlag, FlagHandling};
 
 /// Exit status of Go's `flag` package for a syntax error.
@@ -32,14 +32,13 @@ struct EtcdStartError {
 }
 
 impl EtcdStartError {
-    /// Creates an error with status 1 for flags that parse but cannot be applied.
+    /// Creates an error with exit status 1, for a command line that has valid syntax but invalid values.
     fn invalid_flags(message: impl std::fmt::Display) -> Self {
         Self { code: 1, message: message.to_string() }
     }
 
-    /// Creates an error with exit status 1 and the prefix `etcd:`. Used for Muster's own errors, which have no
-    /// equivalent in etcd.
-    fn with_etcd_prefix(message: impl std::fmt::Display) -> Self {
+    /// Creates an error that the real etcd does not have. The message gets the prefix `etcd:`; the exit status is 1.
+    fn muster_specific_error(message: impl std::fmt::Display) -> Self {
         Self::invalid_flags(format!("etcd: {message}"))
     }
 
@@ -80,8 +79,8 @@ fn run(arguments: &[String]) -> Result<(), EtcdStartError> {
         args::EtcdInvocation::Serve(flag_settings) => flag_settings,
     };
     let environment: Vec<(String, String)> = std::env::vars().collect();
-    let options = EtcdStartOptions::resolve(flag_settings, &environment)?;
-    let to_start_error = |failure: Failure| EtcdStartError::with_etcd_prefix(failure.message);
+    let options = EtcdStartOptions::from_flags_and_env(flag_settings, &environment)?;
+    let to_start_error = |failure: Failure| EtcdStartError::muster_specific_error(failure.message);
     logging::init_with(options.log_level, options.log_output).map_err(to_start_error)?;
     for warning in &options.warnings {
         tracing::warn!("{warning}");
@@ -102,15 +101,15 @@ struct EtcdStartOptions {
 impl EtcdStartOptions {
     /// Builds the start options from etcd's command-line flags and environment variables. A flag takes precedence over a
     /// variable.
-    fn resolve(
-        mut flag_settings: Vec<FlagSetting>,
+    fn from_flags_and_env(
+        mut flag_settings: Vec<ParsedFlag>,
         environment: &[(String, String)],
     ) -> Result<Self, EtcdStartError> {
         let (from_environment, mut warnings) = args::flags_from_environment(environment, &flag_settings)?;
         flag_settings.extend(from_environment);
         let mut assignments = settings_from_muster_env(environment);
         let (mut level, mut output) = (LevelFilter::INFO, LogOutput::Journal);
-        for FlagSetting { flag, text, source } in &flag_settings {
+        for ParsedFlag { flag, text, source } in &flag_settings {
             match flag.handling {
                 // As in etcd, an empty value counts as unset.
                 FlagHandling::Sets(_) if text.is_empty() => {}
@@ -156,7 +155,7 @@ fn require_supported_value(
         return Ok(());
     }
     let quoted_value = if flag.is_boolean_flag() { String::new() } else { format!(" \"{text}\"") };
-    Err(EtcdStartError::with_etcd_prefix(format!("{source}{quoted_value} is not supported: {reason}")))
+    Err(EtcdStartError::muster_specific_error(format!("{source}{quoted_value} is not supported: {reason}")))
 }
 
 fn apply_log_flag(
@@ -176,7 +175,7 @@ fn apply_log_flag(
             let message = format!(
                 "{source}: invalid level \"{other}\": expected debug, info, warn, error, panic or fatal"
             );
-            return Err(EtcdStartError::with_etcd_prefix(message));
+            return Err(EtcdStartError::muster_specific_error(message));
         }
         (_, "" | "default") => {}
         (_, "stderr") => *output = LogOutput::Stderr,
@@ -192,10 +191,10 @@ fn apply_log_flag(
 /// Builds the store settings with etcd's defaults and validation rules.
 fn build_store_settings(
     assignments: &[SettingAssignment],
-    flag_settings: &[FlagSetting],
+    flag_settings: &[ParsedFlag],
 ) -> Result<StoreSettings, EtcdStartError> {
     let mut fragment: StoreFragment =
-        section_from_strings(assignments).map_err(EtcdStartError::with_etcd_prefix)?;
+        section_from_strings(assignments).map_err(EtcdStartError::muster_specific_error)?;
     let has_flag = |name: &str| {
         flag_settings
             .iter()
@@ -238,7 +237,7 @@ mod tests {
         let environment: Vec<_> = environment.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
         match args::parse(&arguments)? {
             args::EtcdInvocation::Serve(flag_settings) => {
-                EtcdStartOptions::resolve(flag_settings, &environment)
+                EtcdStartOptions::from_flags_and_env(flag_settings, &environment)
             }
             other => panic!("{line}: {other:?}"),
         }

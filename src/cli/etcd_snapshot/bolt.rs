@@ -107,8 +107,8 @@ impl BoltFile {
         self.walk_subtree(&self.read_page(root, &mut pages_left)?, 0, &mut pages_left, visit)
     }
 
-    /// Reads a page and its overflow pages, and subtracts their number from `pages_left`. Fails if `pages_left` is too
-    /// small, which stops an endless loop in a corrupt tree.
+    /// Reads a page together with its overflow pages. `pages_left` counts down the pages that the tree walk may still
+    /// read. The read fails when that count runs out, so a cycle in a corrupt tree cannot cause an endless loop.
     fn read_page(&self, id: u64, pages_left: &mut u64) -> io::Result<Vec<u8>> {
         let invalid = || corruption_error(format!("page {id} is invalid"));
         if id >= self.meta.pages {

@@ -19,7 +19,8 @@ use super::backup::open_backup;
 use bolt::{BoltFile, corruption_error};
 
 const SHA256_BYTES: u64 = 32;
-/// A bbolt database's size is a multiple of this value. A file with 32 extra bytes therefore ends in a SHA-256.
+/// The size of a bbolt database is always a multiple of this value. If a snapshot file's size leaves a remainder of 32
+/// bytes, those bytes are an appended SHA-256 checksum.
 const DATABASE_ALIGNMENT_BYTES: u64 = 512;
 
 /// The values that `snapshot status` prints.

@@ -38,7 +38,7 @@ pub(super) struct EtcdctlContext {
 impl EtcdctlContext {
     /// Creates a context that connects to the configured endpoints without fetching the member list. Fails with exit
     /// status 1 on an invalid flag or environment variable.
-    pub async fn with_given_endpoints(global: &EtcdctlArgs) -> Result<Self, Failure> {
+    pub async fn with_configured_endpoints(global: &EtcdctlArgs) -> Result<Self, Failure> {
         let settings = build_client_settings(global).await?;
         if global.bool_flag("debug") {
             enable_request_logging();
@@ -73,8 +73,8 @@ impl EtcdctlContext {
     }
 }
 
-/// Fetches the members' client URLs. Fails if no endpoint accepts a connection. After any other request error, returns
-/// the configured endpoints.
+/// Fetches the client URLs of all store members. Fails if no endpoint accepts a connection. If the request fails for
+/// another reason, falls back to the configured endpoints.
 async fn fetch_member_endpoints(settings: ClientSettings, global: &EtcdctlArgs) -> Result<Vec<Url>, Failure> {
     let configured = settings.endpoints.clone();
     if timeouts_from_flags(global).1.is_none() {
@@ -196,8 +196,8 @@ fn build_tls_settings(global: &EtcdctlArgs) -> Result<ClientTls, String> {
     Ok(ClientTls { trusted_ca_file, identity, server_name, ..ClientTls::default() })
 }
 
-/// Returns the per-endpoint timeout and the total timeout. The total timeout is `None` if `--total-timeout` is zero or
-/// negative, which counts as already expired.
+/// Returns the per-endpoint timeout and the total timeout. A total timeout of `None` means that the deadline has
+/// already passed, because `--total-timeout` is zero or negative.
 fn timeouts_from_flags(global: &EtcdctlArgs) -> (Duration, Option<Duration>) {
     let (per_endpoint, total) = DEFAULT_TIMEOUTS;
     let per_endpoint = global

@@ -101,10 +101,10 @@ impl EtcdctlArgs {
     }
 }
 
-/// Reorders a command's arguments so that flags precede positional arguments, as etcdctl's parser (urfave/cli 1.22)
-/// does. Arguments after a `--` separator keep their order, and the separator moves to just after the flags.
+/// Moves a command's flags in front of its positional arguments, as etcdctl's parser (urfave/cli 1.22) does. For
+/// example, `KEY --ttl 5 -- ARG` becomes `--ttl 5 -- KEY ARG`.
 ///
-/// Returns the reordered arguments and the number of positional arguments that preceded the separator.
+/// Also returns the number of positional arguments that stood before `--`, or `None` if there is no `--`.
 fn move_flags_to_front(flags: &[&[EtcdctlFlag]], words: &[String]) -> (Vec<String>, Option<usize>) {
     let (mut front, mut rest) = (Vec::new(), Vec::new());
     let mut may_be_value = false;
@@ -220,7 +220,7 @@ fn reject_duplicate_aliases(flags: &[&[EtcdctlFlag]], used: &[(&str, &str)]) -> 
 /// Parses an integer like Go's `strconv.ParseInt` with base 0. Accepts the prefixes `0x`, `0o`, `0` and `0b`, and single
 /// underscores between digits or after the prefix.
 fn parse_int(text: &str) -> Result<i64, &'static str> {
-    const SYNTAX_ERROR: &str = "parse error";
+    const SYNTAX_ERROR_MESSAGE: &str = "parse error";
     let (negative, digits) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
         None => (false, text.strip_prefix('+').unwrap_or(text)),
@@ -240,7 +240,7 @@ fn parse_int(text: &str) -> Result<i64, &'static str> {
     let misplaced = bare.ends_with('_') || bare.contains("__") || (radix == 10 && bare.starts_with('_'));
     let bare = bare.replace('_', "");
     if misplaced || bare.is_empty() || !bare.chars().all(|c| c.is_digit(radix)) {
-        return Err(SYNTAX_ERROR);
+        return Err(SYNTAX_ERROR_MESSAGE);
     }
     let magnitude = i128::from(u64::from_str_radix(&bare, radix).map_err(|_| "value out of range")?);
     i64::try_from(if negative { -magnitude } else { magnitude }).map_err(|_| "value out of range")

@@ -49,7 +49,7 @@ pub(super) fn render_command_page(path: &str, command: &EtcdctlCommand) -> Strin
 }
 
 /// Renders the output of `etcdctl help COMMAND`. Unlike `etcdctl COMMAND --help`, it does not list subcommands.
-pub(super) fn render_topic_page(path: &str, command: &EtcdctlCommand) -> String {
+pub(super) fn render_help_topic(path: &str, command: &EtcdctlCommand) -> String {
     if command.subcommands.is_empty() {
         return render_command_page(path, command);
     }

@@ -18,7 +18,7 @@ use crate::cli::kv::{import, read, remove, write};
 use crate::client::{DeleteOptions, GetOptions, KeyWatch, PutOptions};
 
 /// Exit status that shells report for a process killed by SIGTERM.
-const SIGTERM_STATUS: u8 = 143;
+const SIGTERM_EXIT_STATUS: u8 = 143;
 const DEFAULT_IMPORT_CONCURRENCY: i64 = 10;
 
 pub(super) async fn run_key_command(
@@ -28,7 +28,7 @@ pub(super) async fn run_key_command(
 ) -> Result<(), Failure> {
     let EtcdctlContext { client, output } = context;
     if command == "exec-watch" {
-        return exec_watch(args, context).await;
+        return run_exec_watch(args, context).await;
     }
     let key = match args.positional.first() {
         Some(key) => key,
@@ -38,9 +38,9 @@ pub(super) async fn run_key_command(
     let read_value = || value_or_stdin(args.positional.get(1).cloned());
     let text = |flag| Some(args.string_flag(flag).to_string()).filter(|text| !text.is_empty());
     match command {
-        "get" => read::print_key_value(key, &read_options_from_flags(args), client, output).await,
+        "get" => read::print_key_value(key, &get_options_from_flags(args), client, output).await,
         "ls" => {
-            read::list_keys(key, &read_options_from_flags(args), args.bool_flag("p"), client, output).await
+            read::list_keys(key, &get_options_from_flags(args), args.bool_flag("p"), client, output).await
         }
         "set" => {
             let options = PutOptions {
@@ -86,7 +86,7 @@ pub(super) async fn run_key_command(
 }
 
 /// Builds the options of a read from the flags. Like etcdctl, always sets `recursive`, `sorted` and `quorum` explicitly.
-fn read_options_from_flags(args: &EtcdctlArgs) -> GetOptions {
+fn get_options_from_flags(args: &EtcdctlArgs) -> GetOptions {
     GetOptions {
         recursive: args.bool_flag("recursive"),
         sorted: args.bool_flag("sort"),
@@ -94,8 +94,8 @@ fn read_options_from_flags(args: &EtcdctlArgs) -> GetOptions {
     }
 }
 
-/// Returns the value of `--ttl` in seconds, or `None` if it is not positive. A huge value wraps around as it does in
-/// etcdctl, which converts the TTL to 64-bit nanoseconds.
+/// Returns `--ttl` in seconds, or `None` if the value is not positive. Imitates etcdctl's overflow: a TTL that does not
+/// fit into 64-bit nanoseconds wraps around.
 fn ttl_flag(args: &EtcdctlArgs) -> Option<u64> {
     const NANOS_PER_SECOND: i64 = 1_000_000_000;
     u64::try_from(args.int_flag("ttl").wrapping_mul(NANOS_PER_SECOND) / NANOS_PER_SECOND)
@@ -108,7 +108,8 @@ fn index_flag(args: &EtcdctlArgs, flag: &str) -> Option<u64> {
     Some(args.int_flag(flag).cast_unsigned()).filter(|index| *index != 0)
 }
 
-/// Starts a watch for changes after `--after-index`. As in etcdctl, the values 0 and -1 start at the current index.
+/// Starts watching `key` for changes after the index given by `--after-index`. If that flag is 0 or -1, the watch
+/// starts at the current index, as in etcdctl.
 async fn start_watch(key: &str, args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<KeyWatch, Failure> {
     let after = index_flag(args, "after-index").filter(|index| *index != u64::MAX);
     let mut watch = context.client.watch(key, args.bool_flag("recursive"), after);
@@ -133,7 +134,7 @@ async fn run_watch(key: &str, args: &EtcdctlArgs, context: &EtcdctlContext) -> R
     }
 }
 
-async fn exec_watch(args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<(), Failure> {
+async fn run_exec_watch(args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<(), Failure> {
     let words = &args.positional;
     if words.len() < 2 {
         return Err(report_invalid_argument("key and command to exec required"));
@@ -161,15 +162,15 @@ async fn exec_watch(args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<(), 
     Ok(())
 }
 
-/// Terminates this process with SIGTERM. The parent then sees the same exit status as when SIGTERM kills etcdctl.
+/// Terminates this process with SIGTERM, so that its parent sees the same wait status as for a killed etcdctl.
 ///
-/// Raising the signal directly would only run the installed signal handler. This function therefore calls `exec` to
-/// become a shell, which sends SIGTERM to itself.
+/// This process has a SIGTERM handler, so `raise` would not terminate it. The function instead execs a shell that sends
+/// SIGTERM to itself.
 fn raise_sigterm() -> Failure {
     // `exec` returns only on failure.
     let error = std::process::Command::new("/bin/sh").args(["-c", "kill -TERM $$"]).exec();
     errln!("cannot terminate with SIGTERM: {error}");
-    Failure::with_code(SIGTERM_STATUS, "")
+    Failure::with_code(SIGTERM_EXIT_STATUS, "")
 }
 
 /// Imports the keys of an etcd 0.4 snapshot.

@@ -88,7 +88,7 @@ fn run_subcommand(
     }
 }
 
-/// Prints the help of the command `name`, or the page `default_page` if `name` is `None`.
+/// Prints the help page of the command `name`. Prints `default_page` if no name is given.
 fn print_help(
     commands: &'static [EtcdctlCommand],
     parent_path: &str,
@@ -100,7 +100,7 @@ fn print_help(
         return Ok(());
     };
     match commands::find_command(commands, name) {
-        Some(command) => out!("{}", help::render_topic_page(&format!("{parent_path} {name}"), command)),
+        Some(command) => out!("{}", help::render_help_topic(&format!("{parent_path} {name}"), command)),
         None => {
             errln!("No help topic for '{name}'");
             return Err(Failure::with_code(UNKNOWN_COMMAND_EXIT_STATUS, ""));
@@ -154,7 +154,7 @@ async fn dispatch_command(command: &str, args: &EtcdctlArgs, global: &EtcdctlArg
     }
     match command {
         "cluster-health" => {
-            let session = EtcdctlContext::with_given_endpoints(global).await?;
+            let session = EtcdctlContext::with_configured_endpoints(global).await?;
             health::print_cluster_health(args.bool_flag("forever"), &session.client, &session.output).await
         }
         "backup" => run_backup(args).await,

@@ -23,8 +23,8 @@ use crate::model::unit::PlacementRecord;
 use crate::model::{self, MACHINES_DIR, MachineKey};
 use crate::serve::HttpPeer;
 
-/// Well-known socket paths of the local fleet API. If `--endpoint` is one of these paths, `fleetctl` does not connect to
-/// the socket but accesses the store directly.
+/// Well-known socket paths of the local fleet API. If `--endpoint` names one of them, the `fleetctl` emulation bypasses
+/// the socket and connects to the store.
 const LOCAL_SOCKETS: [&str; 3] = ["/var/run/fleet.sock", "/run/fleet.sock", "/run/muster/fleet.sock"];
 
 pub(super) enum FleetClient {
@@ -165,7 +165,7 @@ impl FleetClient {
         self.fetch_collection("units").await
     }
 
-    pub(super) async fn fetch_states(&self) -> Result<Vec<ListedUnitState>, Failure> {
+    pub(super) async fn fetch_all_unit_states(&self) -> Result<Vec<ListedUnitState>, Failure> {
         self.fetch_collection("state").await
     }
 
@@ -177,7 +177,7 @@ impl FleetClient {
         self.fetch_resource(&format!("units/{name}")).await
     }
 
-    pub(super) async fn fetch_state(&self, name: &UnitName) -> Result<Option<ListedUnitState>, Failure> {
+    pub(super) async fn fetch_unit_state(&self, name: &UnitName) -> Result<Option<ListedUnitState>, Failure> {
         self.fetch_resource(&format!("state/{name}")).await
     }
 

@@ -89,7 +89,7 @@ pub(super) async fn list_units(fleet: &FleetClient, args: &FleetctlArgs) -> Resu
         |error: Failure| Failure::new(format!("Error retrieving list of units: {}", error.message));
     let full = args.is_flag_set("full");
     let (states, machines) = (
-        fleet.fetch_states().await.map_err(add_context)?,
+        fleet.fetch_all_unit_states().await.map_err(add_context)?,
         fleet.fetch_machines().await.map_err(add_context)?,
     );
     let row = |state: &super::fleet::ListedUnitState| {
@@ -145,7 +145,8 @@ pub(super) async fn list_unit_files(fleet: &FleetClient, args: &FleetctlArgs) ->
     )
 }
 
-/// Returns whether a unit runs on every eligible machine. fleet's API omits the current state of exactly these units.
+/// Returns whether `unit` is global, that is, runs on every eligible machine. In fleet's API, a unit is global if and
+/// only if it has no current state.
 pub(super) fn is_global(unit: &FleetApiUnit) -> bool {
     unit.current_state.is_none()
 }

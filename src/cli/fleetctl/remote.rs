@@ -10,7 +10,7 @@ use super::args::FleetctlArgs;
 use super::fleet::{FleetClient, ListedMachine};
 use crate::cli::Failure;
 use crate::cli::failure::propagate_exit_status;
-use crate::cli::ssh::is_plain_host;
+use crate::cli::ssh::is_safe_ssh_host;
 use crate::cli::terminal::say::strip_controls;
 use crate::cli::terminal::this_machine;
 use crate::cli::unit::unit_name;
@@ -20,7 +20,7 @@ use crate::ids::UnitName;
 async fn machine_of_unit(fleet: &FleetClient, name: &UnitName) -> Result<ListedMachine, Failure> {
     let unit =
         fleet.fetch_unit(name).await?.ok_or_else(|| Failure::new(format!("Unit {name} does not exist.")))?;
-    let state = fleet.fetch_state(name).await?;
+    let state = fleet.fetch_unit_state(name).await?;
     let id = state.map(|state| state.machine).or(unit.machine_id.map(|id| id.to_string()));
     let id = id.ok_or_else(|| Failure::new(format!("Unit {name} does not appear to be loaded.")))?;
     let machines = fleet.fetch_machines().await?;
@@ -85,7 +85,7 @@ fn is_local(machine: &ListedMachine) -> bool {
 }
 
 fn ssh_command(machine: &ListedMachine, words: &[String], args: &FleetctlArgs) -> Result<Command, Failure> {
-    if !is_plain_host(&machine.address) {
+    if !is_safe_ssh_host(&machine.address) {
         return Err(Failure::new(format!("machine {} has no address", machine.id)));
     }
     let user = args.flag("ssh-username").unwrap_or_else(|| "core".into());

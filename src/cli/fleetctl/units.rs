@@ -7,7 +7,7 @@ use serde_json::json;
 use super::args::FleetctlArgs;
 use super::fleet::FleetClient;
 use super::lists::is_global;
-use super::wait::{StateWaiter, wait_until_units_active};
+use super::wait::{UnitStateWaiter, wait_until_units_active};
 use crate::agent::api::fleet::entity::{self, FleetApiUnit, UnitOption};
 use crate::cli::Failure;
 use crate::cli::braces::expand_all_braces;
@@ -37,8 +37,8 @@ fn read_unit_file_options(path: &Path) -> Result<Option<Vec<UnitOption>>, Failur
     Ok(Some(entity::parse_options(&text)))
 }
 
-/// Creates each named unit that does not yet exist in the cluster, from its local unit file. A template instance
-/// without its own file is created from the template, which may be in the cluster or in a local file.
+/// Creates the named units from local unit files, unless they already exist in the cluster. An instance that has no
+/// file of its own is created from its template. The template may be in the cluster or in a local file.
 async fn create_missing_units(
     fleet: &FleetClient,
     arguments: &[String],
@@ -50,15 +50,15 @@ async fn create_missing_units(
     for (index, (argument, name)) in arguments.iter().zip(&units).enumerate() {
         create_or_replace_unit(fleet, argument, name, args.is_flag_set("replace"))
             .await
-            .map_err(append_remaining_units(&units, index))
+            .map_err(note_unfinished_units(&units, index))
             .map_err(add_context)?;
     }
     Ok(units)
 }
 
-/// Returns a `map_err` closure that appends `Not completed:` and the names in `units[index..]` to an error message. The
-/// message stays unchanged if `units` has only one element.
-fn append_remaining_units(units: &[UnitName], index: usize) -> impl Fn(Failure) -> Failure {
+/// Returns a `map_err` closure for a command that failed at `units[index]`. The closure adds the failed unit and all
+/// later units to the error message. It adds nothing if the command has only one unit.
+fn note_unfinished_units(units: &[UnitName], index: usize) -> impl Fn(Failure) -> Failure {
     move |failure| {
         if units.len() < 2 {
             return failure;
@@ -132,7 +132,7 @@ async fn fetch_existing_units(
     Ok(existing)
 }
 
-/// Sets the desired state of existing units. Returns the units to wait for.
+/// Sets the desired state of existing units. Returns the non-global units that have yet to reach that state.
 async fn set_desired_state(
     fleet: &FleetClient,
     units: &[UnitName],
@@ -141,7 +141,7 @@ async fn set_desired_state(
 ) -> Result<Vec<UnitName>, Failure> {
     let mut pending = Vec::new();
     for (index, name) in units.iter().enumerate() {
-        let Some(unit) = fleet.fetch_unit(name).await.map_err(append_remaining_units(units, index))? else {
+        let Some(unit) = fleet.fetch_unit(name).await.map_err(note_unfinished_units(units, index))? else {
             return Err(Failure::new(format!("unit {name} no longer exists")));
         };
         // `load` must not stop a launched unit.
@@ -152,7 +152,7 @@ async fn set_desired_state(
             fleet
                 .put_unit(name, &json!({ "name": name, "desiredState": desired }))
                 .await
-                .map_err(append_remaining_units(units, index))?;
+                .map_err(note_unfinished_units(units, index))?;
         } else if unit.current_state.as_deref() == Some(desired) {
             continue;
         }
@@ -181,7 +181,7 @@ pub(super) async fn load_units(
     let add_context = |error: Failure| Failure::new(format!("Error loading units: {}", error.message));
     let units = create_missing_units(fleet, arguments, args).await?;
     let pending = set_desired_state(fleet, &units, "loaded", "load").await.map_err(add_context)?;
-    StateWaiter::new(fleet, args, "load").await?.wait(&pending, "loaded").await
+    UnitStateWaiter::new(fleet, args, "load").await?.wait(&pending, "loaded").await
 }
 
 pub(super) async fn start_units(
@@ -192,7 +192,7 @@ pub(super) async fn start_units(
     let add_context = |error: Failure| Failure::new(format!("Error starting units: {}", error.message));
     let units = create_missing_units(fleet, arguments, args).await?;
     let pending = set_desired_state(fleet, &units, "launched", "start").await.map_err(add_context)?;
-    StateWaiter::new(fleet, args, "start").await?.wait(&pending, "launched").await?;
+    UnitStateWaiter::new(fleet, args, "start").await?.wait(&pending, "launched").await?;
     if args.is_flag_set("no-block") { Ok(()) } else { wait_until_units_active(fleet, &pending).await }
 }
 
@@ -232,7 +232,7 @@ async fn stop_or_unload(
     }
     let units: Vec<UnitName> = existing.iter().map(|(name, _)| name.clone()).collect();
     let pending = set_desired_state(fleet, &units, desired, verb).await?;
-    StateWaiter::new(fleet, args, verb).await?.wait(&pending, desired).await?;
+    UnitStateWaiter::new(fleet, args, verb).await?.wait(&pending, desired).await?;
     if !args.is_flag_set("no-block") {
         let names: Vec<&str> = pending.iter().map(UnitName::as_str).collect();
         errln!("Successfully {past_tense} units [{}].", names.join(" "));
@@ -249,9 +249,9 @@ pub(super) async fn restart_units(
     for name in units {
         let one = std::slice::from_ref(&name);
         let pending = set_desired_state(fleet, one, "loaded", "stop").await?;
-        StateWaiter::new(fleet, args, "restart").await?.wait(&pending, "loaded").await?;
+        UnitStateWaiter::new(fleet, args, "restart").await?.wait(&pending, "loaded").await?;
         let pending = set_desired_state(fleet, one, "launched", "start").await?;
-        StateWaiter::new(fleet, args, "restart").await?.wait(&pending, "launched").await?;
+        UnitStateWaiter::new(fleet, args, "restart").await?.wait(&pending, "launched").await?;
         wait_until_units_active(fleet, &pending).await?;
     }
     Ok(())
@@ -265,7 +265,7 @@ pub(super) async fn destroy_units(fleet: &FleetClient, arguments: &[String]) -> 
         fleet
             .request(hyper::Method::DELETE, &path, None)
             .await
-            .map_err(append_remaining_units(&units, index))
+            .map_err(note_unfinished_units(&units, index))
             .map_err(|error| Failure::new(format!("Error destroying units: {}", error.message)))?;
         outln!("Destroyed {name}");
     }

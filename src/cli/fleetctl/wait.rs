@@ -10,15 +10,16 @@ use super::lists::machine_label;
 use crate::cli::Failure;
 use crate::ids::UnitName;
 
-/// Interval between checks of a unit's state. It does not affect how long `--block-attempts` waits.
+/// Interval between polls of a unit's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const WAIT_PER_BLOCK_ATTEMPT: Duration = Duration::from_secs(2);
+/// Time that one attempt of `--block-attempts` stands for. With N attempts, the timeout is N times this value.
+const BLOCK_ATTEMPT_DURATION: Duration = Duration::from_secs(2);
 
 /// Maximum time to wait for a unit in the state `activating`. Equals systemd's default start timeout
 /// (`DefaultTimeoutStartSec=`).
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 
-pub(super) struct StateWaiter<'a> {
+pub(super) struct UnitStateWaiter<'a> {
     fleet: &'a FleetClient,
     machines: Vec<ListedMachine>,
     command_name: &'a str,
@@ -27,14 +28,14 @@ pub(super) struct StateWaiter<'a> {
     no_block: bool,
 }
 
-impl<'a> StateWaiter<'a> {
+impl<'a> UnitStateWaiter<'a> {
     pub(super) async fn new(
         fleet: &'a FleetClient,
         args: &FleetctlArgs,
         verb: &'a str,
     ) -> Result<Self, Failure> {
         let attempts = args.number_flag("block-attempts", 0)?;
-        let timeout = (attempts > 0).then(|| WAIT_PER_BLOCK_ATTEMPT * attempts);
+        let timeout = (attempts > 0).then(|| BLOCK_ATTEMPT_DURATION * attempts);
         let machines = fleet.fetch_machines().await?;
         Ok(Self { fleet, machines, command_name: verb, timeout, no_block: args.is_flag_set("no-block") })
     }
@@ -73,7 +74,7 @@ impl<'a> StateWaiter<'a> {
                 return Err(Failure::new(message));
             }
             // Unlike fleetctl, explain why the unit is waiting.
-            if started_at.elapsed() >= WAIT_PER_BLOCK_ATTEMPT / 2
+            if started_at.elapsed() >= BLOCK_ATTEMPT_DURATION / 2
                 && let Some(reason) = self.fleet.unplaced_reason(name).await
                 && last_reason.as_ref() != Some(&reason)
             {
@@ -88,12 +89,12 @@ impl<'a> StateWaiter<'a> {
 /// Returns the state of a unit, or of all instances of a template.
 async fn fetch_unit_states(fleet: &FleetClient, name: &UnitName) -> Result<Vec<ListedUnitState>, Failure> {
     if !name.is_template() {
-        return Ok(fleet.fetch_state(name).await?.into_iter().collect());
+        return Ok(fleet.fetch_unit_state(name).await?.into_iter().collect());
     }
     let is_instance = |state: &ListedUnitState| {
         state.name.parse::<UnitName>().ok().and_then(|unit| unit.template()).as_ref() == Some(name)
     };
-    Ok(fleet.fetch_states().await?.into_iter().filter(is_instance).collect())
+    Ok(fleet.fetch_all_unit_states().await?.into_iter().filter(is_instance).collect())
 }
 
 /// Waits until systemd reports the units as active.
@@ -106,7 +107,7 @@ pub(super) async fn wait_until_units_active(fleet: &FleetClient, units: &[UnitNa
                 break;
             }
             let is_starting = states.iter().any(|state| state.active == "activating");
-            let timeout = if is_starting { START_TIMEOUT } else { WAIT_PER_BLOCK_ATTEMPT };
+            let timeout = if is_starting { START_TIMEOUT } else { BLOCK_ATTEMPT_DURATION };
             if started_at.elapsed() >= timeout {
                 let seconds = timeout.as_secs();
                 return Err(Failure::new(format!("Failed to find an active unit {name} within {seconds}s")));

@@ -45,7 +45,7 @@ pub(super) fn run(
             .args(&command[1..])
             .spawn()
             .map_err(|e| Failure::with_code(127, format!("cannot run {}: {e}", command[0].display())))?;
-        let mut health = check_args.spawn_monitor(None, sender.interval());
+        let mut health = check_args.spawn_health_monitor(None, sender.interval());
         let mut reporter = HeartbeatReporter::new(sender.with_pid(child.id()));
         let (status, stop_requested) = tokio::select! {
             ended = wait_forwarding_signals(&mut child, &mut signals) => ended?,

@@ -116,7 +116,7 @@ struct HealthCheckArgs {
 }
 
 impl HealthCheckArgs {
-    fn spawn_monitor(
+    fn spawn_health_monitor(
         self,
         systemd: Option<(Systemd, UnitName)>,
         interval: Duration,
@@ -218,7 +218,7 @@ async fn send_unit_heartbeats(
         return Err(Failure::usage(format!("unit {unit} not found on this machine")));
     }
     let _endpoint_refresh = sender.spawn_endpoint_refresh();
-    let health = check_args.spawn_monitor(Some((systemd.clone(), unit.clone())), sender.interval());
+    let health = check_args.spawn_health_monitor(Some((systemd.clone(), unit.clone())), sender.interval());
     let mut reporter = HeartbeatReporter::new(sender);
     let signal = tokio::select! {
         () = supervise::supervise_unit(&mut reporter, &systemd, &unit, health) => unreachable!("supervise_unit never returns"),

@@ -18,7 +18,8 @@ use crate::heartbeat::render::{check_template, render_template};
 
 /// How long `--once` waits for the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum delay of an update to the output file while heartbeats keep changing, as a multiple of `--quiet`.
+/// Limits debouncing. The output file is normally updated once no heartbeat has changed for the `--quiet` duration. If
+/// changes keep arriving, the file is updated anyway after this many such durations.
 const MAX_DEBOUNCE_PERIODS: u32 = 10;
 /// Delay before retrying a failed update of the output file.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -104,12 +105,12 @@ impl Args {
                 Ok(changed) => {
                     is_first &= !is_loaded;
                     if changed {
-                        tracing::info!(file = %target.display(), "rendered file was written");
+                        tracing::info!(file = %target.display(), "wrote the template's output file");
                     }
                     Duration::MAX
                 }
                 Err(failure) => {
-                    tracing::error!(error = %failure.message, "cannot update the rendered file; retrying");
+                    tracing::error!(error = %failure.message, "cannot update the template's output file; retrying");
                     RETRY_DELAY
                 }
             };
@@ -152,7 +153,7 @@ impl Args {
         if let Err(failure) = self.run_command().await {
             match &before {
                 Some(before) => replace_file(target, before)?,
-                None => fs::remove_file(target).map_err(|error| write_error(target, &error))?,
+                None => fs::remove_file(target).map_err(|error| file_write_failure(target, &error))?,
             }
             return Err(failure);
         }
@@ -187,7 +188,7 @@ fn read_template(path: &Path) -> Result<String, Failure> {
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))
 }
 
-fn write_error(path: &Path, error: &std::io::Error) -> Failure {
+fn file_write_failure(path: &Path, error: &std::io::Error) -> Failure {
     Failure::new(format!("cannot write {}: {error}", path.display()))
 }
 
@@ -210,7 +211,7 @@ fn replace_file(path: &Path, text: &[u8]) -> Result<(), Failure> {
     };
     write().map_err(|error| {
         let _ = fs::remove_file(&temp_path);
-        write_error(path, &error)
+        file_write_failure(path, &error)
     })
 }
 

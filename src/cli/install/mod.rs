@@ -115,8 +115,8 @@ fn uninstall() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Fails if dpkg, rpm or pacman reports that `/usr/bin/muster` belongs to a package. The manifest of `muster install`
-/// cannot show this, because the package may have been installed later.
+/// Fails if dpkg, rpm or pacman reports that `/usr/bin/muster` belongs to a package. The check is needed even after an
+/// earlier `muster install`, because a package may have replaced the binary since.
 fn require_binary_not_packaged() -> Result<(), Failure> {
     let binary = format!("/{}", files::BINARY_PATH);
     for (manager, flag) in PACKAGE_OWNER_QUERIES {

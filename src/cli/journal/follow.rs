@@ -15,8 +15,8 @@ use crate::ids::MachineId;
 /// Maximum number of journal entries waiting to be printed. Reading from the agents pauses while the buffer is full.
 const CHANNEL_CAPACITY: usize = 256;
 
-/// Time for which a machine's journal is still read after `set_machines` drops the machine. This catches the last log
-/// lines of a unit that has moved to another machine.
+/// Time for which a machine's journal is still read after the machine is removed from the followed set. When a unit
+/// moves, this delay catches its last log lines on the old machine.
 const UNFOLLOW_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Initial delay before reconnecting to an agent. The delay doubles up to `MAX_RETRY_DELAY`.
@@ -34,15 +34,14 @@ pub(in crate::cli) struct JournalFollowers {
 
 pub(in crate::cli) enum FollowEvent {
     Entry(JournalEntry),
-    /// The connection to the given machine's agent failed; the string is the error message. The connection is retried
-    /// automatically for as long as that machine's journal is followed.
+    /// The connection to a machine's agent failed with this error message. The reader reconnects automatically.
     Disconnected(MachineId, String),
     /// An agent rejected the query; retrying will not help.
     Refused(String),
 }
 
 struct FollowTask {
-    /// Time at which to stop reading the machine's journal. `None` until `set_machines` drops the machine.
+    /// Time at which to stop reading the machine's journal. `None` while the machine is in the followed set.
     stop_at: Option<Instant>,
     _task: AbortOnDropHandle<()>,
 }
@@ -51,15 +50,15 @@ struct SharedFollowState {
     agents: Mutex<AgentClient>,
     /// Journal cursor of the last entry received from each machine.
     cursors: Mutex<BTreeMap<MachineId, Option<String>>>,
-    /// Whether to skip entries from earlier boots when a machine's journal is read without a saved cursor.
+    /// Whether to start at the current boot if no journal cursor is saved for a machine.
     current_boot_only: bool,
 }
 
 impl JournalFollowers {
     /// Creates a journal reader that follows no machines until `set_machines` is called.
     ///
-    /// `positions` holds the journal cursor at which to resume for each machine. Other machines are read from the start
-    /// of their journal, or from their latest boot if `this_boot` is set.
+    /// `positions` maps machines to the journal cursors at which reading resumes. Without a cursor, reading starts at
+    /// the beginning of the journal, or at the current boot if `this_boot` is set.
     pub fn new(
         agents: AgentClient,
         query: LogQuery,
@@ -105,8 +104,8 @@ impl JournalFollowers {
         }
     }
 
-    /// Stops following the journal of `machine`. Returns the buffered events of all machines, followed by the remaining
-    /// entries of `machine`, which are fetched in one last request.
+    /// Stops following the journal of `machine` and fetches its unread entries. Returns the events already queued from
+    /// any machine, then the fetched entries.
     pub async fn stop_and_drain_events(&mut self, machine: &MachineId) -> Vec<FollowEvent> {
         self.tasks_by_machine.remove(machine);
         let mut rest = Vec::new();
@@ -146,7 +145,8 @@ impl JournalFollowers {
     }
 }
 
-/// Follows one machine, reconnecting until the receiver is dropped or the agent rejects the query.
+/// Sends one machine's new journal entries to `sender`, and reconnects to the machine's agent after a disconnect.
+/// Returns when the channel closes or the agent rejects the query.
 async fn follow_machine(
     shared: Arc<SharedFollowState>,
     machine: MachineId,

@@ -6,8 +6,8 @@ use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan};
 
-/// Parses a duration before `now` (`2h`, `2h ago`), `now`, `today`, `yesterday`, a time of day, a date with optional
-/// time, or an RFC 3339 timestamp. `zone` is the default time zone.
+/// Parses a point in time. Accepts an age (`2h`, `2h ago`), the words `now`, `today` and `yesterday`, a time of day, a
+/// date with optional time, or an RFC 3339 timestamp. `zone` applies if the text has no UTC offset.
 pub(in crate::cli) fn parse_time(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, String> {
     let text = text.trim();
     let bad = || {
@@ -18,7 +18,7 @@ pub(in crate::cli) fn parse_time(text: &str, now: Timestamp, zone: &TimeZone) ->
     };
     let ago = text.strip_suffix("ago").unwrap_or(text).trim_start_matches('-').trim();
     if let Ok(time) = humantime::parse_duration(ago) {
-        return time_before(now, time).ok_or_else(bad);
+        return subtract_duration(now, time).ok_or_else(bad);
     }
     let today = now.to_zoned(zone.clone()).date();
     let at = |date: DateTime| date.to_zoned(zone.clone()).map(|zoned| zoned.timestamp()).map_err(|_| bad());
@@ -37,7 +37,7 @@ pub(in crate::cli) fn parse_time(text: &str, now: Timestamp, zone: &TimeZone) ->
     text.parse::<Time>().map_err(|_| bad()).and_then(|time| at(today.to_datetime(time)))
 }
 
-fn time_before(now: Timestamp, time: Duration) -> Option<Timestamp> {
+fn subtract_duration(now: Timestamp, time: Duration) -> Option<Timestamp> {
     now.checked_sub(time).ok()
 }
 

@@ -15,8 +15,8 @@ use super::{Context, Failure};
 
 /// Exit status if the lock was not acquired in time or was lost (sysexits.h: `EX_TEMPFAIL`).
 const LOCK_NOT_HELD_EXIT_STATUS: u8 = 75;
-/// Smallest allowed `--ttl` of a lock. The timeouts for refreshing the lock and for stopping the command are fractions
-/// of the TTL. They must be long enough to outlast a Raft election and to let systemd stop the command.
+/// Smallest allowed `--ttl` of a lock. Two timeouts are fractions of the TTL: the refresh timeout must outlast a Raft
+/// election, and the stop timeout must give systemd time to stop the command.
 const MIN_TTL: Duration = Duration::from_secs(15);
 
 /// Run a command while holding a lock in the store.
