@@ -48,8 +48,8 @@ impl EnrolledMachines {
         enrolled
     }
 
-    /// Returns the IDs and host names of the cluster's offline machines. A machine is offline if it has an unrevoked
-    /// certificate but is not in `present`. Its host name is `None` if an online machine now has the same name.
+    /// Returns the offline machines: those that have an unrevoked certificate but are not in `present`. Each ID maps to
+    /// the machine's host name, or to `None` if an online machine now uses that name.
     pub fn absent_machines(
         &self,
         present: &BTreeSet<MachineId>,

@@ -38,11 +38,11 @@ pub fn is_healthy_job(view: &ClusterView, unit: &UnitName) -> bool {
             .is_some_and(|job| job.current.is_some() || job.schedule.is_some() && !has_job_failed(job))
 }
 
-pub fn machine_name(start: &RunStart) -> String {
+pub fn run_machine_name(start: &RunStart) -> String {
     format!("{}/{}", start.hostname, start.machine.short())
 }
 
-pub fn cause_text(start: &RunStart) -> String {
+pub fn run_cause_text(start: &RunStart) -> String {
     match (start.cause.retry, start.cause.due.map(|due| due.seconds_until(start.started.into()))) {
         (Some(retry), _) => format!("retry {retry}"),
         (_, Some(delay)) if delay >= LATE_RUN_THRESHOLD_SECONDS => {
@@ -86,8 +86,8 @@ pub fn next_run_text(view: &ClusterView, unit: &UnitName, now: Timestamp) -> Str
     }
 }
 
-/// Returns the message that `muster unit start` prints for a job, or `Err` if the job's schedule does not work. Returns
-/// `None` until the scheduler has processed the current schedule.
+/// Returns the message that `muster unit start` prints for a scheduled job. The message is an `Err` if the scheduler
+/// reports a problem with the schedule. Returns `None` until the scheduler has processed the schedule.
 pub fn job_start_text(view: &ClusterView, unit: &UnitName) -> Option<Result<String, String>> {
     let (job, record) = (job_state(view, unit)?, view.units.get(unit)?);
     let armed = job.schedule.as_ref().filter(|armed| armed.calendars == record.options.job.schedule)?;
@@ -113,7 +113,7 @@ pub fn job_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
 pub fn status_lines(view: &ClusterView, unit: &UnitName) -> Vec<(&'static str, String)> {
     let job = job_state(view, unit);
     let place =
-        |start: &RunStart| format!("run {} on {} at {}", start.number, machine_name(start), start.started);
+        |start: &RunStart| format!("run {} on {} at {}", start.number, run_machine_name(start), start.started);
     let last = job.and_then(|job| job.history.last()).map(|run| {
         (
             "Last run:",

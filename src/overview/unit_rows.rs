@@ -12,7 +12,7 @@ use crate::model::replicas;
 use crate::model::timer_services::find_timer_for_service;
 use crate::model::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState, describe_exit};
 
-/// One row of the list: a unit on one machine, or an unplaced unit.
+/// One row of `muster unit ls`: a unit on one machine, or an unplaced unit.
 #[derive(Debug, Serialize)]
 pub struct UnitRow {
     pub unit: UnitName,

@@ -142,8 +142,8 @@ pub fn replica_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     })
 }
 
-/// Returns the default target revision of a rollback: the last healthy one if the latest update has not
-/// succeeded, otherwise the one before `current`.
+/// Returns the revision that a rollback restores by default. Normally this is the revision before `current`. If the
+/// latest rolling update is unfinished or has failed, it is the last revision with which all replicas were healthy.
 pub fn rollback_revision(view: &ClusterView, unit: &UnitName, current: u64) -> u64 {
     let unfinished = UpdateStatus::of(view, unit).filter(|status| status.state != UpdateState::Done);
     unfinished.and_then(|status| status.stable_revision).unwrap_or(current.saturating_sub(1))

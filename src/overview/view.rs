@@ -26,8 +26,8 @@ pub struct ClusterView {
     /// Store index at which each unit's record was last modified, used for compare-and-swap. Replicas of a template are
     /// not listed, because they have no records of their own.
     pub unit_modified_indexes: BTreeMap<UnitName, u64>,
-    /// Original records of timers and their services, as stored. Their entries in `units` were modified by
-    /// [`timer_services`] to keep each pair on one machine.
+    /// Records of timers and their services, exactly as stored. The copies in `units` differ: [`timer_services`] adds
+    /// constraints that place a timer and its service on the same machine.
     pub unlinked_records: BTreeMap<UnitName, UnitRecord>,
     /// Locally installed units that the cluster observes but never starts, stops or moves.
     pub adopted: Vec<AdoptedUnit>,
@@ -241,7 +241,7 @@ impl ClusterView {
         record.and(self.assigned_machines.get(unit))?.iter().find(|other| *other != id)
     }
 
-    /// Returns whether the unit has run to completion since the latest request for it, such as a start or restart.
+    /// Returns whether the unit has run to completion since it was last started or restarted.
     pub fn is_finished(&self, unit: &UnitName) -> bool {
         let generation = self.units.get(unit).map(|record| record.generation);
         generation.is_some()

@@ -88,9 +88,9 @@ pub enum EventKind {
     LeaderElected,
     MemberChanged,
     AccessChanged,
-    /// A change of a record below `/muster` that has no event kind of its own, such as a budget.
+    /// A change to any other record below `/muster`, for example to a budget.
     RecordChanged,
-    /// The journal lacks the changes at this point.
+    /// A gap in the journal: some changes were not recorded.
     Gap,
 }
 
@@ -132,7 +132,7 @@ pub struct TimelineQuery {
     pub unit: Option<String>,
     /// Full machine id.
     pub machine: Option<String>,
-    /// Returns only the newest events, at most this many; `None` means [`MAX_EVENTS`].
+    /// Maximum number of events to return; the newest are kept. `None` means [`MAX_EVENTS`].
     pub limit: Option<usize>,
 }
 
@@ -143,15 +143,15 @@ pub const MAX_EVENTS: usize = 20_000;
 pub struct Timeline {
     /// Oldest first.
     pub events: Vec<TimelineEvent>,
-    /// Whether the limit left out older events.
+    /// Whether older events were omitted because the query's limit was reached.
     pub truncated: bool,
     /// Time of the journal's oldest change; nothing is known about earlier times.
     #[serde(default, with = "rfc3339::optional")]
     pub journal_since: Option<Timestamp>,
     /// Store index up to which the journal was read. Pass it to `TimelineFeed::new` to continue.
     pub index: u64,
-    /// Position up to which the journal was read. It is more precise than `index`, because leader elections do not
-    /// advance the store index.
+    /// Journal position up to which events were read. Unlike `index`, it also tells apart leader elections, which share
+    /// the store index of the preceding change.
     #[serde(skip)]
     pub position: JournalPosition,
 }
@@ -170,13 +170,13 @@ pub enum Subject {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explanation {
     pub subject: Subject,
-    /// `None` if the journal holds nothing about the subject.
+    /// Current state of the unit or machine; `None` if the journal has no events for it.
     pub state: Option<State>,
     #[serde(default, with = "rfc3339::optional")]
     pub since: Option<Timestamp>,
     /// The present state without its time, such as `web@2.service runs on m3`.
     pub summary: String,
-    /// The direct cause first, then the cause of that, and so on.
+    /// Chain of events that led to the current state, from the direct cause back to the root cause.
     pub causes: Vec<Cause>,
     /// Caveats to show with the explanation, such as a gap in the journal.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

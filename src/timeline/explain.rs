@@ -24,11 +24,12 @@ const REBOOT_EVENTS: [EventKind; 6] =
 const CORDON_AND_DRAIN_EVENTS: [EventKind; 3] = [MachineCordoned, MachineDrained, MachineUncordoned];
 
 /// The current state of a unit or machine, with the position of the event that led to that state.
-struct PresentState {
+struct CurrentState {
     at: usize,
     state: State,
     summary: String,
-    /// Positions of the events that directly caused the state. Earlier causes are traced back from the last of them.
+    /// Indexes of the events that directly caused the state. The search for earlier causes continues from the last
+    /// element.
     causes: Vec<usize>,
 }
 
@@ -39,7 +40,7 @@ pub(super) fn explain(subject: &Subject, name: &str, events: &[TimelineEvent]) -
     let present = match subject {
         Subject::Unit(unit) => {
             let instances = history.instance_states(unit);
-            let worst = instances.iter().max_by_key(|(_, present)| (urgency(present.state), present.at));
+            let worst = instances.iter().max_by_key(|(_, present)| (attention_rank(present.state), present.at));
             history.unit = worst.map_or(unit, |(instance, _)| instance);
             history.unit_state().map(|present| with_instance_counts(present, &instances))
         }
@@ -54,7 +55,7 @@ pub(super) fn explain(subject: &Subject, name: &str, events: &[TimelineEvent]) -
         notes: Vec::new(),
     };
     let mut oldest = 0;
-    if let Some(PresentState { at, state, summary, mut causes }) = present {
+    if let Some(CurrentState { at, state, summary, mut causes }) = present {
         while let Some(more) = causes.last().map(|last| history.causes_of(*last))
             && !more.is_empty()
             && causes.len() < MAX_CAUSES
@@ -64,14 +65,14 @@ pub(super) fn explain(subject: &Subject, name: &str, events: &[TimelineEvent]) -
         oldest = causes.iter().copied().min().unwrap_or(0);
         (explanation.state, explanation.since, explanation.summary) =
             (Some(state), Some(events[at].time), summary);
-        explanation.causes = causes.iter().map(|at| cause_from(&events[*at])).collect();
+        explanation.causes = causes.iter().map(|at| event_to_cause(&events[*at])).collect();
         explanation.notes.extend(history.describe_pending_request(at));
         // Mention the last change of a failed unit's file. Repeated failures and moves can hide it from the causes.
         if state == State::Failed
-            && let Some(change) = history.last_of_unit(at, &[UnitChanged])
+            && let Some(change) = history.last_unit_event(at, &[UnitChanged])
             && !causes.contains(&change)
         {
-            explanation.notes.push(format!("earlier, {}", cause_from(&events[change]).text));
+            explanation.notes.push(format!("earlier, {}", event_to_cause(&events[change]).text));
         }
     }
     let gap = events[oldest..].iter().rfind(|event| event.kind == Gap);
@@ -79,14 +80,15 @@ pub(super) fn explain(subject: &Subject, name: &str, events: &[TimelineEvent]) -
     explanation
 }
 
-fn cause_from(event: &TimelineEvent) -> Cause {
+fn event_to_cause(event: &TimelineEvent) -> Cause {
     let by = event.user.as_ref().map(|user| format!(", asked for by {user}")).unwrap_or_default();
     let TimelineEvent { index, time, kind, .. } = *event;
     Cause { index, time, kind, user: event.user.clone(), text: format!("{}{by}", event.text) }
 }
 
-/// Ranks unit states by how much attention they need. Of several instances or machines, the top-ranked is explained.
-fn urgency(state: State) -> u8 {
+/// Ranks a unit state by how much attention it needs. For a unit with several instances or machines, `muster why`
+/// explains the one with the highest rank.
+fn attention_rank(state: State) -> u8 {
     match state {
         State::Failed => 5,
         State::Pending => 4,
@@ -97,7 +99,7 @@ fn urgency(state: State) -> u8 {
     }
 }
 
-fn with_instance_counts(mut present: PresentState, instances: &[(&str, PresentState)]) -> PresentState {
+fn with_instance_counts(mut present: CurrentState, instances: &[(&str, CurrentState)]) -> CurrentState {
     let running = instances.iter().filter(|(_, instance)| instance.state == State::Running).count();
     if instances.len() > 1 {
         present.summary = format!("{running} of {} instances run; {}", instances.len(), present.summary);
@@ -105,7 +107,8 @@ fn with_instance_counts(mut present: PresentState, instances: &[(&str, PresentSt
     present
 }
 
-/// The events, oldest first, from which one unit or machine is explained. Methods refer to events by position.
+/// The events, oldest first, that are used to explain one unit or machine. Methods identify an event by its index in
+/// `events`.
 #[derive(Clone, Copy)]
 struct EventHistory<'a> {
     events: &'a [TimelineEvent],
@@ -123,17 +126,17 @@ impl<'a> EventHistory<'a> {
         event.unit.as_deref().is_some_and(|unit| unit == self.unit || is_template_of(unit, self.unit))
     }
 
-    fn last_of_unit(&self, before: usize, kinds: &[EventKind]) -> Option<usize> {
+    fn last_unit_event(&self, before: usize, kinds: &[EventKind]) -> Option<usize> {
         self.last_matching(before, |event| kinds.contains(&event.kind) && self.concerns_unit(event))
     }
 
-    fn last_of_unit_on(&self, before: usize, machine: Option<&str>, kinds: &[EventKind]) -> Option<usize> {
+    fn last_unit_event_on_machine(&self, before: usize, machine: Option<&str>, kinds: &[EventKind]) -> Option<usize> {
         self.last_matching(before, |event| {
             kinds.contains(&event.kind) && self.concerns_unit(event) && event.machine.as_deref() == machine
         })
     }
 
-    fn last_of_machine(&self, before: usize, id: Option<&str>, kinds: &[EventKind]) -> Option<usize> {
+    fn last_machine_event(&self, before: usize, id: Option<&str>, kinds: &[EventKind]) -> Option<usize> {
         self.last_matching(before, |event| {
             kinds.contains(&event.kind) && id.is_some() && event.machine.as_deref() == id
         })
@@ -143,49 +146,50 @@ impl<'a> EventHistory<'a> {
         kinds.contains(&self.events[at].kind)
     }
 
-    /// Returns the states of a template's instances, without those that a scale-down or an update has stopped.
-    fn instance_states(&self, template: &str) -> Vec<(&'a str, PresentState)> {
+    /// Returns the current state of each instance of `template`. Omits stopped and removed instances, such as those
+    /// left by a scale-down, if any other instance should be running.
+    fn instance_states(&self, template: &str) -> Vec<(&'a str, CurrentState)> {
         let units = self.events.iter().filter_map(|event| event.unit.as_deref());
         let mut names: Vec<&str> = units.filter(|unit| is_template_of(template, unit)).collect();
         names.sort_unstable();
         names.dedup();
         let mut instances: Vec<_> =
             names.into_iter().filter_map(|unit| Some((unit, Self { unit, ..*self }.unit_state()?))).collect();
-        if instances.iter().any(|(_, present)| urgency(present.state) > 0) {
+        if instances.iter().any(|(_, present)| attention_rank(present.state) > 0) {
             instances.retain(|(_, present)| !matches!(present.state, State::Stopped | State::Removed));
         }
         instances
     }
 
-    /// Returns the position of the latest state report from the unit's machine. For a unit without one machine, such as
-    /// a global unit, takes the latest report of each machine and picks the most urgent.
-    fn current_state_report(&self, placement: Option<usize>) -> Option<usize> {
+    /// Returns the index of the event that reports the unit's current state on its machine. A global unit has one such
+    /// event per machine; the event whose state needs the most attention is returned.
+    fn current_state_event(&self, placement: Option<usize>) -> Option<usize> {
         if let Some(machine) = placement.and_then(|at| self.events[at].machine.as_deref()) {
             // Ignore a stop or loss that precedes the current placement on this machine.
             let is_current =
                 |at: &usize| Some(*at) > placement || !self.has_kind(*at, &[UnitStopped, UnitLost]);
             return self
-                .last_of_unit_on(self.events.len(), Some(machine), &UNIT_STATE_EVENTS)
+                .last_unit_event_on_machine(self.events.len(), Some(machine), &UNIT_STATE_EVENTS)
                 .filter(is_current);
         }
         let reports = self.events.iter().enumerate();
         let reports =
             reports.filter(|(_, event)| UNIT_STATE_EVENTS.contains(&event.kind) && self.concerns_unit(event));
         let newest: BTreeMap<_, _> = reports.map(|(at, event)| (&event.machine, at)).collect();
-        newest.into_values().max_by_key(|at| (self.events[*at].state.map_or(0, urgency), *at))
+        newest.into_values().max_by_key(|at| (self.events[*at].state.map_or(0, attention_rank), *at))
     }
 
-    fn unit_state(&self) -> Option<PresentState> {
+    fn unit_state(&self) -> Option<CurrentState> {
         let (end, unit) = (self.events.len(), self.unit);
         let own_cause = |at, state, what: &str| {
-            Some(PresentState { at, state, summary: format!("{unit} {what}"), causes: vec![at] })
+            Some(CurrentState { at, state, summary: format!("{unit} {what}"), causes: vec![at] })
         };
-        let request = self.last_of_unit(end, &[UnitSubmitted, StartRequested, StopRequested, UnitRemoved]);
+        let request = self.last_unit_event(end, &[UnitSubmitted, StartRequested, StopRequested, UnitRemoved]);
         if let Some(at) = request.filter(|at| self.has_kind(*at, &[UnitRemoved])) {
             return own_cause(at, State::Removed, "does not exist");
         }
-        let placement = self.last_of_unit(end, &PLACEMENT_EVENTS);
-        let report = self.current_state_report(placement);
+        let placement = self.last_unit_event(end, &PLACEMENT_EVENTS);
+        let report = self.current_state_event(placement);
         if let Some(at) = placement.filter(|at| self.has_kind(*at, &[UnitPending, UnitPreempted])) {
             if let Some(stop) = request.filter(|stop| *stop > at && self.has_kind(*stop, &[StopRequested])) {
                 return own_cause(stop, State::Stopped, "is stopped");
@@ -205,8 +209,8 @@ impl<'a> EventHistory<'a> {
             };
         };
         let event = &self.events[at];
-        let (state, host) = (event.state?, host_of(event));
-        let heartbeat = self.last_of_unit_on(end, event.machine.as_deref(), &[HeartbeatUp, HeartbeatLost]);
+        let (state, host) = (event.state?, machine_name_of(event));
+        let heartbeat = self.last_unit_event_on_machine(end, event.machine.as_deref(), &[HeartbeatUp, HeartbeatLost]);
         if let Some(lost) =
             heartbeat.filter(|it| *it > at && self.has_kind(*it, &[HeartbeatLost]) && state == State::Running)
         {
@@ -223,24 +227,24 @@ impl<'a> EventHistory<'a> {
         let mut causes = self.causes_of(at);
         // The rollback event comes after the replicas have restarted, so look for it among later events.
         if causes.first().is_some_and(|cause| self.has_kind(*cause, &[UpdateFailed]))
-            && let Some(rollback) = self.last_of_unit(end, &[UpdateRolledBack]).filter(|it| *it > at)
+            && let Some(rollback) = self.last_unit_event(end, &[UpdateRolledBack]).filter(|it| *it > at)
         {
             causes.insert(0, rollback);
         }
-        Some(PresentState { at, state, summary, causes })
+        Some(CurrentState { at, state, summary, causes })
     }
 
-    /// Describes a start or stop request that came after the event at position `at` and has not taken effect yet.
+    /// Returns a note if the unit was asked to start or stop after the event at index `at` and has not done so yet.
     fn describe_pending_request(&self, at: usize) -> Option<String> {
         let request =
-            self.last_of_unit(self.events.len(), &[StartRequested, StopRequested]).filter(|it| *it > at)?;
+            self.last_unit_event(self.events.len(), &[StartRequested, StopRequested]).filter(|it| *it > at)?;
         let is_running = self.events[at].state == Some(State::Running);
         (is_running == self.has_kind(request, &[StopRequested]))
-            .then(|| format!("since then, {}", cause_from(&self.events[request]).text))
+            .then(|| format!("since then, {}", event_to_cause(&self.events[request]).text))
     }
 
-    fn machine_state(&self, id: &str, name: &str) -> Option<PresentState> {
-        let last = |kinds: &[EventKind]| self.last_of_machine(self.events.len(), Some(id), kinds);
+    fn machine_state(&self, id: &str, name: &str) -> Option<CurrentState> {
+        let last = |kinds: &[EventKind]| self.last_machine_event(self.events.len(), Some(id), kinds);
         let presence = last(&[MachineUp, MachineLost, AgentStopped]);
         let reboot = last(&REBOOT_EVENTS);
         let ongoing_reboot = reboot.filter(|at| !self.has_kind(*at, &[RebootDone, RebootCancelled]));
@@ -258,11 +262,11 @@ impl<'a> EventHistory<'a> {
             (_, Some(_), _) => (ongoing_reboot?, State::Up, "is up and has a pending reboot"),
             _ => (presence.or(reboot)?, State::Up, "is up"),
         };
-        Some(PresentState { at, state, summary: format!("{name} {what}"), causes: vec![at] })
+        Some(CurrentState { at, state, summary: format!("{name} {what}"), causes: vec![at] })
     }
 
-    /// Returns the positions of the earlier events that directly caused the event at position `at`. The caller traces
-    /// further causes from the last position returned.
+    /// Returns the indexes of the events that directly caused the event at index `at`. The search for earlier causes
+    /// continues from the last element.
     fn causes_of(&self, at: usize) -> Vec<usize> {
         let event = &self.events[at];
         let machine = event.machine.as_deref();
@@ -278,30 +282,30 @@ impl<'a> EventHistory<'a> {
                     UnitMoved,
                     UnitPending,
                 ];
-                let started = self.last_of_unit_on(at, machine, &[UnitStarted]);
-                self.last_of_unit(at, &kinds).filter(|cause| Some(*cause) > started)
+                let started = self.last_unit_event_on_machine(at, machine, &[UnitStarted]);
+                self.last_unit_event(at, &kinds).filter(|cause| Some(*cause) > started)
             }
-            UnitLost => self.last_of_machine(at, machine, &[MachineLost]),
+            UnitLost => self.last_machine_event(at, machine, &[MachineLost]),
             UnitPlaced | UnitMoved | UnitPending => return self.causes_of_placement(at),
-            UpdateRolledBack => self.last_of_unit(at, &[UpdateFailed, UnitChanged]),
-            UpdateFailed => self.last_of_unit(at, &[UnitChanged]),
+            UpdateRolledBack => self.last_unit_event(at, &[UpdateFailed, UnitChanged]),
+            UpdateFailed => self.last_unit_event(at, &[UnitChanged]),
             MachineLost | AgentStopped => {
-                let earlier = self.last_of_machine(at, machine, &[MachineUp, RebootDone, RebootCancelled]);
+                let earlier = self.last_machine_event(at, machine, &[MachineUp, RebootDone, RebootCancelled]);
                 let reboot =
-                    self.last_of_machine(at, machine, &[RebootStarted]).filter(|it| Some(*it) > earlier);
-                reboot.or(self.last_of_machine(at, machine, &[AgentStopped]).filter(|it| Some(*it) > earlier))
+                    self.last_machine_event(at, machine, &[RebootStarted]).filter(|it| Some(*it) > earlier);
+                reboot.or(self.last_machine_event(at, machine, &[AgentStopped]).filter(|it| Some(*it) > earlier))
             }
             MachineUp => {
-                let earlier = self.last_of_machine(at, machine, &[MachineUp, RebootCancelled]);
+                let earlier = self.last_machine_event(at, machine, &[MachineUp, RebootCancelled]);
                 let reboot =
-                    self.last_of_machine(at, machine, &[RebootStarted]).filter(|it| Some(*it) > earlier);
+                    self.last_machine_event(at, machine, &[RebootStarted]).filter(|it| Some(*it) > earlier);
                 reboot.or(self
-                    .last_of_machine(at, machine, &[MachineLost, AgentStopped])
+                    .last_machine_event(at, machine, &[MachineLost, AgentStopped])
                     .filter(|it| Some(*it) > earlier))
             }
-            RebootStuck | RebootDone => self.last_of_machine(at, machine, &[RebootStarted]),
+            RebootStuck | RebootDone => self.last_machine_event(at, machine, &[RebootStarted]),
             RebootStarted | RebootProgress => self
-                .last_of_machine(at, machine, &[RebootRequested, RebootDone, RebootCancelled])
+                .last_machine_event(at, machine, &[RebootRequested, RebootDone, RebootCancelled])
                 .filter(|it| self.has_kind(*it, &[RebootRequested])),
             _ => None,
         };
@@ -311,15 +315,15 @@ impl<'a> EventHistory<'a> {
     /// Returns the position of the event that caused the unit start reported at position `at`.
     fn cause_of_start(&self, at: usize) -> Option<usize> {
         let machine = self.events[at].machine.as_deref();
-        let placed = self.last_of_unit_on(at, machine, &[UnitPlaced, UnitMoved]);
-        let requested = self.last_of_unit(at, &START_REQUEST_EVENTS);
-        let booted = self.last_of_machine(at, machine, &[MachineUp]);
-        let broke = self.last_of_unit_on(at, machine, &[UnitFailed, HeartbeatLost]);
+        let placed = self.last_unit_event_on_machine(at, machine, &[UnitPlaced, UnitMoved]);
+        let requested = self.last_unit_event(at, &START_REQUEST_EVENTS);
+        let booted = self.last_machine_event(at, machine, &[MachineUp]);
+        let broke = self.last_unit_event_on_machine(at, machine, &[UnitFailed, HeartbeatLost]);
         let broke = broke.filter(|_| !self.has_kind(at, &[UnitFailed]));
         let cause = placed.max(requested).max(booted).max(broke)?;
         // If the unit has already started once since the cause, that cause does not explain this restart.
         let is_answered = self.has_kind(at, &[UnitStarted])
-            && self.last_of_unit_on(at, machine, &[UnitStarted]) > Some(cause);
+            && self.last_unit_event_on_machine(at, machine, &[UnitStarted]) > Some(cause);
         (!is_answered).then_some(cause)
     }
 
@@ -329,11 +333,11 @@ impl<'a> EventHistory<'a> {
         let reason = event.reason.as_deref().unwrap_or_default();
         let says = |phrases: &[&str]| phrases.iter().any(|phrase| reason.contains(phrase));
         let from = event.from_machine.as_deref();
-        let of_source = |kinds: &[EventKind]| self.last_of_machine(at, from, kinds);
+        let of_source = |kinds: &[EventKind]| self.last_machine_event(at, from, kinds);
         let evicted = match () {
             () if says(&["is absent"]) => of_source(&[MachineLost]),
-            () if says(&["heartbeat lost on"]) => self.last_of_unit(at, &[HeartbeatLost]),
-            () if says(&["failed on", "refused by"]) => self.last_of_unit(at, &[UnitFailed]),
+            () if says(&["heartbeat lost on"]) => self.last_unit_event(at, &[HeartbeatLost]),
+            () if says(&["failed on", "refused by"]) => self.last_unit_event(at, &[UnitFailed]),
             () if says(&["about to reboot"]) => of_source(&[RebootProgress, RebootStarted]),
             () if says(&["drained"]) => of_source(&[MachineDrained]),
             () if says(&["stopped agent"]) => of_source(&[AgentStopped]),
@@ -341,28 +345,29 @@ impl<'a> EventHistory<'a> {
             () => None,
         };
         let mut causes = Vec::new();
-        let earlier = self.last_of_unit(at, &[UnitPending, UnitPreempted, UnitPlaced, UnitMoved]);
+        let earlier = self.last_unit_event(at, &[UnitPending, UnitPreempted, UnitPlaced, UnitMoved]);
         let waited = earlier.filter(|it| self.has_kind(*it, &[UnitPending, UnitPreempted]));
         if event.kind == UnitPending && says(&["cordoned", "drained"]) {
             causes = self.cordons_and_drains_named_in(at, reason);
             causes.retain(|cause| Some(*cause) != evicted);
         } else if waited.is_some() {
-            let freed = self.last_of_machine(
+            let freed = self.last_machine_event(
                 at,
                 event.machine.as_deref(),
                 &[MachineUncordoned, MachineUp, MachineChanged],
             );
             causes.extend(freed.filter(|it| Some(*it) > waited));
         }
-        let requested = self.last_of_unit(at, &START_REQUEST_EVENTS).filter(|it| Some(*it) > earlier);
+        let requested = self.last_unit_event(at, &START_REQUEST_EVENTS).filter(|it| Some(*it) > earlier);
         causes.extend(evicted.or(requested.max(waited)));
         causes
     }
 
-    /// Returns the cordon and drain events still in effect at position `at`, for the machines mentioned in `reason`.
+    /// Returns the indexes of the events that cordoned or drained a machine named in the scheduler's `reason`. Includes
+    /// only cordons and drains that were still in effect at index `at`.
     fn cordons_and_drains_named_in(&self, at: usize, reason: &str) -> Vec<usize> {
         let is_named =
-            |event: &TimelineEvent| reason.split([' ', ',', ';', '(']).any(|word| word == host_of(event));
+            |event: &TimelineEvent| reason.split([' ', ',', ';', '(']).any(|word| word == machine_name_of(event));
         let changes = self.events[..at].iter().enumerate();
         let changes =
             changes.filter(|(_, event)| CORDON_AND_DRAIN_EVENTS.contains(&event.kind) && is_named(event));
@@ -374,7 +379,7 @@ impl<'a> EventHistory<'a> {
     }
 }
 
-fn host_of(event: &TimelineEvent) -> &str {
+fn machine_name_of(event: &TimelineEvent) -> &str {
     event.hostname.as_deref().or(event.machine.as_deref()).unwrap_or_default()
 }
 

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::event::{EventKind, Explanation, MAX_EVENTS, Subject, Timeline, TimelineEvent, TimelineQuery};
 use super::explain::{explain, is_template_of};
-use super::interpret::{Interpreter, hostname_or_id};
+use super::interpret::{JournalInterpreter, hostname_or_id};
 use crate::client::{Client, ClientError, GetOptions, JournalError};
 use crate::model::journal::{
     CLUSTER_TOPIC, ClusterKey, JournalChange, JournalEntry, JournalKeyChange, JournalPosition, JournalQuery,
@@ -31,7 +31,7 @@ const MAX_EXPLANATION_MACHINES: usize = 32;
 const MAX_HOSTNAME_LOOKUPS: usize = 32;
 
 /// Store directories whose current records `muster why` reads to fill in what the journal lacks.
-const RECORD_DIRS: [&str; 4] = [UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR];
+const UNIT_AND_MACHINE_DIRS: [&str; 4] = [UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR];
 
 const LONG_POLL_SECONDS: u64 = 30;
 
@@ -52,7 +52,7 @@ impl TimelineQuery {
         }
     }
 
-    fn selects(&self, event: &TimelineEvent) -> bool {
+    fn matches_event(&self, event: &TimelineEvent) -> bool {
         let has_unit = |wanted: &String| match &event.unit {
             Some(unit) => unit == wanted || is_template_of(unit, wanted) || is_template_of(wanted, unit),
             None => event.kind == EventKind::MachineLost,
@@ -62,11 +62,11 @@ impl TimelineQuery {
             || self.unit.as_ref().is_none_or(has_unit) && self.machine.as_ref().is_none_or(has_machine)
     }
 
-    fn events_of(&self, interpreter: &mut Interpreter, entries: &[JournalEntry]) -> Vec<TimelineEvent> {
+    fn events_of(&self, interpreter: &mut JournalInterpreter, entries: &[JournalEntry]) -> Vec<TimelineEvent> {
         entries
             .iter()
             .flat_map(|entry| interpreter.events_of(entry))
-            .filter(|event| self.selects(event))
+            .filter(|event| self.matches_event(event))
             .collect()
     }
 }
@@ -81,7 +81,7 @@ pub async fn fetch(client: &Client, query: &TimelineQuery) -> Result<Timeline, J
     let (position, journal_since) = (page.head, page.begins_at);
     let (mut entries, mut found) = (Vec::new(), 0);
     let is_cut_short = loop {
-        found += query.events_of(&mut Interpreter::default(), &page.entries).len();
+        found += query.events_of(&mut JournalInterpreter::default(), &page.entries).len();
         entries.append(&mut page.entries);
         match page.next {
             Some(next) if found <= limit && entries.len() < MAX_JOURNAL_ENTRIES => {
@@ -92,7 +92,7 @@ pub async fn fetch(client: &Client, query: &TimelineQuery) -> Result<Timeline, J
         page = client.read_journal(&request).await?;
     };
     entries.reverse();
-    let mut interpreter = Interpreter::default();
+    let mut interpreter = JournalInterpreter::default();
     look_up_hostnames(client, &mut interpreter, &entries).await?;
     let mut events = query.events_of(&mut interpreter, &entries);
     let excess = events.len().saturating_sub(limit);
@@ -112,7 +112,7 @@ pub struct TimelineFeed {
     client: Client,
     query: TimelineQuery,
     position: JournalPosition,
-    interpreter: Interpreter,
+    interpreter: JournalInterpreter,
 }
 
 impl TimelineFeed {
@@ -123,7 +123,7 @@ impl TimelineFeed {
 
     /// Like [`Self::new`], but starts after a journal position, such as [`Timeline::position`].
     pub fn after(client: Client, query: TimelineQuery, position: JournalPosition) -> Self {
-        Self { client, query, position, interpreter: Interpreter::default() }
+        Self { client, query, position, interpreter: JournalInterpreter::default() }
     }
 
     /// Waits for at least one event. No event is lost if the call fails or its future is dropped.
@@ -145,7 +145,7 @@ impl TimelineFeed {
     }
 }
 
-fn machines_in(events: &[TimelineEvent]) -> impl DoubleEndedIterator<Item = &String> {
+fn machine_ids_in(events: &[TimelineEvent]) -> impl DoubleEndedIterator<Item = &String> {
     events.iter().flat_map(|event| event.machine.iter().chain(&event.from_machine))
 }
 
@@ -153,7 +153,7 @@ fn parse_hostname(info: &str) -> Option<String> {
     serde_json::from_str::<Value>(info).ok()?["hostname"].as_str().map(String::from)
 }
 
-/// Reads a store directory. Returns an empty tree if access is denied, just as the journal hides denied keys.
+/// Reads a store directory. Returns an empty tree instead of an error if access is denied.
 async fn read_if_allowed(client: &Client, directory: &str) -> Result<DirectoryTree, ClientError> {
     match client.read_tree(directory).await {
         Err(error) if error.is_denied() => Ok(DirectoryTree::default()),
@@ -161,17 +161,17 @@ async fn read_if_allowed(client: &Client, directory: &str) -> Result<DirectoryTr
     }
 }
 
-/// Gives `interpreter` the host names of the machines in `entries`. A machine without a known name is shown by its id.
+/// Looks up the host names of the machines mentioned in `entries`, and stores them in `interpreter`.
 async fn look_up_hostnames(
     client: &Client,
-    interpreter: &mut Interpreter,
+    interpreter: &mut JournalInterpreter,
     entries: &[JournalEntry],
 ) -> Result<(), JournalError> {
-    let mut trial = Interpreter::default();
+    let mut trial = JournalInterpreter::default();
     let events: Vec<_> = entries.iter().flat_map(|entry| trial.events_of(entry)).collect();
     let names = &mut interpreter.hostnames;
     names.append(&mut trial.hostnames);
-    let mut unknown: BTreeSet<&String> = machines_in(&events).filter(|id| !names.contains_key(*id)).collect();
+    let mut unknown: BTreeSet<&String> = machine_ids_in(&events).filter(|id| !names.contains_key(*id)).collect();
     if unknown.len() > MAX_HOSTNAME_LOOKUPS {
         for (key, file) in read_if_allowed(client, MACHINES_DIR).await?.files {
             if let Some(ClusterKey::MachineInfo(id)) = ClusterKey::parse(&key) {
@@ -219,11 +219,11 @@ pub async fn fetch_explanation(client: &Client, subject: &Subject) -> Result<Exp
         Subject::Machine(id) => vec![machine_topic(id)],
     };
     let page = read(topics.clone()).await?;
-    let records = Box::pin(read_present_records(client)).await?;
+    let records = Box::pin(read_records_as_entries(client)).await?;
     let mut entries = page.entries;
     entries.reverse();
     add_records_missing_from_journal(&mut entries, &records, &topics, page.begins_at);
-    let mut interpreter = Interpreter::default();
+    let mut interpreter = JournalInterpreter::default();
     for entry in &records {
         if matches!(&entry.change, JournalChange::Key(change) if change.key.ends_with("/info")) {
             interpreter.events_of(entry);
@@ -252,15 +252,16 @@ pub async fn fetch_explanation(client: &Client, subject: &Subject) -> Result<Exp
     Ok(explanation)
 }
 
-/// Returns the machines that recently hosted a unit, and those that the scheduler mentioned when it could not place it.
-fn related_machines(known: &Interpreter, entries: &[JournalEntry]) -> BTreeSet<String> {
-    let mut trial = Interpreter::default();
+/// Returns the machines that matter for explaining a unit, given the unit's journal `entries`. These are its recent
+/// hosts and the machines named in the scheduler's reasons for leaving it pending.
+fn related_machines(known: &JournalInterpreter, entries: &[JournalEntry]) -> BTreeSet<String> {
+    let mut trial = JournalInterpreter::default();
     let events: Vec<_> = entries.iter().flat_map(|entry| trial.events_of(entry)).collect();
     let reasons = events.iter().rev().filter(|event| event.kind == EventKind::UnitPending).take(2);
     let words: BTreeSet<&str> = reasons.flat_map(|event| event.text.split([' ', ',', ';', '('])).collect();
     let named = known.hostnames.iter().filter(|(_, name)| words.contains(name.as_str())).map(|(id, _)| id);
     let mut machines = BTreeSet::new();
-    for id in named.chain(machines_in(&events).rev()) {
+    for id in named.chain(machine_ids_in(&events).rev()) {
         if machines.len() < MAX_EXPLANATION_MACHINES {
             machines.insert(id.clone());
         }
@@ -268,10 +269,10 @@ fn related_machines(known: &Interpreter, entries: &[JournalEntry]) -> BTreeSet<S
     machines
 }
 
-/// Returns the current records of units and machines as synthetic journal entries that create them. An entry's time is
-/// the record's `since` field, if it has one.
-async fn read_present_records(client: &Client) -> Result<Vec<JournalEntry>, JournalError> {
-    let trees = try_join_all(RECORD_DIRS.map(|directory| read_if_allowed(client, directory))).await?;
+/// Reads the current unit and machine records, and wraps each in a synthetic `set` journal entry. The entry's time is
+/// taken from the record's `since` field, if there is one.
+async fn read_records_as_entries(client: &Client) -> Result<Vec<JournalEntry>, JournalError> {
+    let trees = try_join_all(UNIT_AND_MACHINE_DIRS.map(|directory| read_if_allowed(client, directory))).await?;
     let entries = trees.into_iter().flat_map(|tree| tree.files).map(|(key, file)| {
         let record: Value = serde_json::from_str(&file.value).unwrap_or_default();
         let time = record["since"].as_str().and_then(|since| since.parse().ok()).unwrap_or(Timestamp::MIN);
@@ -286,8 +287,8 @@ fn key_change_of(entry: &JournalEntry) -> Option<&JournalKeyChange> {
     if let JournalChange::Key(change) = &entry.change { Some(change) } else { None }
 }
 
-/// Adds to `entries` those `records` that belong to `topics` but have no journal entry, then sorts `entries`. A record
-/// has no entry if it has not changed since the journal began.
+/// Adds synthetic entries from `records` for keys that have not changed since the journal began, then sorts `entries`.
+/// Only keys that belong to one of the journal `topics` are added.
 fn add_records_missing_from_journal(
     entries: &mut Vec<JournalEntry>,
     records: &[JournalEntry],
@@ -314,8 +315,9 @@ fn add_records_missing_from_journal(
     entries.dedup_by_key(|entry| entry.position());
 }
 
-/// Inserts synthetic entries for changes that were lost in the journal's last gap, found by comparing `records` with
-/// the entries before the gap. Without them, an explanation could be outdated. `entries` must be sorted, oldest first.
+/// Reconstructs the changes that were lost in the journal's last gap, and inserts them into `entries`. A change was
+/// lost if a key's current value in `records` differs from its last value before the gap. `entries` must be sorted,
+/// oldest first.
 pub(super) fn add_changes_missed_in_gaps(entries: &mut Vec<JournalEntry>, records: &[JournalEntry]) {
     let is_gap = |entry: &JournalEntry| matches!(entry.change, JournalChange::Gap { .. });
     let Some(gap) = entries.iter().rposition(is_gap) else { return };
@@ -335,7 +337,7 @@ pub(super) fn add_changes_missed_in_gaps(entries: &mut Vec<JournalEntry>, record
         records.iter().filter_map(|record| Some((key_change_of(record)?.key.as_str(), record))).collect();
     // Skip directories without records: they may only look empty because the user cannot read them.
     let listed: Vec<&str> =
-        RECORD_DIRS.into_iter().filter(|dir| present.keys().any(|key| key.starts_with(*dir))).collect();
+        UNIT_AND_MACHINE_DIRS.into_iter().filter(|dir| present.keys().any(|key| key.starts_with(*dir))).collect();
     let mut missed = Vec::new();
     for (key, old) in last_values {
         let record = present.get(key).copied();

@@ -75,9 +75,8 @@ pub async fn read_past_value(
         .map_err(JournalError::NoJournal)
 }
 
-/// Returns the store index of the first change of any key since `time`; `None` if a journal gap comes first or access
-/// is denied. The journal does not record when a gap began, so `time` is known to precede a gap only if a recorded
-/// change lies between the two.
+/// Returns the store index of the first change to any key since `time`. Such a change proves that `time` lies before
+/// the journal's next gap, whose start time is not recorded. Returns `None` if the gap comes first or access is denied.
 async fn first_change_since(client: &Client, time: Timestamp) -> Result<Option<u64>, JournalError> {
     let query = JournalQuery { since: Some(time), limit: 1, ..JournalQuery::for_key("/", true) };
     let page = match client.read_journal_pages(&query).await {
@@ -91,9 +90,8 @@ fn key_depth(key: &str) -> usize {
     key.split('/').filter(|name| !name.is_empty()).count()
 }
 
-/// Determines the value that `key` had at `point`. `earlier` is the last journal entry up to `point`, `later` starts
-/// with the first entry after it, and `present` is the current value. Each entry changes `key` or a key below it, or
-/// removes a parent directory.
+/// Determines the value that `key` had at `point` from the journal entries that affect the key. `earlier` is the last
+/// such entry up to `point`, and `later` holds the entries after `point`. `present` is the key's current value.
 fn value_from_adjacent_entries(
     key: &str,
     point: PointInTime,

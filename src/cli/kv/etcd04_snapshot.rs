@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde::Deserialize;
 
-/// Length of a snapshot file's first line, excluding the line feed.
+/// Number of hexadecimal digits in the checksum, which is the first line of a snapshot file.
 const CHECKSUM_DIGITS: usize = 8;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

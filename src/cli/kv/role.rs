@@ -232,8 +232,8 @@ pub(in crate::cli) async fn revoke_permission(
     apply_role_change(before, client.revoke_permission(name, path, right), "revoked", output).await
 }
 
-/// Runs the request `change`, which modifies a role, and prints whether the role's permissions changed. `before` is the
-/// result of reading the role beforehand. If that read failed, reports its error and does not run the request.
+/// Sends the request `change` to modify a role, and prints the result. `before` is the role as read earlier, and is
+/// used to report a change that had no effect. If `before` is an error, the request is not sent.
 async fn apply_role_change(
     before: Result<AuthRole, ClientError>,
     change: impl Future<Output = Result<AuthRole, ClientError>>,

@@ -199,8 +199,7 @@ pub(in crate::cli) async fn revoke_roles(
     output.print_change("User", name, "updated")
 }
 
-/// Prompts for a new password and sets it. Fails for an unknown user, whereas etcdctl creates the user and then reports
-/// an error.
+/// Prompts for a new password and sets it. Unlike etcdctl, does not create the user if the name is unknown.
 pub(in crate::cli) async fn change_password(
     name: &str,
     client: &Client,

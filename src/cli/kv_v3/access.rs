@@ -17,7 +17,7 @@ const MAX_PASSWORD_BYTES: u64 = 1 << 16;
 macro_rules! call_and_print {
     ($context:expr, $request:expr, $($text:tt)+) => {{
         let response = $context.call($request).await?;
-        let simple = |lines: &mut OutputBuffer| lines.line(format!($($text)+));
+        let simple = |lines: &mut OutputBuffer| lines.write_line(format!($($text)+));
         $context.printer.print(&response, simple, |lines| lines.write_header_fields(&response.header))
     }};
 }
@@ -69,7 +69,7 @@ pub(super) async fn run_user_command(
             let request = user_add_request(args, context)?;
             call_and_print!(context, request.clone(), "User {} created", request.name)
         }
-        "get" => print_user(name, args.is_on("detail"), context).await,
+        "get" => print_user(name, args.is_flag_enabled("detail"), context).await,
         "list" => {
             let response = context.call(proto::AuthUserListRequest {}).await?;
             context.printer.print_text(
@@ -95,7 +95,7 @@ pub(super) async fn run_user_command(
 }
 
 fn user_add_request(args: &Arguments, context: &V3Context) -> Result<proto::AuthUserAddRequest, Failure> {
-    let (operand, no_password) = (args.operand_text(0), args.is_on("no-password"));
+    let (operand, no_password) = (args.operand_text(0), args.is_flag_enabled("no-password"));
     let (name, password) = match (args.text("new-user-password"), operand.split_once(':')) {
         _ if no_password => (&*operand, String::new()),
         ("", Some(("", _))) => return Err(bad_arguments("empty user name is not allowed")),
@@ -108,7 +108,7 @@ fn user_add_request(args: &Arguments, context: &V3Context) -> Result<proto::Auth
 }
 
 fn read_password(name: &str, args: &Arguments, context: &V3Context) -> Result<String, Failure> {
-    let password = if args.is_on("interactive") {
+    let password = if args.is_flag_enabled("interactive") {
         let first = password::prompt(&format!("Password of {name}: "), context.style)?;
         let again = format!("Type password of {name} again for confirmation: ");
         if !first.is_empty() && password::prompt(&again, context.style)? != first {
@@ -166,11 +166,11 @@ pub(super) async fn run_role_command(
         "get" => print_role(role, context).await,
         "list" => {
             let response = context.call(proto::AuthRoleListRequest {}).await?;
-            let simple = |lines: &mut OutputBuffer| response.roles.iter().for_each(|role| lines.line(role));
+            let simple = |lines: &mut OutputBuffer| response.roles.iter().for_each(|role| lines.write_line(role));
             context.printer.print(&response, simple, |lines| {
                 lines.write_header_fields(&response.header);
                 let roles: String = response.roles.iter().map(|role| format!(" {}", quote(role))).collect();
-                lines.line(format!("\"Roles\" :{roles}"));
+                lines.write_line(format!("\"Roles\" :{roles}"));
             })
         }
         "grant-permission" => {
@@ -204,7 +204,7 @@ pub(super) async fn run_role_command(
 /// Returns the key and range end of a permission, whose key is the operand at `position`.
 fn permission_range(args: &Arguments, position: usize) -> Result<(Bytes, Bytes), Failure> {
     let (key, has_end) = (args.operand(position), args.operands.len() > position + 1);
-    match (args.is_on("prefix"), args.is_on("from-key")) {
+    match (args.is_flag_enabled("prefix"), args.is_flag_enabled("from-key")) {
         (true, true) => Err(bad_arguments("--from-key and --prefix flags are mutually exclusive")),
         (true, _) if has_end => Err(bad_arguments("unexpected endkey argument with --prefix flag")),
         (_, true) if has_end => Err(bad_arguments("unexpected endkey argument with --from-key flag")),
@@ -219,21 +219,21 @@ fn permission_range(args: &Arguments, position: usize) -> Result<(Bytes, Bytes),
 async fn print_role(role: String, context: &V3Context) -> Result<(), Failure> {
     let response = context.call(proto::AuthRoleGetRequest { role: role.clone() }).await?;
     let simple = |lines: &mut OutputBuffer| {
-        lines.line(format!("Role {role}"));
+        lines.write_line(format!("Role {role}"));
         for (heading, excluded) in [("KV Read:", PermissionType::Write), ("KV Write:", PermissionType::Read)]
         {
-            lines.line(heading);
+            lines.write_line(heading);
             for permission in response.perm.iter().filter(|permission| permission.perm_type() != excluded) {
-                lines.line(format!("\t{}", describe_range(permission)));
+                lines.write_line(format!("\t{}", describe_range(permission)));
             }
         }
     };
     context.printer.print(&response, simple, |lines| {
         lines.write_header_fields(&response.header);
         for permission in &response.perm {
-            lines.field("PermType", format!(" {}", permission.perm_type().name()));
-            lines.field("Key", quote(&permission.key));
-            lines.field("RangeEnd", quote(&permission.range_end));
+            lines.write_field("PermType", format!(" {}", permission.perm_type().name()));
+            lines.write_field("Key", quote(&permission.key));
+            lines.write_field("RangeEnd", quote(&permission.range_end));
         }
     })
 }

@@ -17,7 +17,7 @@ pub(super) struct Arguments {
     known: Vec<&'static Flag>,
     given: BTreeMap<&'static str, String>,
     pub operands: Vec<Bytes>,
-    /// Number of operands before `--`.
+    /// Position of `--` among the operands: the number of operands before it. `None` if there is no `--`.
     pub separator: Option<usize>,
     pub wants_help: bool,
 }
@@ -27,7 +27,7 @@ impl Arguments {
         Self { known: known.iter().copied().flatten().collect(), ..Self::default() }
     }
 
-    /// Parses flags and operands in any order. Errors have Go's wording.
+    /// Parses flags and operands in any order. Error messages match those of etcdctl.
     pub fn parse(known: &[&'static [Flag]], words: &[Bytes]) -> Result<Self, String> {
         let mut parsed = Self::new(known);
         let mut words = words.iter();
@@ -99,7 +99,7 @@ impl Arguments {
         self.given.get(name).map_or_else(default, String::as_str)
     }
 
-    pub fn is_on(&self, name: &str) -> bool {
+    pub fn is_flag_enabled(&self, name: &str) -> bool {
         go_text::parse_bool(self.text(name)) == Ok(true)
     }
 
@@ -164,7 +164,7 @@ mod tests {
             (parsed.integer("limit"), parsed.text("write-out"), parsed.text("consistency")),
             (3, "json", "l")
         );
-        assert!(parsed.is_on("hex") && !parsed.is_on("prefix"));
+        assert!(parsed.is_flag_enabled("hex") && !parsed.is_flag_enabled("prefix"));
         assert_eq!(parse("a -x").unwrap_err(), "unknown shorthand flag: 'x' in -x");
         assert!(parse("a --prefix=maybe").is_err() && parse("a --rev").is_err());
     }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep_until};
 use super::arguments::Arguments;
 use super::context::{V3Context, header_revision};
 use super::keys::prefix_range;
-use super::output::{invalid_input, print_json, unsupported};
+use super::output::{invalid_input, print_json, unsupported_error};
 use crate::cli::Failure;
 use crate::cli::terminal::signals::ShutdownSignals;
 use crate::client::Client;
@@ -49,7 +49,7 @@ fn workload_parameters(args: &Arguments) -> Result<(usize, u32, u32), Failure> {
         "m" | "medium" => Ok((200, 1000, 100_000)),
         "l" | "large" => Ok((500, 8000, 1_000_000)),
         "xl" | "xLarge" => Ok((1000, 15_000, 3_000_000)),
-        other => Err(unsupported(format!("unknown load option {other}"))),
+        other => Err(unsupported_error(format!("unknown load option {other}"))),
     }
 }
 
@@ -73,7 +73,7 @@ pub(super) async fn check_performance(args: &Arguments, context: &V3Context) -> 
         (deviation <= MAX_LATENCY_STDDEV_SECONDS, "Stddev is", "Stddev too high:"),
     ];
     let has_passed = errors.is_empty() && checks.iter().all(|(has_passed, ..)| *has_passed);
-    if context.needs_json() {
+    if context.is_json_required() {
         let document = serde_json::json!({
             "passed": has_passed, "writes_per_second": throughput, "slowest_seconds": slowest,
             "stddev_seconds": deviation, "errors": errors,
@@ -96,7 +96,7 @@ pub(super) async fn check_data_scale(args: &Arguments, context: &V3Context) -> R
     let load = Workload { clients, writes, interval: Duration::ZERO, key_bytes: 512, value_bytes: 512 };
     require_unused_prefix(args, context).await?;
     let before = resident_bytes(context).await?;
-    if !context.needs_json() {
+    if !context.is_json_required() {
         outln!(
             "Start data scale check for work load [{writes} key-value pairs, 1024 bytes per key-value, {clients} \
              concurrent clients]."
@@ -106,7 +106,7 @@ pub(super) async fn check_data_scale(args: &Arguments, context: &V3Context) -> R
     let after = resident_bytes(context).await;
     clean_up_after_test(args, context).await?;
     let (errors, used) = (measured?.errors, after? - before);
-    if context.needs_json() {
+    if context.is_json_required() {
         let document =
             serde_json::json!({ "passed": errors.is_empty(), "memory_bytes": used as i64, "errors": errors });
         print_json(&document.to_string())?;
@@ -188,7 +188,7 @@ async fn clean_up_after_test(args: &Arguments, context: &V3Context) -> Result<()
     let (client, failure) =
         (context.client.with_timeout(CLEANUP_TIMEOUT), |error| context.to_failure(&error));
     let report = |text: String| -> Result<(), Failure> {
-        if !context.needs_json() {
+        if !context.is_json_required() {
             outln!("{text}");
         }
         Ok(())
@@ -196,13 +196,13 @@ async fn clean_up_after_test(args: &Arguments, context: &V3Context) -> Result<()
     let (key, range_end) = prefix_range(args.text("prefix").as_bytes());
     let deleted =
         client.call(DeleteRangeRequest { key, range_end, prev_kv: false }).await.map_err(failure)?;
-    if args.is_on("auto-compact") {
+    if args.is_flag_enabled("auto-compact") {
         let revision = header_revision(&deleted.header);
         report(format!("Compacting with revision {revision}"))?;
         client.call(CompactionRequest { revision, physical: true }).await.map_err(failure)?;
         report(format!("Compacted with revision {revision}"))?;
     }
-    for (name, url) in context.endpoints.iter().filter(|_| args.is_on("auto-defrag")) {
+    for (name, url) in context.endpoints.iter().filter(|_| args.is_flag_enabled("auto-defrag")) {
         report(format!("Defragmenting {name:?}"))?;
         client.with_endpoint(url.clone()).call(DefragmentRequest {}).await.map_err(failure)?;
         report(format!("Defragmented {name:?}"))?;

@@ -20,26 +20,26 @@ pub(super) struct Flag {
     help: &'static str,
 }
 
-type Text = &'static str;
+type StaticStr = &'static str;
 
-const fn switch(name: Text, help: Text) -> Flag {
+const fn bool_flag(name: StaticStr, help: StaticStr) -> Flag {
     Flag { name, short: None, kind: FlagType::Boolean, default: "", help }
 }
 
-const fn text(name: Text, value_name: Text, help: Text) -> Flag {
-    Flag { kind: FlagType::Text(value_name), ..switch(name, help) }
+const fn string_flag(name: StaticStr, value_name: StaticStr, help: StaticStr) -> Flag {
+    Flag { kind: FlagType::Text(value_name), ..bool_flag(name, help) }
 }
 
-const fn integer(name: Text, help: Text) -> Flag {
-    Flag { kind: FlagType::Integer, ..switch(name, help) }
+const fn integer_flag(name: StaticStr, help: StaticStr) -> Flag {
+    Flag { kind: FlagType::Integer, ..bool_flag(name, help) }
 }
 
-const fn duration(name: Text, default: Text, help: Text) -> Flag {
-    Flag { kind: FlagType::Duration, default, ..switch(name, help) }
+const fn duration_flag(name: StaticStr, default: StaticStr, help: StaticStr) -> Flag {
+    Flag { kind: FlagType::Duration, default, ..bool_flag(name, help) }
 }
 
 impl Flag {
-    const fn with_default(self, default: Text) -> Self {
+    const fn with_default(self, default: StaticStr) -> Self {
         Self { default, ..self }
     }
 
@@ -68,152 +68,152 @@ impl Flag {
 #[derive(Debug)]
 pub(super) struct CommandSpec {
     /// Full name of the command, such as `put` or `lease grant`.
-    pub path: Text,
-    operands: Text,
-    about: Text,
+    pub path: StaticStr,
+    operands: StaticStr,
+    about: StaticStr,
     pub flags: &'static [Flag],
 }
 
-const fn command(path: Text, operands: Text, about: Text, flags: &'static [Flag]) -> CommandSpec {
+const fn command(path: StaticStr, operands: StaticStr, about: StaticStr, flags: &'static [Flag]) -> CommandSpec {
     CommandSpec { path, operands, about, flags }
 }
 
 pub(super) const OUTPUT_FLAGS: &[Flag] = &[
-    text("write-out", "FORMAT", "Output format: simple, json, fields, table or protobuf")
+    string_flag("write-out", "FORMAT", "Output format: simple, json, fields, table or protobuf")
         .short('w')
         .with_default("simple"),
-    switch("hex", "Print keys and values in hexadecimal"),
+    bool_flag("hex", "Print keys and values in hexadecimal"),
 ];
 
-/// Global flags when Muster runs as `etcdctl`. `muster kv` has Muster's global flags instead.
+/// Global flags of the emulated `etcdctl`. `muster kv` does not accept them; it uses Muster's global flags.
 pub(super) const CONNECTION_FLAGS: &[Flag] = &[
-    text("endpoints", "URLS", "Client URLs of the members").with_default("127.0.0.1:2379"),
-    text("cacert", "FILE", "CA certificate for verifying servers"),
-    text("cert", "FILE", "Client certificate"),
-    text("key", "FILE", "Private key of the client certificate"),
-    text("user", "NAME[:PASSWORD]", "User to authenticate as; prompts if there is no password"),
-    text("password", "PASSWORD", "Password of --user"),
-    duration("command-timeout", "5s", "Timeout of one request"),
-    duration("dial-timeout", "2s", "Timeout for connecting"),
-    duration("keepalive-time", "2s", "Interval of pings; at least 10s is used"),
-    duration("keepalive-timeout", "6s", "Time to wait for the reply to a ping"),
-    text("discovery-srv", "DOMAIN", "Find the endpoints in this domain's SRV records").short('d'),
-    text("discovery-srv-name", "NAME", "Suffix of the SRV service name"),
-    switch("insecure-discovery", "Accept SRV records of endpoints without TLS").with_default("true"),
-    switch("insecure-transport", "Use no TLS unless a certificate or an https URL is given")
+    string_flag("endpoints", "URLS", "Client URLs of the members").with_default("127.0.0.1:2379"),
+    string_flag("cacert", "FILE", "CA certificate for verifying servers"),
+    string_flag("cert", "FILE", "Client certificate"),
+    string_flag("key", "FILE", "Private key of the client certificate"),
+    string_flag("user", "NAME[:PASSWORD]", "User to authenticate as; prompts if there is no password"),
+    string_flag("password", "PASSWORD", "Password of --user"),
+    duration_flag("command-timeout", "5s", "Timeout of one request"),
+    duration_flag("dial-timeout", "2s", "Timeout for connecting"),
+    duration_flag("keepalive-time", "2s", "Interval of pings; at least 10s is used"),
+    duration_flag("keepalive-timeout", "6s", "Time to wait for the reply to a ping"),
+    string_flag("discovery-srv", "DOMAIN", "Find the endpoints in this domain's SRV records").short('d'),
+    string_flag("discovery-srv-name", "NAME", "Suffix of the SRV service name"),
+    bool_flag("insecure-discovery", "Accept SRV records of endpoints without TLS").with_default("true"),
+    bool_flag("insecure-transport", "Use no TLS unless a certificate or an https URL is given")
         .with_default("true"),
-    switch("insecure-skip-tls-verify", "Accept any server certificate"),
-    switch("debug", "Print the endpoints in use"),
+    bool_flag("insecure-skip-tls-verify", "Accept any server certificate"),
+    bool_flag("debug", "Print the endpoints in use"),
 ];
 
-const PREFIX: Flag = switch("prefix", "Select all keys that start with the key");
-const FROM_KEY: Flag = switch("from-key", "Select the key and all keys that sort after it");
-const PREV_KV: Flag = switch("prev-kv", "Also print the previous keys and values");
-const CLUSTER_FLAG: Flag = switch("cluster", "Use the endpoints of all members");
-const PEER_URLS: Flag = text("peer-urls", "URLS", "Peer URLs of the member");
+const PREFIX_FLAG: Flag = bool_flag("prefix", "Select all keys that start with the key");
+const FROM_KEY_FLAG: Flag = bool_flag("from-key", "Select the key and all keys that sort after it");
+const PREV_KV_FLAG: Flag = bool_flag("prev-kv", "Also print the previous keys and values");
+const CLUSTER_FLAG: Flag = bool_flag("cluster", "Use the endpoints of all members");
+const PEER_URLS_FLAG: Flag = string_flag("peer-urls", "URLS", "Peer URLs of the member");
 const PASSWORD_PROMPT_FLAG: Flag =
-    switch("interactive", "Prompt twice; false reads one line from standard input").with_default("true");
-const LOAD_FLAG: Flag = text("load", "SIZE", "Size of the load: s, m, l or xl").with_default("s");
-const AUTO_COMPACT: Flag = switch("auto-compact", "Compact the whole history afterwards");
-const AUTO_DEFRAG: Flag = switch("auto-defrag", "Defragment the endpoints afterwards");
-const CHECK_PREFIX: Flag = text("prefix", "PREFIX", "Prefix of the keys to write and delete");
+    bool_flag("interactive", "Prompt twice; false reads one line from standard input").with_default("true");
+const LOAD_FLAG: Flag = string_flag("load", "SIZE", "Size of the load: s, m, l or xl").with_default("s");
+const AUTO_COMPACT_FLAG: Flag = bool_flag("auto-compact", "Compact the whole history afterwards");
+const AUTO_DEFRAG_FLAG: Flag = bool_flag("auto-defrag", "Defragment the endpoints afterwards");
+const CHECK_PREFIX_FLAG: Flag = string_flag("prefix", "PREFIX", "Prefix of the keys to write and delete");
 
 const PUT_FLAGS: &[Flag] = &[
-    text("lease", "ID", "Lease to attach the key to, in hexadecimal"),
-    PREV_KV,
-    switch("ignore-value", "Keep the key's value"),
-    switch("ignore-lease", "Keep the key's lease"),
+    string_flag("lease", "ID", "Lease to attach the key to, in hexadecimal"),
+    PREV_KV_FLAG,
+    bool_flag("ignore-value", "Keep the key's value"),
+    bool_flag("ignore-lease", "Keep the key's lease"),
 ];
 const GET_FLAGS: &[Flag] = &[
-    PREFIX,
-    FROM_KEY,
-    integer("rev", "Read the keys as they were at this revision"),
-    integer("limit", "Maximum number of keys"),
-    text("sort-by", "FIELD", "Sort by CREATE, KEY, MODIFY, VALUE or VERSION"),
-    text("order", "ORDER", "ASCEND or DESCEND"),
-    text("consistency", "l|s", "Linearizable (l), or from the member's own copy (s)").with_default("l"),
-    switch("keys-only", "Read no values"),
-    switch("count-only", "Read only the number of keys"),
-    switch("print-value-only", "Print no keys"),
+    PREFIX_FLAG,
+    FROM_KEY_FLAG,
+    integer_flag("rev", "Read the keys as they were at this revision"),
+    integer_flag("limit", "Maximum number of keys"),
+    string_flag("sort-by", "FIELD", "Sort by CREATE, KEY, MODIFY, VALUE or VERSION"),
+    string_flag("order", "ORDER", "ASCEND or DESCEND"),
+    string_flag("consistency", "l|s", "Linearizable (l), or from the member's own copy (s)").with_default("l"),
+    bool_flag("keys-only", "Read no values"),
+    bool_flag("count-only", "Read only the number of keys"),
+    bool_flag("print-value-only", "Print no keys"),
 ];
 const WATCH_FLAGS: &[Flag] = &[
-    PREFIX,
-    PREV_KV,
-    integer("rev", "Start at this revision"),
-    switch("progress-notify", "Print the revision from time to time while nothing changes"),
-    switch("interactive", "Read `watch …` and `progress` lines from standard input").short('i'),
+    PREFIX_FLAG,
+    PREV_KV_FLAG,
+    integer_flag("rev", "Start at this revision"),
+    bool_flag("progress-notify", "Print the revision from time to time while nothing changes"),
+    bool_flag("interactive", "Read `watch …` and `progress` lines from standard input").short('i'),
 ];
 const RESTORE_FLAGS: &[Flag] = &[
-    text("data-dir", "DIR", "Data directory to create [default: NAME.etcd]"),
-    text("name", "NAME", "Name of the member").with_default("default"),
-    text("initial-cluster", "NAME=URL,...", "Members of the new cluster [default: this member]"),
-    text("initial-advertise-peer-urls", "URLS", "Peer URLs of the member")
+    string_flag("data-dir", "DIR", "Data directory to create [default: NAME.etcd]"),
+    string_flag("name", "NAME", "Name of the member").with_default("default"),
+    string_flag("initial-cluster", "NAME=URL,...", "Members of the new cluster [default: this member]"),
+    string_flag("initial-advertise-peer-urls", "URLS", "Peer URLs of the member")
         .with_default("http://localhost:2380"),
-    text("initial-cluster-token", "TOKEN", "Token that distinguishes clusters").with_default("etcd-cluster"),
-    switch("skip-hash-check", "Accept a database that was copied from etcd's data directory"),
-    text("wal-dir", "DIR", "Not supported: the log is in the data directory"),
+    string_flag("initial-cluster-token", "TOKEN", "Token that distinguishes clusters").with_default("etcd-cluster"),
+    bool_flag("skip-hash-check", "Accept a database that was copied from etcd's data directory"),
+    string_flag("wal-dir", "DIR", "Not supported: the log is in the data directory"),
 ];
 const USER_ADD_FLAGS: &[Flag] = &[
     PASSWORD_PROMPT_FLAG,
-    text("new-user-password", "PASSWORD", "Password of the user; visible in the process list"),
-    switch("no-password", "Let the user authenticate only with a certificate"),
+    string_flag("new-user-password", "PASSWORD", "Password of the user; visible in the process list"),
+    bool_flag("no-password", "Let the user authenticate only with a certificate"),
 ];
 const MIRROR_FLAGS: &[Flag] = &[
-    text("prefix", "PREFIX", "Mirror only the keys with this prefix"),
-    text("dest-prefix", "PREFIX", "Replace --prefix with this prefix at the destination"),
-    switch("no-dest-prefix", "Remove --prefix at the destination"),
-    text("dest-cacert", "FILE", "CA certificate for verifying the destination"),
-    text("dest-cert", "FILE", "Client certificate for the destination"),
-    text("dest-key", "FILE", "Private key of --dest-cert"),
-    text("dest-user", "NAME[:PASSWORD]", "User at the destination; prompts if there is no password"),
-    switch("dest-insecure-transport", "Use no TLS unless a certificate or an https URL is given")
+    string_flag("prefix", "PREFIX", "Mirror only the keys with this prefix"),
+    string_flag("dest-prefix", "PREFIX", "Replace --prefix with this prefix at the destination"),
+    bool_flag("no-dest-prefix", "Remove --prefix at the destination"),
+    string_flag("dest-cacert", "FILE", "CA certificate for verifying the destination"),
+    string_flag("dest-cert", "FILE", "Client certificate for the destination"),
+    string_flag("dest-key", "FILE", "Private key of --dest-cert"),
+    string_flag("dest-user", "NAME[:PASSWORD]", "User at the destination; prompts if there is no password"),
+    bool_flag("dest-insecure-transport", "Use no TLS unless a certificate or an https URL is given")
         .with_default("true"),
 ];
 const COPY_FLAGS: &[Flag] = &[
-    text("from", "URLS", "Client URLs of the source store"),
-    text("from-cacert", "FILE", "CA certificate for verifying the source store"),
-    text("from-cert", "FILE", "Client certificate for the source store"),
-    text("from-key", "FILE", "Private key of --from-cert"),
-    text("from-user", "NAME[:PASSWORD]", "User at the source store; prompts if there is no password"),
+    string_flag("from", "URLS", "Client URLs of the source store"),
+    string_flag("from-cacert", "FILE", "CA certificate for verifying the source store"),
+    string_flag("from-cert", "FILE", "Client certificate for the source store"),
+    string_flag("from-key", "FILE", "Private key of --from-cert"),
+    string_flag("from-user", "NAME[:PASSWORD]", "User at the source store; prompts if there is no password"),
 ];
 const MIGRATE_FLAGS: &[Flag] = &[
-    text("data-dir", "DIR", "Not supported"),
-    text("wal-dir", "DIR", "Not supported"),
-    text("transformer", "FILE", "Not supported"),
-    switch("no-ttl", "Not supported"),
+    string_flag("data-dir", "DIR", "Not supported"),
+    string_flag("wal-dir", "DIR", "Not supported"),
+    string_flag("transformer", "FILE", "Not supported"),
+    bool_flag("no-ttl", "Not supported"),
 ];
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandSpec] = &[
     command("put", "KEY [VALUE]", "Write a key; without VALUE, read the value from standard input", PUT_FLAGS),
     command("get", "KEY [RANGE_END]", "Print a key or a range of keys", GET_FLAGS),
-    command("del", "KEY [RANGE_END]", "Delete a key or a range of keys", &[PREFIX, FROM_KEY, PREV_KV]),
+    command("del", "KEY [RANGE_END]", "Delete a key or a range of keys", &[PREFIX_FLAG, FROM_KEY_FLAG, PREV_KV_FLAG]),
     command("txn", "", "Run a transaction that is read from standard input",
-        &[switch("interactive", "Prompt for each part").short('i')]),
+        &[bool_flag("interactive", "Prompt for each part").short('i')]),
     command("watch", "KEY [RANGE_END] [-- COMMAND...]", "Print changes, and run COMMAND for each", WATCH_FLAGS),
     command("compaction", "REVISION", "Discard the history before a revision",
-        &[switch("physical", "Wait until the space is free")]),
+        &[bool_flag("physical", "Wait until the space is free")]),
     command("lease grant", "SECONDS", "Create a lease", &[]),
     command("lease revoke", "ID", "End a lease and delete its keys", &[]),
-    command("lease timetolive", "ID", "Print the time that a lease has left", &[switch("keys", "Also print its keys")]),
-    command("lease keep-alive", "ID", "Renew a lease until interrupted", &[switch("once", "Renew it once and exit")]),
+    command("lease timetolive", "ID", "Print the time that a lease has left", &[bool_flag("keys", "Also print its keys")]),
+    command("lease keep-alive", "ID", "Renew a lease until interrupted", &[bool_flag("once", "Renew it once and exit")]),
     command("lease list", "", "List the leases", &[]),
     command("lock", "NAME [COMMAND...]", "Hold a lock while COMMAND runs, or until interrupted",
-        &[integer("ttl", "Seconds after which the lock of a dead client is released").with_default("10")]),
+        &[integer_flag("ttl", "Seconds after which the lock of a dead client is released").with_default("10")]),
     command("elect", "NAME [PROPOSAL]", "Campaign in an election, or observe it",
-        &[switch("listen", "Print each leader").short('l')]),
+        &[bool_flag("listen", "Print each leader").short('l')]),
     command("member list", "", "List the members", &[]),
-    command("member add", "NAME", "Add a member", &[PEER_URLS, switch("learner", "Add it without a vote")]),
-    command("member update", "ID", "Change a member's peer URLs", &[PEER_URLS]),
+    command("member add", "NAME", "Add a member", &[PEER_URLS_FLAG, bool_flag("learner", "Add it without a vote")]),
+    command("member update", "ID", "Change a member's peer URLs", &[PEER_URLS_FLAG]),
     command("member promote", "ID", "Make a learner a voter", &[]),
     command("member remove", "ID", "Remove a member", &[]),
     command("endpoint health", "", "Check that each endpoint serves a linearizable read", &[CLUSTER_FLAG]),
     command("endpoint status", "", "Print the version, size and Raft state of each endpoint", &[CLUSTER_FLAG]),
     command("endpoint hashkv", "", "Print a hash of each endpoint's keys",
-        &[CLUSTER_FLAG, integer("rev", "Hash up to this revision")]),
+        &[CLUSTER_FLAG, integer_flag("rev", "Hash up to this revision")]),
     command("alarm list", "", "List the alarms", &[]),
     command("alarm disarm", "", "Clear all alarms", &[]),
-    command("defrag", "", "Defragment each endpoint", &[CLUSTER_FLAG, text("data-dir", "DIR", "Not supported")]),
+    command("defrag", "", "Defragment each endpoint", &[CLUSTER_FLAG, string_flag("data-dir", "DIR", "Not supported")]),
     command("move-leader", "ID", "Transfer leadership to a member", &[]),
     command("snapshot save", "FILE", "Save a snapshot of one endpoint", &[]),
     command("snapshot status", "FILE", "Verify a snapshot of Muster or etcd, and print its summary", &[]),
@@ -221,7 +221,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     command("auth enable", "", "Turn authentication on", &[]),
     command("auth disable", "", "Turn authentication off", &[]),
     command("user add", "NAME[:PASSWORD]", "Create a user", USER_ADD_FLAGS),
-    command("user get", "NAME", "Print a user's roles", &[switch("detail", "Also print their permissions")]),
+    command("user get", "NAME", "Print a user's roles", &[bool_flag("detail", "Also print their permissions")]),
     command("user list", "", "List the users", &[]),
     command("user passwd", "NAME", "Change a user's password", &[PASSWORD_PROMPT_FLAG]),
     command("user grant-role", "NAME ROLE", "Give a role to a user", &[]),
@@ -231,20 +231,20 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     command("role get", "NAME", "Print a role's permissions", &[]),
     command("role list", "", "List the roles", &[]),
     command("role grant-permission", "NAME read|write|readwrite KEY [RANGE_END]", "Give a role access to keys",
-        &[PREFIX, FROM_KEY]),
-    command("role revoke-permission", "NAME KEY [RANGE_END]", "Take a permission from a role", &[PREFIX, FROM_KEY]),
+        &[PREFIX_FLAG, FROM_KEY_FLAG]),
+    command("role revoke-permission", "NAME KEY [RANGE_END]", "Take a permission from a role", &[PREFIX_FLAG, FROM_KEY_FLAG]),
     command("role delete", "NAME", "Delete a role", &[]),
     command("copy", "--from URLS [PREFIX]", "Copy keys and their leases from another store, once", COPY_FLAGS),
     command("make-mirror", "DESTINATION", "Copy keys to another store, and keep copying changes", MIRROR_FLAGS),
     command("check perf", "", "Write for a minute and judge throughput and latency",
-        &[LOAD_FLAG, CHECK_PREFIX.with_default("/etcdctl-check-perf/"), AUTO_COMPACT, AUTO_DEFRAG]),
+        &[LOAD_FLAG, CHECK_PREFIX_FLAG.with_default("/etcdctl-check-perf/"), AUTO_COMPACT_FLAG, AUTO_DEFRAG_FLAG]),
     command("check datascale", "", "Measure the memory that a number of keys takes",
-        &[LOAD_FLAG, CHECK_PREFIX.with_default("/etcdctl-check-datascale/"), AUTO_COMPACT, AUTO_DEFRAG]),
+        &[LOAD_FLAG, CHECK_PREFIX_FLAG.with_default("/etcdctl-check-datascale/"), AUTO_COMPACT_FLAG, AUTO_DEFRAG_FLAG]),
     command("migrate", "", "Not supported: Muster serves v2 keys as they are", MIGRATE_FLAGS),
     command("version", "", "Print the version of etcdctl that these commands follow", &[]),
 ];
 
-const COMMAND_GROUPS: [(Text, Text); 9] = [
+const COMMAND_GROUPS: [(StaticStr, StaticStr); 9] = [
     ("lease", "Manage leases, which delete their keys when they expire"),
     ("member", "List and change the members"),
     ("endpoint", "Check each endpoint"),
@@ -256,12 +256,12 @@ const COMMAND_GROUPS: [(Text, Text); 9] = [
     ("check", "Put a test load on the cluster"),
 ];
 
-const TXN_HELP: Text = "The input has three parts, each ended by an empty line: comparisons, the requests to run if all \
+const TXN_HELP: StaticStr = "The input has three parts, each ended by an empty line: comparisons, the requests to run if all \
     hold, and the requests to run otherwise. Compare value, version, create, mod or lease with =, !=, < or >.\n\n\
     Example:\n  value(\"a\") = \"1\"\n\n  put a 2\n\n  get a\n";
 
-/// Ids of the clap arguments for the operands before and after `--`.
-pub(super) const OPERAND_IDS: [Text; 2] = ["operands", "operands-after-separator"];
+/// Ids of two positional clap arguments. The first collects the operands before `--`, the second those after it.
+pub(super) const OPERAND_IDS: [StaticStr; 2] = ["operands", "operands-after-separator"];
 
 pub(super) fn find_command(path: &str) -> Option<&'static CommandSpec> {
     COMMANDS.iter().find(|command| command.path == path)

@@ -63,15 +63,15 @@ impl V3Context {
         }
     }
 
-    /// Returns whether `muster kv` was asked for JSON. Always false when running as `etcdctl`, which prints some
-    /// results as text in every format.
-    pub fn needs_json(&self) -> bool {
+    /// Returns whether the command is `muster kv -o json`, whose output must always be JSON. Returns `false` for the
+    /// emulated `etcdctl`, which prints some results as text even with `-w json`.
+    pub fn is_json_required(&self) -> bool {
         !self.is_etcdctl() && self.printer.has_format(OutputFormat::Json)
     }
 
-    /// Prints `response` as JSON for `muster kv -o json`. Otherwise prints `text` in every format, as etcdctl does.
+    /// Prints the confirmation `text`. With `muster kv -o json`, prints `response` as JSON instead.
     pub fn print_confirmation(&self, response: &impl JsonMessage, text: &str) -> Result<(), Failure> {
-        if self.needs_json() {
+        if self.is_json_required() {
             return print_json(&json(response));
         }
         outln!("{text}");
@@ -114,9 +114,9 @@ pub(super) fn settings_from_flags(
         },
     };
     let (cert_file, key_file, trusted_ca_file) = (file("cert")?, file("key")?, file("cacert")?);
-    let skips_verification = args.is_on(&flag("insecure-skip-tls-verify"));
+    let skips_verification = args.is_flag_enabled(&flag("insecure-skip-tls-verify"));
     let is_tls_requested =
-        args.is_given(&flag("insecure-transport")) && !args.is_on(&flag("insecure-transport"));
+        args.is_given(&flag("insecure-transport")) && !args.is_flag_enabled(&flag("insecure-transport"));
     let has_file = [&cert_file, &key_file, &trusted_ca_file].iter().any(|file| file.is_some());
     let tls = ClientTlsFragment { trusted_ca_file, cert_file, key_file, ..ClientTlsFragment::default() };
     let fragment = ClientFragment {

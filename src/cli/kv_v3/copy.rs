@@ -18,7 +18,7 @@ use crate::proto::{
     WatchCreateRequest,
 };
 
-/// Number of keys per range request. Even with etcd's largest values, a response stays below 400 MB.
+/// Number of keys per range request. At etcd's default limit of 1.5 MiB per value, a response is about 400 MB.
 const KEYS_PER_PAGE: i64 = 256;
 const MAX_CONCURRENT_WRITES: usize = 32;
 /// etcd's default limit for the operations of a transaction.
@@ -83,7 +83,7 @@ pub(super) async fn copy(args: &Arguments, context: &V3Context) -> Result<(), Fa
     }
     let mut source = settings_from_flags(args.text("from"), args, "from-", context.style)?;
     source.request_timeout = context.settings.request_timeout;
-    copy_keys(&V3Client::new(&source)?, &context.client, &args.operand(0), context.needs_json()).await
+    copy_keys(&V3Client::new(&source)?, &context.client, &args.operand(0), context.is_json_required()).await
 }
 
 /// Copies the keys with `prefix` and their leases, and prints a summary.
@@ -141,7 +141,7 @@ async fn copy_lease(source: &V3Client, destination: &V3Client, id: i64) -> Resul
 
 pub(super) async fn make_mirror(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let destination = args.single_operand("make-mirror takes one destination argument")?;
-    let (prefix, new_prefix) = match (args.text("dest-prefix"), args.is_on("no-dest-prefix")) {
+    let (prefix, new_prefix) = match (args.text("dest-prefix"), args.is_flag_enabled("no-dest-prefix")) {
         ("", false) => (args.text("prefix"), args.text("prefix")),
         (new_prefix @ "", true) | (new_prefix, false) => (args.text("prefix"), new_prefix),
         _ => {

@@ -4,7 +4,7 @@ use futures_util::FutureExt;
 
 use super::arguments::Arguments;
 use super::context::V3Context;
-use super::output::{OutputFormat, Printer, print_json, unsupported};
+use super::output::{OutputFormat, Printer, print_json, unsupported_error};
 use super::{access, check, copy, endpoints, keys, leases, locks, members, snapshot, txn, watch};
 use crate::cli::Failure;
 use crate::config::StoreFragment;
@@ -22,7 +22,7 @@ pub(super) fn run_offline(
     match path {
         "snapshot status" => snapshot::print_status(args, printer),
         "snapshot restore" => snapshot::restore(args, printer, store),
-        "migrate" => Err(unsupported(
+        "migrate" => Err(unsupported_error(
             "migrate is not supported: Muster serves v2 and v3 keys side by side, so v2 keys need no conversion; \
              copy them from etcd with `muster kv --api 2 copy`",
         )),

@@ -8,7 +8,7 @@ use super::arguments::Arguments;
 use super::context::V3Context;
 use super::go_text::{self, quote};
 use super::output::{
-    OutputBuffer, OutputFormat, Printer, json, json_list, json_string, print_json, unsupported,
+    OutputBuffer, OutputFormat, Printer, json, json_list, json_string, print_json, unsupported_error,
 };
 use crate::cli::Failure;
 use crate::proto::{
@@ -18,7 +18,7 @@ use crate::proto::{
 
 /// Returns the given endpoints, or all members' endpoints with `--cluster`.
 async fn selected_endpoints(args: &Arguments, context: &V3Context) -> Result<Vec<(String, Url)>, Failure> {
-    if !args.is_on("cluster") {
+    if !args.is_flag_enabled("cluster") {
         return Ok(context.endpoints.clone());
     }
     let members = context.call(MemberListRequest::default()).await.map_err(|failure| {
@@ -43,10 +43,10 @@ fn print_reports(printer: Printer, headings: &[&str], reports: Vec<EndpointRepor
         }
         OutputFormat::Json => print_json(&json_list(reports.map(|report| report.json))),
         OutputFormat::Fields => reports.into_iter().try_for_each(|mut report| {
-            report.fields.line("");
+            report.fields.write_line("");
             report.fields.print()
         }),
-        OutputFormat::Protobuf => Err(printer.format.not_supported()),
+        OutputFormat::Protobuf => Err(printer.format.unsupported_format_error()),
     }
 }
 
@@ -79,11 +79,11 @@ pub(super) async fn check_health(args: &Arguments, context: &V3Context) -> Resul
             }
             continue;
         }
-        let mut fields = context.printer.lines();
-        fields.field("Endpoint", quote(&name));
-        fields.field("Health", is_up);
-        fields.field("Took", &took);
-        fields.field("Error", &error);
+        let mut fields = context.printer.new_buffer();
+        fields.write_field("Endpoint", quote(&name));
+        fields.write_field("Health", is_up);
+        fields.write_field("Took", &took);
+        fields.write_field("Error", &error);
         let reason = if is_up { String::new() } else { format!(r#","error":{}"#, json_string(&error)) };
         let json =
             format!(r#"{{"endpoint":{},"health":{is_up},"took":"{took}"{reason}}}"#, json_string(&name));
@@ -118,26 +118,26 @@ async fn call_each_endpoint<R: Rpc>(
 }
 
 pub(super) async fn print_status(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    const HEADINGS: &str =
+    const STATUS_TABLE_HEADINGS: &str =
         "ENDPOINT,ID,VERSION,DB SIZE,IS LEADER,IS LEARNER,RAFT TERM,RAFT INDEX,RAFT APPLIED INDEX,ERRORS";
     let (responses, error) = call_each_endpoint(args, context, "status", StatusRequest {}).await?;
     let reports = responses.into_iter().map(|(name, status)| status_report(context.printer, name, &status));
-    print_reports(context.printer, &HEADINGS.split(',').collect::<Vec<_>>(), reports.collect())?;
+    print_reports(context.printer, &STATUS_TABLE_HEADINGS.split(',').collect::<Vec<_>>(), reports.collect())?;
     error.map_or(Ok(()), |_| Err(Failure::new("")))
 }
 
 fn status_report(printer: Printer, name: String, status: &StatusResponse) -> EndpointReport {
-    let mut fields = printer.lines();
+    let mut fields = printer.new_buffer();
     fields.write_header_fields(&status.header);
-    fields.field("Version", quote(&status.version));
-    fields.field("DBSize", status.db_size);
-    fields.field("Leader", status.leader);
-    fields.field("IsLearner", status.is_learner);
-    fields.field("RaftIndex", status.raft_index);
-    fields.field("RaftTerm", status.raft_term);
-    fields.field("RaftAppliedIndex", status.raft_applied_index);
-    fields.field("Errors", format!("[{}]", status.errors.join(" ")));
-    fields.field("Endpoint", quote(&name));
+    fields.write_field("Version", quote(&status.version));
+    fields.write_field("DBSize", status.db_size);
+    fields.write_field("Leader", status.leader);
+    fields.write_field("IsLearner", status.is_learner);
+    fields.write_field("RaftIndex", status.raft_index);
+    fields.write_field("RaftTerm", status.raft_term);
+    fields.write_field("RaftAppliedIndex", status.raft_applied_index);
+    fields.write_field("Errors", format!("[{}]", status.errors.join(" ")));
+    fields.write_field("Endpoint", quote(&name));
     let json = format!(r#"{{"Endpoint":{},"Status":{}}}"#, json_string(&name), json(status));
     let id = status.header.as_ref().map_or(0, |header| header.member_id);
     let mut row = vec![
@@ -158,10 +158,10 @@ pub(super) async fn print_kv_hashes(args: &Arguments, context: &V3Context) -> Re
     let (responses, error) =
         call_each_endpoint(args, context, "hash", HashKvRequest { revision: args.integer("rev") }).await?;
     let reports = responses.into_iter().map(|(name, response)| {
-        let mut fields = context.printer.lines();
+        let mut fields = context.printer.new_buffer();
         fields.write_header_fields(&response.header);
-        fields.field("Endpoint", quote(&name));
-        fields.field("Hash", response.hash);
+        fields.write_field("Endpoint", quote(&name));
+        fields.write_field("Hash", response.hash);
         let json = format!(r#"{{"Endpoint":{},"HashKV":{}}}"#, json_string(&name), json(&response));
         EndpointReport { row: vec![name, response.hash.to_string()], json, fields }
     });
@@ -171,14 +171,14 @@ pub(super) async fn print_kv_hashes(args: &Arguments, context: &V3Context) -> Re
 
 pub(super) async fn defragment(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     if args.is_given("data-dir") {
-        return Err(unsupported(
+        return Err(unsupported_error(
             "--data-dir is not supported: Muster's data directory needs no defragmentation",
         ));
     }
     let mut outcome = Ok(());
     for (name, url) in selected_endpoints(args, context).await? {
         match context.client.with_endpoint(url).call(DefragmentRequest {}).await {
-            Ok(_) if context.needs_json() => {
+            Ok(_) if context.is_json_required() => {
                 print_json(&format!(r#"{{"endpoint":{}}}"#, json_string(&name)))?
             }
             Ok(_) => outln!("Finished defragmenting etcd member[{name}]"),
@@ -210,15 +210,15 @@ pub(super) async fn run_alarm_command(
     }
     let simple = |lines: &mut OutputBuffer| {
         for alarm in &response.alarms {
-            lines.line(format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().name()));
+            lines.write_line(format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().name()));
         }
     };
     context.printer.print(&response, simple, |lines| {
         lines.write_header_fields(&response.header);
         for alarm in &response.alarms {
-            lines.field("MemberID", alarm.member_id);
-            lines.field("AlarmType", alarm.alarm().name());
-            lines.line("");
+            lines.write_field("MemberID", alarm.member_id);
+            lines.write_field("AlarmType", alarm.alarm().name());
+            lines.write_line("");
         }
     })
 }

@@ -4,8 +4,8 @@ use std::num::{IntErrorKind, ParseIntError};
 
 use crate::proto::Bytes;
 
-/// Characters that Go writes as a backslash and a letter.
-const ESCAPES: [(u8, u8); 9] = [
+/// Go's single-character escapes, as pairs of a byte and the character that follows the backslash.
+const BACKSLASH_ESCAPES: [(u8, u8); 9] = [
     (7, b'a'),
     (8, b'b'),
     (12, b'f'),
@@ -42,17 +42,17 @@ fn strconv_error_text(function: &str, text: &str, error: &ParseIntError) -> Stri
 }
 
 /// Formats a lease id as 16 hexadecimal digits; a negative id has a sign.
-pub(super) fn lease_id(id: i64) -> String {
+pub(super) fn format_lease_id(id: i64) -> String {
     if id < 0 { format!("-{:015x}", id.unsigned_abs()) } else { format!("{id:016x}") }
 }
 
-/// Formats bytes as `%q` does.
+/// Formats bytes as a double-quoted Go string literal, like Go's `%q`.
 pub(super) fn quote(bytes: impl AsRef<[u8]>) -> String {
     let mut text = String::from('"');
     for chunk in bytes.as_ref().utf8_chunks() {
         for character in chunk.valid().chars() {
             let code = u32::from(character);
-            match ESCAPES.iter().find(|(byte, _)| u32::from(*byte) == code) {
+            match BACKSLASH_ESCAPES.iter().find(|(byte, _)| u32::from(*byte) == code) {
                 Some((_, letter)) => text.extend(['\\', char::from(*letter)]),
                 None if character == '\'' || character.escape_debug().len() == 1 => text.push(character),
                 None if character.is_ascii() => text += &format!("\\x{code:02x}"),
@@ -85,7 +85,7 @@ pub(super) fn unquote(input: &[u8]) -> Option<(Bytes, &[u8])> {
                     let code = number(&mut rest, if letter == b'u' { 4 } else { 8 }, 16)?;
                     value.extend(char::from_u32(code)?.to_string().bytes());
                 }
-                letter => value.push(ESCAPES.iter().find(|(_, known)| *known == letter)?.0),
+                letter => value.push(BACKSLASH_ESCAPES.iter().find(|(_, known)| *known == letter)?.0),
             },
             byte => value.push(byte),
         }

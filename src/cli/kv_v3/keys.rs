@@ -5,7 +5,7 @@ use std::io::Read;
 use super::arguments::Arguments;
 use super::context::V3Context;
 use super::go_text;
-use super::output::{OutputBuffer, OutputFormat, Printer, bad_arguments, unsupported};
+use super::output::{OutputBuffer, OutputFormat, Printer, bad_arguments, unsupported_error};
 use crate::cli::Failure;
 use crate::proto::{
     Bytes, CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
@@ -29,7 +29,7 @@ fn selected_range(args: &Arguments, command: &str) -> Result<(Bytes, Bytes), Fai
         &format!("{command} command needs one argument as key and an optional argument as range_end"),
     )?;
     let key = args.operand(0);
-    match (args.is_on("prefix"), args.is_on("from-key")) {
+    match (args.is_flag_enabled("prefix"), args.is_flag_enabled("from-key")) {
         (false, false) => Ok((key, args.operand(1))),
         (true, true) => {
             Err(bad_arguments("`--prefix` and `--from-key` cannot be set at the same time, choose one"))
@@ -43,22 +43,22 @@ fn selected_range(args: &Arguments, command: &str) -> Result<(Bytes, Bytes), Fai
 }
 
 pub(super) fn put_request(args: &Arguments, input: impl Read) -> Result<PutRequest, Failure> {
-    const MISSING_VALUE: &str = "put command needs 1 argument and input from stdin or 2 arguments";
-    args.require_operands(1.., MISSING_VALUE)?;
-    let (ignore_value, mut value) = (args.is_on("ignore-value"), args.operand(1));
+    const MISSING_VALUE_MESSAGE: &str = "put command needs 1 argument and input from stdin or 2 arguments";
+    args.require_operands(1.., MISSING_VALUE_MESSAGE)?;
+    let (ignore_value, mut value) = (args.is_flag_enabled("ignore-value"), args.operand(1));
     if ignore_value {
         args.require_operands(1..=1, "put command needs only 1 argument when 'ignore-value' is set")?;
     } else if args.operands.len() == 1 {
         let mut bytes = Vec::new();
         match input.take(MAX_INPUT_BYTES).read_to_end(&mut bytes)? as u64 {
-            0 => return Err(bad_arguments(MISSING_VALUE)),
+            0 => return Err(bad_arguments(MISSING_VALUE_MESSAGE)),
             MAX_INPUT_BYTES => return Err(bad_arguments("the value is too large")),
             _ => value = bytes.into(),
         }
     }
     let lease = go_text::parse_int(if args.is_given("lease") { args.text("lease") } else { "0" }, 16)
         .map_err(|error| bad_arguments(format!("bad lease ID ({error}), expecting ID in Hex")))?;
-    let (prev_kv, ignore_lease) = (args.is_on("prev-kv"), args.is_on("ignore-lease"));
+    let (prev_kv, ignore_lease) = (args.is_flag_enabled("prev-kv"), args.is_flag_enabled("ignore-lease"));
     Ok(PutRequest { key: args.operand(0), value, lease, prev_kv, ignore_value, ignore_lease })
 }
 
@@ -67,13 +67,13 @@ pub(super) fn range_request(args: &Arguments) -> Result<RangeRequest, Failure> {
     let serializable = match args.text("consistency") {
         "l" => false,
         "s" => true,
-        other => return Err(unsupported(format!("unknown consistency flag {other:?}"))),
+        other => return Err(unsupported_error(format!("unknown consistency flag {other:?}"))),
     };
     let order = match &*args.text("order").to_uppercase() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
-        _ => return Err(unsupported(format!("bad sort order {}", args.text("order")))),
+        _ => return Err(unsupported_error(format!("bad sort order {}", args.text("order")))),
     };
     let target = match &*args.text("sort-by").to_uppercase() {
         "" | "KEY" => SortTarget::Key,
@@ -81,7 +81,7 @@ pub(super) fn range_request(args: &Arguments) -> Result<RangeRequest, Failure> {
         "MODIFY" => SortTarget::Mod,
         "VALUE" => SortTarget::Value,
         "VERSION" => SortTarget::Version,
-        _ => return Err(unsupported(format!("bad sort target {}", args.text("sort-by")))),
+        _ => return Err(unsupported_error(format!("bad sort target {}", args.text("sort-by")))),
     };
     // Send no sort order for ascending keys, which is the default. The server can then stop reading at the limit.
     let order = if (target, order) == (SortTarget::Key, SortOrder::Ascend) { SortOrder::None } else { order };
@@ -93,15 +93,15 @@ pub(super) fn range_request(args: &Arguments) -> Result<RangeRequest, Failure> {
         sort_order: order.into(),
         sort_target: target.into(),
         serializable,
-        keys_only: args.is_on("keys-only"),
-        count_only: args.is_on("count-only"),
+        keys_only: args.is_flag_enabled("keys-only"),
+        count_only: args.is_flag_enabled("count-only"),
         ..RangeRequest::default()
     })
 }
 
 pub(super) fn delete_request(args: &Arguments) -> Result<DeleteRangeRequest, Failure> {
     let (key, range_end) = selected_range(args, "del")?;
-    Ok(DeleteRangeRequest { key, range_end, prev_kv: args.is_on("prev-kv") })
+    Ok(DeleteRangeRequest { key, range_end, prev_kv: args.is_flag_enabled("prev-kv") })
 }
 
 /// Rejects surplus operands, which usually come from missing quotes. When running as `etcdctl`, ignores them.
@@ -126,14 +126,14 @@ pub(super) async fn put(args: &Arguments, context: &V3Context) -> Result<(), Fai
 pub(super) async fn get(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     reject_surplus_operands(args, context)?;
     let (request, is_simple) = (range_request(args)?, context.printer.has_format(OutputFormat::Simple));
-    if args.is_on("print-value-only") && !is_simple {
+    if args.is_flag_enabled("print-value-only") && !is_simple {
         return Err(bad_arguments("print-value-only is only for `--write-out=simple`"));
     }
     let response = context.call(request).await?;
-    let mut lines = context.printer.lines();
-    if args.is_on("count-only") && is_simple {
-        lines.line(response.count);
-    } else if args.is_on("print-value-only") {
+    let mut lines = context.printer.new_buffer();
+    if args.is_flag_enabled("count-only") && is_simple {
+        lines.write_line(response.count);
+    } else if args.is_flag_enabled("print-value-only") {
         response.kvs.iter().for_each(|pair| lines.write_data(&pair.value));
     } else {
         return print_range(context.printer, &response);
@@ -153,7 +153,7 @@ pub(super) async fn delete(args: &Arguments, context: &V3Context) -> Result<(), 
 
 pub(super) async fn compact(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let revision = go_text::parse_int(&args.single_operand("compaction command needs 1 argument")?, 10)?;
-    let response = context.call(CompactionRequest { revision, physical: args.is_on("physical") }).await?;
+    let response = context.call(CompactionRequest { revision, physical: args.is_flag_enabled("physical") }).await?;
     context.print_confirmation(&response, &format!("compacted revision {revision}"))
 }
 
@@ -166,12 +166,12 @@ pub(super) fn print_range(printer: Printer, response: &RangeResponse) -> Result<
 }
 
 pub(super) fn write_put_simple(lines: &mut OutputBuffer, response: &PutResponse) {
-    lines.line("OK");
+    lines.write_line("OK");
     lines.write_key_values(&response.prev_kv);
 }
 
 pub(super) fn write_delete_simple(lines: &mut OutputBuffer, response: &DeleteRangeResponse) {
-    lines.line(response.deleted);
+    lines.write_line(response.deleted);
     lines.write_key_values(&response.prev_kvs);
 }
 
@@ -183,12 +183,12 @@ pub(super) fn write_put_fields(lines: &mut OutputBuffer, response: &PutResponse)
 pub(super) fn write_range_fields(lines: &mut OutputBuffer, response: &RangeResponse) {
     lines.write_header_fields(&response.header);
     lines.write_key_value_fields("", &response.kvs);
-    lines.field("More", response.more);
-    lines.field("Count", response.count);
+    lines.write_field("More", response.more);
+    lines.write_field("Count", response.count);
 }
 
 pub(super) fn write_delete_fields(lines: &mut OutputBuffer, response: &DeleteRangeResponse) {
     lines.write_header_fields(&response.header);
-    lines.field("Deleted", response.deleted);
+    lines.write_field("Deleted", response.deleted);
     lines.write_key_value_fields("Prev", &response.prev_kvs);
 }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::arguments::{Arguments, lossy_text};
 use super::context::V3Context;
-use super::go_text::{self, lease_id, quote};
+use super::go_text::{self, format_lease_id, quote};
 use super::output::{
     CONNECTION_ERROR_STATUS, OutputBuffer, OutputFormat, bad_arguments, json, json_list, json_string,
     print_json,
@@ -36,8 +36,8 @@ fn print_flat_json(header: &Option<ResponseHeader>, rest: &str) -> Result<(), Fa
 
 fn write_lease_fields(lines: &mut OutputBuffer, header: &Option<ResponseHeader>, id: i64, ttl: i64) {
     lines.write_header_fields(header);
-    lines.field("ID", id);
-    lines.field("TTL", ttl);
+    lines.write_field("ID", id);
+    lines.write_field("TTL", ttl);
 }
 
 pub(super) async fn grant(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
@@ -54,7 +54,7 @@ pub(super) async fn grant(args: &Arguments, context: &V3Context) -> Result<(), F
     }
     context.printer.print(
         &response,
-        |lines| lines.line(format!("lease {} granted with TTL({ttl}s)", lease_id(id))),
+        |lines| lines.write_line(format!("lease {} granted with TTL({ttl}s)", format_lease_id(id))),
         |lines| write_lease_fields(lines, &response.header, id, ttl),
     )
 }
@@ -71,14 +71,14 @@ pub(super) async fn revoke(args: &Arguments, context: &V3Context) -> Result<(), 
         .map_err(|error| lease_action_failure("revoke", error))?;
     context.printer.print(
         &response,
-        |lines| lines.line(format!("lease {} revoked", lease_id(id))),
+        |lines| lines.write_line(format!("lease {} revoked", format_lease_id(id))),
         |lines| lines.write_header_fields(&response.header),
     )
 }
 
 pub(super) async fn print_time_to_live(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let (id, keys) =
-        (parse_id(args, "lease timetolive command needs lease ID as argument")?, args.is_on("keys"));
+        (parse_id(args, "lease timetolive command needs lease ID as argument")?, args.is_flag_enabled("keys"));
     let response = context.call(LeaseTimeToLiveRequest { id, keys }).await.map_err(as_connection_failure)?;
     let (ttl, granted) = (response.ttl, response.granted_ttl);
     if context.printer.has_format(OutputFormat::Json) {
@@ -90,15 +90,15 @@ pub(super) async fn print_time_to_live(args: &Arguments, context: &V3Context) ->
     let simple = |lines: &mut OutputBuffer| {
         let names: Vec<String> = response.keys.iter().map(|key| lossy_text(key)).collect();
         let names = if keys { format!(", attached keys([{}])", names.join(" ")) } else { String::new() };
-        lines.line(match (granted, ttl) {
-            (0, -1) => format!("lease {} already expired", lease_id(id)),
-            _ => format!("lease {} granted with TTL({granted}s), remaining({ttl}s){names}", lease_id(id)),
+        lines.write_line(match (granted, ttl) {
+            (0, -1) => format!("lease {} already expired", format_lease_id(id)),
+            _ => format!("lease {} granted with TTL({granted}s), remaining({ttl}s){names}", format_lease_id(id)),
         });
     };
     let fields = |lines: &mut OutputBuffer| {
         write_lease_fields(lines, &response.header, id, ttl);
-        lines.field("GrantedTTL", granted);
-        response.keys.iter().for_each(|key| lines.field("Key", quote(key)));
+        lines.write_field("GrantedTTL", granted);
+        response.keys.iter().for_each(|key| lines.write_field("Key", quote(key)));
     };
     context.printer.print(&response, simple, fields)
 }
@@ -115,12 +115,12 @@ pub(super) async fn list(context: &V3Context) -> Result<(), Failure> {
         return print_flat_json(&response.header, &format!(r#""leases":{list}"#));
     }
     let simple = |lines: &mut OutputBuffer| {
-        lines.line(format!("found {} leases", response.leases.len()));
-        ids().for_each(|id| lines.line(lease_id(id)));
+        lines.write_line(format!("found {} leases", response.leases.len()));
+        ids().for_each(|id| lines.write_line(format_lease_id(id)));
     };
     context.printer.print(&response, simple, |lines| {
         lines.write_header_fields(&response.header);
-        ids().for_each(|id| lines.field("ID", id));
+        ids().for_each(|id| lines.write_field("ID", id));
     })
 }
 
@@ -133,7 +133,7 @@ pub(super) async fn keep_alive(args: &Arguments, context: &V3Context) -> Result<
         }
         context.printer.print(
             response,
-            |lines| lines.line(format!("lease {} keepalived with TTL({ttl})", lease_id(id))),
+            |lines| lines.write_line(format!("lease {} keepalived with TTL({ttl})", format_lease_id(id))),
             |lines| write_lease_fields(lines, &response.header, id, ttl),
         )
     };
@@ -142,14 +142,14 @@ pub(super) async fn keep_alive(args: &Arguments, context: &V3Context) -> Result<
     if response.ttl > 0 {
         print(&response)?;
     }
-    match (args.is_on("once"), response.ttl > 0) {
+    match (args.is_flag_enabled("once"), response.ttl > 0) {
         (true, true) => return Ok(()),
         (true, false) => return Err(Failure::with_code(CONNECTION_ERROR_STATUS, V3Error::LeaseNotFound)),
         (false, true) => renew_until_lost(context, id, sent_at, response.ttl, print).await?,
         (false, false) => {}
     }
     if context.printer.has_format(OutputFormat::Simple) {
-        outln!("lease {} expired or revoked.", lease_id(id));
+        outln!("lease {} expired or revoked.", format_lease_id(id));
     }
     Ok(())
 }

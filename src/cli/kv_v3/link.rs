@@ -63,7 +63,7 @@ fn run(mut words: Vec<Bytes>) -> Result<(), Failure> {
     if !is_offline {
         apply_environment_variables(&mut args)?;
     }
-    let printer = Printer { format: OutputFormat::parse(args.text("write-out"))?, is_hex: args.is_on("hex") };
+    let printer = Printer { format: OutputFormat::parse(args.text("write-out"))?, is_hex: args.is_flag_enabled("hex") };
     if is_offline {
         return dispatch::run_offline(&path, &args, printer, StoreFragment::default());
     }
@@ -108,12 +108,12 @@ async fn connect(args: &Arguments, printer: Printer) -> Result<V3Context, Failur
     if names.is_empty() {
         names = args.text("endpoints").split(',').map(|name| name.trim().into()).collect();
     }
-    if args.is_on("debug") {
+    if args.is_flag_enabled("debug") {
         errln!("ETCDCTL_ENDPOINTS=[{}]", names.join(","));
     }
     let mut settings = settings_from_flags(&names.join(","), args, "", style)?;
     settings.request_timeout = args.duration("command-timeout");
-    if !domain.is_empty() && !args.is_on("insecure-discovery") {
+    if !domain.is_empty() && !args.is_flag_enabled("insecure-discovery") {
         // Verify certificates against the discovery domain, because host names in SRV records can be forged.
         settings.tls.server_name = Some(domain.into());
     }
@@ -133,7 +133,7 @@ async fn discover_endpoints(domain: &str, args: &Arguments) -> Result<Vec<String
     let suffix = Some(args.text("discovery-srv-name")).filter(|name| !name.is_empty());
     let mut names = Vec::new();
     for url in srv::client_urls(domain, suffix, None).await? {
-        if url.scheme() == "https" || args.is_on("insecure-discovery") {
+        if url.scheme() == "https" || args.is_flag_enabled("insecure-discovery") {
             names.push(endpoint_name(&url));
         } else {
             errln!("ignoring discovered insecure endpoint {:?}", endpoint_name(&url));

@@ -24,7 +24,7 @@ use crate::proto::{
 };
 
 const DEFAULT_TTL_SECONDS: i64 = 60;
-const SESSION_EXPIRED: &str = "session expired";
+const SESSION_EXPIRED_MESSAGE: &str = "session expired";
 
 pub(super) async fn lock(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     args.require_operands(1.., "lock takes a lock name argument and an optional command to execute")?;
@@ -35,7 +35,7 @@ pub(super) async fn lock(args: &Arguments, context: &V3Context) -> Result<(), Fa
 pub(super) async fn elect(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     args.require_operands(1..=2, "elect takes one election name argument and an optional proposal argument")?;
     let name = args.operand(0);
-    match (args.operands.get(1), args.is_on("listen")) {
+    match (args.operands.get(1), args.is_flag_enabled("listen")) {
         (None, false) => Err(bad_arguments("no proposal argument but -l not set")),
         (Some(_), true) => Err(bad_arguments("proposal given but -l is set")),
         (Some(proposal), false) => {
@@ -63,13 +63,13 @@ async fn acquire_and_hold_lock(
     let lease = context.call(LeaseGrantRequest { ttl, id: 0 }).await?;
     let mut lost = pin!(async {
         let outcome = renew_until_lost(context, lease.id, sent_at, lease.ttl, |_| Ok(())).await;
-        outcome.err().unwrap_or_else(|| Failure::new(SESSION_EXPIRED))
+        outcome.err().unwrap_or_else(|| Failure::new(SESSION_EXPIRED_MESSAGE))
     });
     let key = Bytes::from([name, format!("/{:x}", lease.id).as_bytes()].concat());
     let put = PutRequest { key, value, lease: lease.id, ..PutRequest::default() };
     let hold = async {
         let held = tokio::select! {
-            held = Box::pin(acquire(context, name, put)) => held?,
+            held = Box::pin(acquire_lock(context, name, put)) => held?,
             failure = &mut lost => return Err(failure),
             _ = signals.recv() => return Err(Failure::new("context canceled")),
         };
@@ -99,14 +99,15 @@ fn contender_key_request(name: &[u8], order: SortOrder) -> RangeRequest {
     RangeRequest { key, range_end, limit: 1, sort_order, sort_target, ..RangeRequest::default() }
 }
 
-/// Joins the queue and waits until no earlier contender is left. Returns the contender's own key.
-async fn acquire(context: &V3Context, name: &[u8], put: PutRequest) -> Result<RangeResponse, Failure> {
+/// Writes this client's key into the queue of the lock `name`, and waits until all older keys are gone. Returns a range
+/// response that contains this client's key.
+async fn acquire_lock(context: &V3Context, name: &[u8], put: PutRequest) -> Result<RangeResponse, Failure> {
     let own_key = RangeRequest { key: put.key.clone(), ..RangeRequest::default() };
     // Retrying the put is safe: the key keeps its create revision, and therefore its place in the queue.
     context.client.call_idempotent(put).await.map_err(|error| context.to_failure(&error))?;
     loop {
         let own = context.call(own_key.clone()).await?;
-        let created = own.kvs.first().ok_or_else(|| Failure::new(SESSION_EXPIRED))?.create_revision;
+        let created = own.kvs.first().ok_or_else(|| Failure::new(SESSION_EXPIRED_MESSAGE))?.create_revision;
         let at = header_revision(&own.header);
         let earlier = RangeRequest {
             max_create_revision: created - 1,
@@ -125,7 +126,8 @@ async fn acquire(context: &V3Context, name: &[u8], put: PutRequest) -> Result<Ra
     }
 }
 
-/// Waits for the next events, retrying while the store is unavailable. Returns `None` if events were compacted.
+/// Waits for the watch's next response, retrying while the store is unavailable. Returns `None` if the watched revision
+/// has been compacted.
 async fn next_change(watch: &mut V3Watch, context: &V3Context) -> Result<Option<WatchResponse>, Failure> {
     loop {
         match watch.next().await {

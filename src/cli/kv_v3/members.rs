@@ -36,12 +36,12 @@ pub(super) async fn list(context: &V3Context) -> Result<(), Failure> {
         |lines| {
             lines.write_header_fields(&response.header);
             for member in &response.members {
-                lines.field("ID", member.id);
-                lines.field("Name", quote(&member.name));
-                member.peer_urls.iter().for_each(|url| lines.field("PeerURL", quote(url)));
-                member.client_urls.iter().for_each(|url| lines.field("ClientURL", quote(url)));
-                lines.field("IsLearner", member.is_learner);
-                lines.line("");
+                lines.write_field("ID", member.id);
+                lines.write_field("Name", quote(&member.name));
+                member.peer_urls.iter().for_each(|url| lines.write_field("PeerURL", quote(url)));
+                member.client_urls.iter().for_each(|url| lines.write_field("ClientURL", quote(url)));
+                lines.write_field("IsLearner", member.is_learner);
+                lines.write_line("");
             }
         },
     )
@@ -73,7 +73,7 @@ pub(super) async fn add(args: &Arguments, context: &V3Context) -> Result<(), Fai
         String::new()
     };
     let name = args.single_operand(&format!("too many arguments{hint}"))?;
-    let request = MemberAddRequest { peer_urls: peer_urls(args)?, is_learner: args.is_on("learner") };
+    let request = MemberAddRequest { peer_urls: peer_urls(args)?, is_learner: args.is_flag_enabled("learner") };
     let response = context.call(request).await?;
     let id = response.member.as_ref().map_or(0, |member| member.id);
     let mut cluster = Vec::new();

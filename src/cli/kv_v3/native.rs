@@ -22,7 +22,7 @@ const AFTER_HELP: &str = "These are the commands of etcdctl 3.4. The v2 keys are
     Examples:\n  muster kv --api 3 put /app/greeting 'hello world'\n  muster kv --api 3 get --prefix /app/\n  \
     muster kv --api 3 watch --prefix /app/\n  muster kv --api 3 endpoint status --cluster -w table";
 
-/// Returns whether `words`, which start with the program's name, are a `muster kv` command for the v3 API.
+/// Returns whether the command line `words` runs `muster kv` with the v3 API. The first word is the program name.
 pub(in crate::cli) fn is_selected(words: impl Iterator<Item = OsString>) -> bool {
     let global = GlobalArgs::augment_args(Command::new("muster"));
     let takes_value = |word: &str| {
@@ -71,7 +71,7 @@ pub(in crate::cli) fn explain_missing_api_flag(
     })
 }
 
-/// Returns a clearer error if clap's `error` rejects a `muster kv` command that only the v2 API has.
+/// Returns an error that suggests `--api 2` if clap rejected a `muster kv` subcommand that exists only in the v2 API.
 pub(in crate::cli) fn explain_v2_command(error: &clap::Error, v2_syntax: &Command) -> Option<Failure> {
     let name = error.get(clap::error::ContextKind::InvalidSubcommand)?.to_string();
     v2_syntax.find_subcommand("kv")?.find_subcommand(&name)?;
@@ -123,14 +123,14 @@ fn run_in_context(matches: &ArgMatches, context: &Context) -> Result<(), Failure
     };
     // Reject an unsupported format before sending the request; etcdctl does so only afterwards.
     if format == OutputFormat::Table && !supports_table_output(&path) {
-        return Err(format.not_supported());
+        return Err(format.unsupported_format_error());
     }
     let lacks_fields =
         matches!(&*path, "user get" | "user list" | "move-leader") || path.starts_with("member ");
     let is_replaced = format == OutputFormat::Fields && lacks_fields && path != "member list";
     let printer = Printer {
         format: if is_replaced { OutputFormat::Simple } else { format },
-        is_hex: args.is_on("hex"),
+        is_hex: args.is_flag_enabled("hex"),
     };
     if dispatch::OFFLINE_COMMANDS.contains(&path.as_str()) {
         return dispatch::run_offline(&path, &args, printer, context.section()?);
@@ -185,7 +185,7 @@ mod tests {
         let line = "muster kv -w json --api 3 watch a --prefix --rev 4 -- echo -n";
         let (path, args) = to_arguments(&clap_command().get_matches_from(line.split(' '))).unwrap();
         assert_eq!((&*path, args.separator, args.operand_text(2)), ("watch", Some(1), "-n".into()));
-        assert!(args.is_on("prefix") && !args.is_on("prev-kv"));
+        assert!(args.is_flag_enabled("prefix") && !args.is_flag_enabled("prev-kv"));
         assert_eq!((args.integer("rev"), args.text("write-out")), (4, "json"));
     }
 }

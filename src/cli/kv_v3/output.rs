@@ -21,7 +21,7 @@ pub(super) fn invalid_input(message: impl Display) -> Failure {
     Failure::with_code(INVALID_INPUT_STATUS, message)
 }
 
-pub(super) fn unsupported(message: impl Display) -> Failure {
+pub(super) fn unsupported_error(message: impl Display) -> Failure {
     Failure::with_code(UNSUPPORTED_STATUS, message)
 }
 
@@ -39,7 +39,7 @@ impl OutputFormat {
         let all = [Self::Simple, Self::Json, Self::Fields, Self::Table, Self::Protobuf];
         all.into_iter()
             .find(|format| format.name() == name)
-            .ok_or_else(|| unsupported("unsupported output format"))
+            .ok_or_else(|| unsupported_error("unsupported output format"))
     }
 
     fn name(self) -> &'static str {
@@ -47,8 +47,8 @@ impl OutputFormat {
     }
 
     /// Returns the error for a command that does not support this output format.
-    pub fn not_supported(self) -> Failure {
-        unsupported(format!("{} not supported as output format", self.name()))
+    pub fn unsupported_format_error(self) -> Failure {
+        unsupported_error(format!("{} not supported as output format", self.name()))
     }
 }
 
@@ -59,20 +59,21 @@ pub(super) struct Printer {
 }
 
 impl Printer {
-    /// Prints `response` in the selected format. The callbacks `simple` and `fields` render the formats of those names.
+    /// Prints `response` in the selected output format. Calls `simple` to render the `simple` format, and `fields` to
+    /// render the `fields` format.
     pub fn print(
         self,
         response: &(impl Message + JsonMessage),
         simple: impl FnOnce(&mut OutputBuffer),
         fields: impl FnOnce(&mut OutputBuffer),
     ) -> Result<(), Failure> {
-        let mut lines = self.lines();
+        let mut lines = self.new_buffer();
         match self.format {
             OutputFormat::Simple => simple(&mut lines),
             OutputFormat::Fields => fields(&mut lines),
             OutputFormat::Json => return print_json(&json(response)),
             OutputFormat::Protobuf => lines.bytes = response.encode_to_vec(),
-            OutputFormat::Table => return Err(self.format.not_supported()),
+            OutputFormat::Table => return Err(self.format.unsupported_format_error()),
         }
         lines.print()
     }
@@ -80,7 +81,7 @@ impl Printer {
     /// Like `print`, for a response that does not support the `fields` output format.
     pub fn print_text(self, response: &(impl Message + JsonMessage), text: &str) -> Result<(), Failure> {
         if self.format == OutputFormat::Fields {
-            return Err(self.format.not_supported());
+            return Err(self.format.unsupported_format_error());
         }
         self.print(response, |lines| lines.bytes.extend(text.bytes()), |_| {})
     }
@@ -94,7 +95,7 @@ impl Printer {
         Ok(())
     }
 
-    pub fn lines(self) -> OutputBuffer {
+    pub fn new_buffer(self) -> OutputBuffer {
         OutputBuffer { bytes: Vec::new(), is_hex: self.is_hex }
     }
 
@@ -121,7 +122,7 @@ pub(super) fn print_json(document: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Output in the format `simple` or `fields`.
+/// Collects the lines to print for etcdctl's `simple` and `fields` output formats.
 pub(super) struct OutputBuffer {
     bytes: Vec<u8>,
     is_hex: bool,
@@ -132,14 +133,14 @@ impl OutputBuffer {
         say::binary_data(&self.bytes)
     }
 
-    pub fn line(&mut self, text: impl Display) {
+    pub fn write_line(&mut self, text: impl Display) {
         self.bytes.extend(format!("{text}\n").bytes());
     }
 
     /// Writes a key or a value, in hexadecimal with `--hex`.
     pub fn write_data(&mut self, data: &[u8]) {
         if self.is_hex {
-            return self.line(go_text::hex_escapes(data));
+            return self.write_line(go_text::hex_escapes(data));
         }
         self.bytes.extend_from_slice(data);
         self.bytes.push(b'\n');
@@ -152,16 +153,16 @@ impl OutputBuffer {
         }
     }
 
-    pub fn field(&mut self, name: &str, value: impl Display) {
-        self.line(format_args!("\"{name}\" : {value}"));
+    pub fn write_field(&mut self, name: &str, value: impl Display) {
+        self.write_line(format_args!("\"{name}\" : {value}"));
     }
 
     pub fn write_header_fields(&mut self, header: &Option<ResponseHeader>) {
         let header = header.clone().unwrap_or_default();
-        self.field("ClusterID", header.cluster_id);
-        self.field("MemberID", header.member_id);
-        self.field("Revision", header.revision);
-        self.field("RaftTerm", header.raft_term);
+        self.write_field("ClusterID", header.cluster_id);
+        self.write_field("MemberID", header.member_id);
+        self.write_field("Revision", header.revision);
+        self.write_field("RaftTerm", header.raft_term);
     }
 
     pub fn write_key_value_fields<'a>(
@@ -170,12 +171,12 @@ impl OutputBuffer {
         pairs: impl IntoIterator<Item = &'a KeyValue>,
     ) {
         for pair in pairs {
-            self.field(&format!("{prefix}Key"), quote(&pair.key));
-            self.field(&format!("{prefix}CreateRevision"), pair.create_revision);
-            self.field(&format!("{prefix}ModRevision"), pair.mod_revision);
-            self.field(&format!("{prefix}Version"), pair.version);
-            self.field(&format!("{prefix}Value"), quote(&pair.value));
-            self.field(&format!("{prefix}Lease"), pair.lease);
+            self.write_field(&format!("{prefix}Key"), quote(&pair.key));
+            self.write_field(&format!("{prefix}CreateRevision"), pair.create_revision);
+            self.write_field(&format!("{prefix}ModRevision"), pair.mod_revision);
+            self.write_field(&format!("{prefix}Version"), pair.version);
+            self.write_field(&format!("{prefix}Value"), quote(&pair.value));
+            self.write_field(&format!("{prefix}Lease"), pair.lease);
         }
     }
 }

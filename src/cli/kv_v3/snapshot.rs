@@ -9,7 +9,7 @@ use super::arguments::{Arguments, bytes_to_os_string};
 use super::context::{V3Context, os_error_text};
 use super::go_text;
 use super::output::{
-    INTERRUPTED_STATUS, OutputFormat, Printer, bad_arguments, json_string, print_json, unsupported,
+    INTERRUPTED_STATUS, OutputFormat, Printer, bad_arguments, json_string, print_json, unsupported_error,
 };
 use crate::cli::Failure;
 use crate::cli::backup::{BackupTarget, open_backup, verify_backup_file};
@@ -18,8 +18,8 @@ use crate::config::{StoreFragment, StoreSettings};
 use crate::proto::SnapshotRequest;
 use crate::store;
 
-/// Lower bound of the timeout for each chunk of a snapshot download after the first.
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time to wait for the next chunk of a snapshot download. The request timeout applies instead if it is longer.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 const SHA256_BYTES: usize = 32;
 
 fn file_operand(args: &Arguments, message: &str) -> Result<PathBuf, Failure> {
@@ -44,7 +44,7 @@ pub(super) async fn save(args: &Arguments, context: &V3Context) -> Result<(), Fa
     }
     let is_stdout = target.is_stdout();
     target.finish().map_err(with_status)?;
-    if !is_stdout && context.needs_json() {
+    if !is_stdout && context.is_json_required() {
         print_json(&format!(r#"{{"file":{}}}"#, json_string(&args.operand_text(0))))?;
     } else if !is_stdout {
         outln!("Snapshot saved at {}", path.display());
@@ -59,7 +59,7 @@ async fn download(context: &V3Context, target: &mut BackupTarget) -> Result<(), 
     let (mut hash, mut tail) = (Sha256::new(), Vec::new());
     loop {
         let next =
-            tokio::time::timeout(STALL_TIMEOUT.max(context.settings.request_timeout), stream.next()).await;
+            tokio::time::timeout(CHUNK_TIMEOUT.max(context.settings.request_timeout), stream.next()).await;
         let next = next.map_err(|_| Failure::new("the server stopped sending the snapshot"))?;
         let Some(part) = next.map_err(failure)? else { break };
         target.write(&part.blob)?;
@@ -96,14 +96,14 @@ pub(super) fn print_status(args: &Arguments, printer: Printer) -> Result<(), Fai
             r#"{{"hash":{hash},"revision":{revision},"totalKey":{keys},"totalSize":{bytes}}}"#
         )),
         OutputFormat::Fields => {
-            let mut lines = printer.lines();
-            lines.field("Hash", hash);
-            lines.field("Revision", revision);
-            lines.field("Keys", keys);
-            lines.field("Size", bytes);
+            let mut lines = printer.new_buffer();
+            lines.write_field("Hash", hash);
+            lines.write_field("Revision", revision);
+            lines.write_field("Keys", keys);
+            lines.write_field("Size", bytes);
             lines.print()
         }
-        OutputFormat::Protobuf => Err(printer.format.not_supported()),
+        OutputFormat::Protobuf => Err(printer.format.unsupported_format_error()),
     }
 }
 
@@ -119,7 +119,7 @@ fn backup_status(path: &Path) -> Result<SnapshotStatus, Failure> {
 pub(super) fn restore(args: &Arguments, printer: Printer, configured: StoreFragment) -> Result<(), Failure> {
     let path = file_operand(args, "snapshot restore requires exactly one argument")?;
     if !args.text("wal-dir").is_empty() {
-        return Err(unsupported("Muster has no separate WAL directory: omit --wal-dir"));
+        return Err(unsupported_error("Muster has no separate WAL directory: omit --wal-dir"));
     }
     let given = |name: &str| args.is_given(name).then(|| args.text(name).to_string());
     let name = given("name").or(configured.name).unwrap_or_else(|| args.text("name").into());
@@ -137,7 +137,7 @@ pub(super) fn restore(args: &Arguments, printer: Printer, configured: StoreFragm
     if std::fs::read_dir(&settings.data_dir).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Failure::new(format!("data-dir {:?} exists", settings.data_dir)));
     }
-    let source = RestoreSource::open(&path, args.is_on("skip-hash-check"))?;
+    let source = RestoreSource::open(&path, args.is_flag_enabled("skip-hash-check"))?;
     let summary = verify_backup_file(&source.path)?;
     let restored = store::restore_data_dir(&settings, &summary, &mut open_backup(&source.path)?)?;
     let (member, cluster) = (format!("{:x}", restored.member_id), format!("{:x}", restored.cluster_id));

@@ -17,7 +17,7 @@ pub(super) async fn run(args: &Arguments, context: &V3Context) -> Result<(), Fai
     args.require_operands(0..=0, "txn command does not accept argument")?;
     let mut input = std::io::stdin().lock().take(keys::MAX_INPUT_BYTES);
     let prompt = |text: &str| -> Result<(), Failure> {
-        if args.is_on("interactive") {
+        if args.is_flag_enabled("interactive") {
             outln!("{text}");
         }
         Ok(())
@@ -39,7 +39,8 @@ pub(super) async fn run(args: &Arguments, context: &V3Context) -> Result<(), Fai
     )
 }
 
-/// Parses the lines up to the next empty line. Fails if the input ends first, because it may be truncated.
+/// Parses one section of the `txn` input, which ends at an empty line. Fails at end of input, so that a truncated
+/// transaction is never run.
 fn read_input_section<T>(
     input: &mut impl BufRead,
     context: &V3Context,
@@ -122,9 +123,9 @@ fn operation_results(response: &TxnResponse) -> impl Iterator<Item = &TxnResult>
 }
 
 fn write_txn_simple(lines: &mut OutputBuffer, response: &TxnResponse) {
-    lines.line(if response.succeeded { "SUCCESS" } else { "FAILURE" });
+    lines.write_line(if response.succeeded { "SUCCESS" } else { "FAILURE" });
     for result in operation_results(response) {
-        lines.line("");
+        lines.write_line("");
         match result {
             TxnResult::Range(range) => lines.write_key_values(&range.kvs),
             TxnResult::Put(put) => keys::write_put_simple(lines, put),
@@ -136,7 +137,7 @@ fn write_txn_simple(lines: &mut OutputBuffer, response: &TxnResponse) {
 
 fn write_txn_fields(lines: &mut OutputBuffer, response: &TxnResponse) {
     lines.write_header_fields(&response.header);
-    lines.field("Succeeded", response.succeeded);
+    lines.write_field("Succeeded", response.succeeded);
     for result in operation_results(response) {
         match result {
             TxnResult::Range(range) => keys::write_range_fields(lines, range),

@@ -22,7 +22,7 @@ use crate::client::{V3ClientError, V3Watch};
 use crate::proto::{Bytes, V3Error, WatchCreateRequest, WatchResponse};
 
 /// A watch and the command to run for each of its events.
-struct Subscription {
+struct WatchWithCommand {
     watch: V3Watch,
     command: Vec<Bytes>,
 }
@@ -36,18 +36,18 @@ pub(super) async fn run(args: &Arguments, context: &V3Context) -> Result<(), Fai
             "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={range_end}"
         )));
     }
-    if args.is_on("interactive") {
+    if args.is_flag_enabled("interactive") {
         return run_interactive(context).await;
     }
-    let mut subscription = subscribe(args, context).map_err(bad_arguments)?;
+    let mut started_watch = start_watch(args, context).map_err(bad_arguments)?;
     if !context.is_etcdctl() {
         // `muster kv` fails if no server is reachable, whereas etcdctl waits forever.
-        match subscription.watch.connect().await {
+        match started_watch.watch.connect().await {
             Err(error) if error.is_unavailable() => return Err(context.to_failure(&error)),
             _ => {}
         }
     }
-    print_until_cancelled(subscription, &Notify::new(), context).await?;
+    print_until_cancelled(started_watch, &Notify::new(), context).await?;
     Err(Failure::with_code(INTERRUPTED_STATUS, "watch is canceled by the server"))
 }
 
@@ -55,7 +55,7 @@ fn watch_env_var(name: &str) -> Bytes {
     os_string_to_bytes(std::env::var_os(format!("ETCDCTL_WATCH_{name}")).unwrap_or_default())
 }
 
-fn subscribe(args: &Arguments, context: &V3Context) -> Result<Subscription, &'static str> {
+fn start_watch(args: &Arguments, context: &V3Context) -> Result<WatchWithCommand, &'static str> {
     let (range, command) = args.operands.split_at(args.separator.unwrap_or(args.operands.len()));
     if args.separator.is_some() && command.is_empty() {
         return Err("bad number of arguments (found separator --, but no commands)");
@@ -70,7 +70,7 @@ fn subscribe(args: &Arguments, context: &V3Context) -> Result<Subscription, &'st
         }
         ([key, ..], true) => (key.clone(), Bytes::new()),
     };
-    let (key, range_end) = match args.is_on("prefix") {
+    let (key, range_end) = match args.is_flag_enabled("prefix") {
         true if !range_end.is_empty() => return Err("`range_end` and `--prefix` are mutually exclusive"),
         true => prefix_range(&key),
         false => (key, range_end),
@@ -79,11 +79,11 @@ fn subscribe(args: &Arguments, context: &V3Context) -> Result<Subscription, &'st
         key,
         range_end,
         start_revision: args.integer("rev"),
-        prev_kv: args.is_on("prev-kv"),
-        progress_notify: args.is_on("progress-notify"),
+        prev_kv: args.is_flag_enabled("prev-kv"),
+        progress_notify: args.is_flag_enabled("progress-notify"),
         ..WatchCreateRequest::default()
     };
-    Ok(Subscription { watch: context.client.watch(request), command: command.to_vec() })
+    Ok(WatchWithCommand { watch: context.client.watch(request), command: command.to_vec() })
 }
 
 async fn run_interactive(context: &V3Context) -> Result<(), Failure> {
@@ -102,7 +102,7 @@ async fn run_interactive(context: &V3Context) -> Result<(), Failure> {
             line = lines.recv() => line.ok_or_else(|| invalid_input("Error reading watch request line: EOF"))?,
         };
         let words = go_text::split_words(&line).unwrap_or_default();
-        let subscription = match words.split_first() {
+        let started_watch = match words.split_first() {
             Some((name, _)) if name == "progress" => {
                 progress.notify_waiters();
                 continue;
@@ -112,16 +112,16 @@ async fn run_interactive(context: &V3Context) -> Result<(), Failure> {
             }
             Some((name, rest)) if name == "watch" => {
                 Arguments::parse(&[find_command("watch").map_or(&[], |watch| watch.flags)], rest)
-                    .and_then(|args| Ok(subscribe(&args, context)?))
+                    .and_then(|args| Ok(start_watch(&args, context)?))
             }
             Some(_) => Err("only support watch".into()),
             None => Err("watch and progress supported".into()),
         };
-        match subscription {
-            Ok(mut subscription) => {
+        match started_watch {
+            Ok(mut started_watch) => {
                 // Connect now, because the next line may request progress. The task below retries on failure.
-                let _ = subscription.watch.connect().await;
-                running.push(print_until_cancelled(subscription, &progress, context));
+                let _ = started_watch.watch.connect().await;
+                running.push(print_until_cancelled(started_watch, &progress, context));
             }
             Err(reason) => errln!("Invalid command {} ({reason})", lossy_text(&line)),
         }
@@ -130,11 +130,11 @@ async fn run_interactive(context: &V3Context) -> Result<(), Failure> {
 
 /// Prints events until the server cancels the watch.
 async fn print_until_cancelled(
-    subscription: Subscription,
+    started_watch: WatchWithCommand,
     progress: &Notify,
     context: &V3Context,
 ) -> Result<(), Failure> {
-    let Subscription { mut watch, command } = subscription;
+    let WatchWithCommand { mut watch, command } = started_watch;
     let mut has_warned = false;
     loop {
         let outcome = tokio::select! {
@@ -152,7 +152,7 @@ async fn print_until_cancelled(
             Err(error) => return report_cancellation(&watch, &error, context),
         };
         has_warned = false;
-        if response.events.is_empty() && !context.needs_json() {
+        if response.events.is_empty() && !context.is_json_required() {
             outln!("progress notify: {}", header_revision(&response.header));
         }
         print_events(context.printer, &response)?;
@@ -191,14 +191,14 @@ fn print_events(printer: Printer, response: &WatchResponse) -> Result<(), Failur
     }
     let simple = |lines: &mut OutputBuffer| {
         for event in &response.events {
-            lines.line(event.kind().name());
+            lines.write_line(event.kind().name());
             lines.write_key_values(event.prev_kv.iter().chain(&event.kv));
         }
     };
     let fields = |lines: &mut OutputBuffer| {
         lines.write_header_fields(&response.header);
         for event in &response.events {
-            lines.field("Type", event.kind().name());
+            lines.write_field("Type", event.kind().name());
             lines.write_key_value_fields("Prev", &event.prev_kv);
             lines.write_key_value_fields("", &event.kv);
         }

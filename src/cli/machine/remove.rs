@@ -85,9 +85,8 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     Ok(())
 }
 
-/// Returns the IDs and host names of machines whose certificates are revoked. An interrupted `muster machine remove` can
-/// leave a machine in that state, and a second run must find the machine to finish the removal. A machine is omitted if
-/// another machine has taken over its host name.
+/// Returns the IDs and host names of machines whose certificates are revoked, so that an interrupted
+/// `muster machine remove` can be repeated. Omits a machine if its host name now belongs to another machine.
 async fn revoked_machines(client: &Client) -> Result<BTreeMap<MachineId, Option<String>>, Failure> {
     let EnrolledMachines { unrevoked: members, revoked } = EnrolledMachines::load(client).await?;
     let is_free = |name: &String| !members.values().any(|other| other == name);

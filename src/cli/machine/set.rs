@@ -88,7 +88,8 @@ pub(super) async fn undrain(client: &Client, machines: &[String]) -> Result<(), 
     Ok(())
 }
 
-/// Overrides configured metadata: `KEY=VALUE` sets a value, `KEY=` hides it, `KEY-` restores it.
+/// Changes a machine's metadata. `KEY=VALUE` overrides the value from the machine's configuration, `KEY=` hides the
+/// configured value, and `KEY-` removes the override.
 pub(super) async fn update_labels(client: &Client, machine: &str, changes: &[String]) -> Result<(), Failure> {
     let mut parsed = Vec::new();
     for text in changes {

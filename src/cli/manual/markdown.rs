@@ -74,9 +74,9 @@ impl RoffRenderer<'_> {
                 self.roff.control(if is_section { "SH" } else { "SS" }, [text.as_str()]);
                 self.pending_text.clear();
             }
-            TagEnd::Paragraph | TagEnd::Item => self.flush(),
+            TagEnd::Paragraph | TagEnd::Item => self.flush_pending_text(),
             TagEnd::CodeBlock => {
-                self.flush();
+                self.flush_pending_text();
                 self.roff.control("EE", []);
             }
             TagEnd::TableCell => self.cells.push(std::mem::take(&mut self.pending_text)),
@@ -88,7 +88,7 @@ impl RoffRenderer<'_> {
         }
     }
 
-    fn flush(&mut self) {
+    fn flush_pending_text(&mut self) {
         if !self.pending_text.is_empty() {
             self.roff.text(std::mem::take(&mut self.pending_text));
         }

@@ -194,7 +194,7 @@ fn version() -> String {
     format!("muster {}", env!("CARGO_PKG_VERSION"))
 }
 
-/// Renders a section without its heading.
+/// Renders one section of a manual page as roff, without the `.SH` heading.
 fn section_body(page: &Man, render: fn(&Man, &mut dyn Write) -> std::io::Result<()>) -> String {
     let text = render_to_bytes(|text| render(page, text));
     let text = String::from_utf8_lossy(&text);

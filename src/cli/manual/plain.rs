@@ -4,7 +4,7 @@ use pulldown_cmark::{Event, HeadingLevel, Options, Parser, Tag, TagEnd};
 
 use crate::cli::terminal::table::wrap_text;
 
-/// Indentation of code blocks and of table cells after the first.
+/// Indentation of code blocks. Table rows use it too, for the cells printed below the row's first cell.
 const INDENTATION: &str = "    ";
 
 /// Renders a Markdown document as plain text, wrapped at `width` characters except in code blocks.

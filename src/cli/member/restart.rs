@@ -29,7 +29,7 @@ const UNAVAILABLE_HINT_DELAY: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time allowed for releasing the lock. An unreleased lock expires with its TTL.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Exit status after a timeout, an interruption or a lost lock (sysexits.h).
+/// Exit status for a temporary failure (sysexits.h): a timeout, an interruption or the loss of the restart lock.
 const EX_TEMPFAIL: u8 = 75;
 
 /// Restart this machine's store node once all other members are healthy
@@ -88,8 +88,7 @@ async fn require_local_store_node() -> Result<(), Failure> {
     }
 }
 
-/// Waits until the local store node can restart safely: this machine must hold the restart lock, and the other members
-/// must be healthy.
+/// Restarts the local store node once this machine holds the restart lock and all other members are healthy.
 struct RollingRestart {
     client: Client,
     deadline: Option<Instant>,

@@ -44,7 +44,7 @@ struct RebootTracker {
     requested: bool,
     /// Whether the store has a record of a reboot in progress for the machine.
     in_progress: bool,
-    /// Whether the machine has rebooted in response to the tracked reboot request or a newer one.
+    /// Whether the machine has rebooted since the tracked reboot request was made.
     rebooted: bool,
     missed_events: bool,
     outcome: Option<RebootOutcome>,
@@ -85,8 +85,8 @@ impl RebootTracker {
         };
     }
 
-    /// Returns the status text to print for the machine. Returns `None` in the short period when the reboot is no longer
-    /// pending but its outcome is not known yet.
+    /// Returns the text to print for the machine's reboot. Returns `None` if the reboot has just ended and the watch
+    /// has not yet shown whether it completed or was cancelled.
     fn status_text(&self, status: Option<&MachineRebootStatus>) -> Option<String> {
         let pending = status.filter(|status| status.is_pending());
         let (label, status) = match self.outcome {
@@ -230,7 +230,7 @@ impl RebootWatch {
     /// Prints the machines whose state has changed, and returns the group's status.
     async fn print_changes(&mut self, lookup: &MachineLookup) -> Result<RebootGroupStatus, Failure> {
         let (client, group) = (&self.client, &self.group);
-        let records = self.record_cache.records(client, group);
+        let records = self.record_cache.record_reader(client, group);
         let mut overview =
             with_retries(async || RebootGroupStatus::read_from(client, &records).await).await?;
         // The local copy may be stale, so reread the status from the store before the command ends.
@@ -283,11 +283,11 @@ impl RebootWatch {
         let mut statuses = overview.machines.iter().filter(|status| remaining.contains(&status.machine));
         if progress.is_forecast_due(remaining.len()) && !statuses.any(is_unchecked) {
             let horizon = now.checked_add(FORECAST_HORIZON)?;
-            let records = self.record_cache.records(&self.client, &self.group);
+            let records = self.record_cache.record_reader(&self.client, &self.group);
             let forecast =
                 with_retries(async || RebootForecast::read(&self.client, &records, false, horizon).await)
                     .await?;
-            progress.report(&forecast, &remaining, self.trackers.len(), lookup, self.output)?;
+            progress.print_if_changed(&forecast, &remaining, self.trackers.len(), lookup, self.output)?;
         }
         Ok(())
     }

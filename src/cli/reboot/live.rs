@@ -19,8 +19,8 @@ const MAX_QUEUED_MACHINES_REPORTED: usize = 8;
 /// Local copy of the store's reboot and machine records. It avoids rereading the records of all machines after every
 /// change.
 pub(super) struct RebootRecordCache {
-    /// Local copy of the store directory that holds the reboot records. The caller applies the same watch events to this
-    /// copy and to its reboot trackers, so the two always agree.
+    /// Local copy of the store directory that holds the reboot records. It is updated from the same watch events as the
+    /// `RebootTracker`s, so it is never ahead of or behind them.
     reboots: Arc<DirectoryTree>,
     machines: Mirror,
 }
@@ -47,7 +47,7 @@ impl RebootRecordCache {
 
     /// Returns a reader for the group's reboot records that is backed by this local copy. If the copy has not finished
     /// loading, the reader queries the store instead.
-    pub(super) fn records(&self, client: &Client, group: &RebootGroup) -> RebootRecords {
+    pub(super) fn record_reader(&self, client: &Client, group: &RebootGroup) -> RebootRecords {
         let snapshot =
             self.machines.read(|machines| RebootRecordsSnapshot::new(Arc::clone(&self.reboots), machines));
         RebootRecords::new(client.clone(), group.clone()).with_snapshot(snapshot)

@@ -115,11 +115,11 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             RebootSubcommand::Pause(args) => pause::pause_reboots(args, client, group).await,
             RebootSubcommand::Resume(targets) => pause::resume_reboots(targets, client, group).await,
             RebootSubcommand::Lock { machine } => {
-                let selected = SelectedMachines::read(&client, &group, machine.as_slice()).await?;
+                let selected = SelectedMachines::from_names(&client, &group, machine.as_slice()).await?;
                 acquire_slot(&lock, &RebootRecords::new(client, group), &selected, context.output).await
             }
             RebootSubcommand::Unlock { machine } => {
-                let selected = SelectedMachines::read(&client, &group, machine.as_slice()).await?;
+                let selected = SelectedMachines::from_names(&client, &group, machine.as_slice()).await?;
                 release_slot(&lock, &RebootRecords::new(client, group), &selected, context.output).await
             }
             RebootSubcommand::SetMax { max } => {
@@ -139,7 +139,7 @@ struct SelectedMachines {
 impl SelectedMachines {
     /// Selects the machines given in `names`, or this machine if `names` is empty. Fails if the reboot group does not
     /// exist, or if a selected machine belongs to another group.
-    async fn read(client: &Client, group: &RebootGroup, names: &[String]) -> Result<Self, Failure> {
+    async fn from_names(client: &Client, group: &RebootGroup, names: &[String]) -> Result<Self, Failure> {
         let lookup = load_machine_lookup(client, &RebootGroupStatus::read(client, group).await?).await?;
         let elsewhere = machines_in_other_groups(client, group).await?;
         let machines: BTreeSet<MachineId> = if names.is_empty() {
@@ -178,8 +178,8 @@ impl SelectedMachines {
     }
 }
 
-/// Returns the machines outside the reboot group `group`, each with its own group. A machine counts as inside `group` if
-/// it is registered there or holds that group's lock.
+/// Maps each machine of another reboot group to that group. Omits machines that are also registered in `group` or hold
+/// its reboot lock.
 async fn machines_in_other_groups(
     client: &Client,
     group: &RebootGroup,
@@ -220,7 +220,7 @@ fn validate_local_machine_id(
     }
 }
 
-/// Loads the table of machine ids and host names. Adds the machines that appear in the reboot status `overview`.
+/// Loads the ids and host names of all known machines, including those that appear only in `overview`.
 async fn load_machine_lookup(
     client: &Client,
     overview: &RebootGroupStatus,

@@ -62,7 +62,7 @@ pub(super) async fn pause_reboots(args: Args, client: Client, group: RebootGroup
         outln!("paused reboots of group {group} until {end}`muster reboot resume`: {}", pause.reason);
         return Ok(());
     }
-    let selected = SelectedMachines::read(&client, &group, &args.whom.machines).await?;
+    let selected = SelectedMachines::from_names(&client, &group, &args.whom.machines).await?;
     for id in &selected.machines {
         records.put_pause(Some(id), &pause).await?;
         let name = selected.lookup.display_name(id);
@@ -90,7 +90,7 @@ pub(super) async fn resume_reboots(
         outln!("resumed reboots of group {group}");
         return Ok(());
     }
-    let selected = SelectedMachines::read(&client, &group, &targets.machines).await?;
+    let selected = SelectedMachines::from_names(&client, &group, &targets.machines).await?;
     let mut not_paused = Vec::new();
     for id in &selected.machines {
         match records.remove_pause(Some(id)).await? {

@@ -45,7 +45,7 @@ impl ProgressReporter {
 
     /// Prints the progress summary if it has changed. `remaining` lists the machines that still have to reboot, out of
     /// `total`.
-    pub(super) fn report(
+    pub(super) fn print_if_changed(
         &mut self,
         forecast: &RebootForecast,
         remaining: &BTreeSet<MachineId>,
@@ -80,8 +80,8 @@ impl ProgressReporter {
     }
 }
 
-/// Returns the reason why a machine cannot reboot, or `None` if nothing blocks it. One possible reason is that reboots
-/// are paused with no end time.
+/// Returns the reason why a machine cannot reboot, or `None` if nothing blocks it. A pause counts as a reason only if
+/// it has no end time.
 fn blocking_reason(forecast: &RebootForecast, id: &MachineId, holds_lock: bool) -> Option<String> {
     let overview = &forecast.group_status;
     let group_pause = overview.pause_reason.as_ref().filter(|_| overview.paused_until.is_none());

@@ -59,7 +59,7 @@ pub(super) async fn request_reboots(
     let selected = if args.all {
         SelectedMachines::all_present_in_group(&client, &group).await?
     } else {
-        SelectedMachines::read(&client, &group, &args.whom.machines).await?
+        SelectedMachines::from_names(&client, &group, &args.whom.machines).await?
     };
     let records = RebootRecords::new(client.clone(), group.clone());
     let request = RebootRequest {
@@ -113,7 +113,7 @@ pub(super) async fn cancel_reboots(
     client: Client,
     group: RebootGroup,
 ) -> Result<(), Failure> {
-    let selected = SelectedMachines::read(&client, &group, &args.whom.machines).await?;
+    let selected = SelectedMachines::from_names(&client, &group, &args.whom.machines).await?;
     let records = RebootRecords::new(client, group);
     let mut not_requested = Vec::new();
     for id in &selected.machines {

@@ -18,8 +18,8 @@ use crate::model::tree::DirectoryTree;
 use crate::model::{RecordTime, machine_info_key};
 use crate::schedule::budget as books;
 
-/// Maximum time to wait for the `muster run` result of a machine that went offline during the command and has since
-/// reconnected.
+/// Maximum time that a retry of `muster run` waits for the previous attempt to end. It applies to machines that went
+/// offline during that attempt and have reconnected.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -65,9 +65,9 @@ pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<Run
     Ok(id)
 }
 
-/// Creates a key in the store, and retries if the response is lost. Returns `Ok` if the key already has the same value,
-/// because an earlier attempt then succeeded. An error could make the user repeat `muster run` and so execute the
-/// command twice.
+/// Creates a key in the store, and retries if the response is lost. If a retry finds the key with the same value, the
+/// first attempt succeeded, so the result is `Ok`. Reporting an error instead could lead the user to run the command a
+/// second time.
 async fn create_key(client: &Client, key: &str, value: String) -> Result<(), Failure> {
     let put = PutOptions { value: Some(value.clone()), prev_exist: Some(false), ..Default::default() };
     loop {
@@ -211,8 +211,8 @@ async fn is_machine_present(client: &Client, machine: &MachineId) -> Result<bool
     }
 }
 
-/// Waits for the results of run `id` from machines that went offline during the run but are back and still executing
-/// the command. Returns the run's progress and its directory tree in the store.
+/// Waits until no reconnected machine is still executing the command of run `id`. A machine that went offline during
+/// the run may have kept the command running. Returns the run's progress and its records in the store.
 async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, DirectoryTree), Failure> {
     let deadline = Instant::now() + RESULT_TIMEOUT;
     loop {

@@ -50,7 +50,7 @@ pub(super) async fn follow_run(
     let mut mirror = Mirror::open(client, &id.dir());
     let mut progress = first;
     loop {
-        printer.update(&progress).await?;
+        printer.update_output_streams(&progress).await?;
         if progress.is_finished() {
             break;
         }
@@ -92,7 +92,7 @@ struct RunPrinter {
 impl RunPrinter {
     /// Starts streaming output from machines on which the command has started. Prints the remaining output of machines
     /// on which it has finished.
-    async fn update(&mut self, progress: &RunProgress) -> Result<(), Failure> {
+    async fn update_output_streams(&mut self, progress: &RunProgress) -> Result<(), Failure> {
         let started = progress.executions.keys().filter(|machine| {
             !self.fully_printed_machines.contains(*machine) && self.agents.has_address(machine)
         });

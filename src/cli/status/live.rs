@@ -47,8 +47,8 @@ pub(super) struct StatusWatcher<'a> {
     present_machines: BTreeSet<MachineId>,
     /// Machines whose agents were running when the previous report was built.
     running_agents: BTreeSet<MachineId>,
-    /// Modified index of the reboot lock's key when the previous report was built. Changes to the lock are detected by
-    /// polling this index, because read-only users lack permission to watch the lock's directory.
+    /// Store index at which the reboot lock was last modified, as of the previous report. The lock is polled instead of
+    /// watched, because read-only users may not watch its directory.
     reboot_lock_index: Option<u64>,
     enrolled_machines: CachedReportPart<EnrolledMachines>,
     ca_warnings: CachedReportPart<Vec<String>>,
@@ -133,10 +133,10 @@ impl<'a> StatusWatcher<'a> {
         fetch::build_report(client, cluster, reboot, heartbeats, authority).await
     }
 
-    /// Discards the cached warnings about the cluster's CA if agents have started or stopped since the last report.
+    /// Discards the cached CA warnings if they may be outdated because an agent has started or stopped.
     ///
-    /// Only the agent of a store member can cause a new warning. An empty list of warnings is therefore kept unless
-    /// such an agent has started.
+    /// Any start or stop may resolve an existing warning. A new warning can arise only when the agent on a store member
+    /// starts.
     fn invalidate_ca_warnings(&mut self, view: &ClusterView) {
         let running = view.machines.iter().filter(|(_, info)| !info.agent_stopped);
         let online: BTreeSet<MachineId> = running.map(|(id, _)| id.clone()).collect();

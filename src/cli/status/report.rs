@@ -90,14 +90,13 @@ impl<T, E: std::fmt::Display> From<Result<T, E>> for ReportPart<T> {
 }
 
 impl StatusReport {
-    /// Returns an error message if the store is completely unreachable, which means that the member list and all key
-    /// reads failed.
+    /// Returns an error message if every request to the store failed: the request for the member list and all key
+    /// reads.
     pub fn unreachable_error(&self) -> Option<&str> {
         self.members.error().filter(|_| self.key_read_error().is_some())
     }
 
-    /// Returns an error message if none of the report's key-value data could be read: machines and units, reboots and
-    /// heartbeats.
+    /// Returns an error message if all three key reads failed: the cluster view, the reboot status and the heartbeats.
     pub fn key_read_error(&self) -> Option<&str> {
         let errors = [self.cluster.error(), self.reboot.error(), self.heartbeats.error()];
         errors.into_iter().collect::<Option<Vec<_>>>().map(|errors| errors[0])

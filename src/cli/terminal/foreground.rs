@@ -10,7 +10,7 @@ use nix::unistd::{Pid, getpgrp, tcgetpgrp, tcsetpgrp};
 /// Interval between checks of whether the foreground process group has been suspended, for example by Ctrl-Z.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Process group that owns the terminal. Dropping this value returns the terminal to this process.
+/// A child process group that is in the terminal's foreground. On drop, `muster` takes the foreground back.
 pub(in crate::cli) struct ForegroundGroup(Pid);
 
 impl ForegroundGroup {
@@ -27,8 +27,8 @@ impl ForegroundGroup {
 }
 
 impl ForegroundGroup {
-    /// Sends SIGCONT to the child's process group whenever Ctrl-Z suspends it. Otherwise the terminal would hang,
-    /// because the shell waits for `muster`, which Ctrl-Z does not suspend.
+    /// Resumes the child's process group with SIGCONT whenever Ctrl-Z suspends it. Ctrl-Z does not reach `muster`, so
+    /// the shell would keep waiting and the terminal would hang.
     pub async fn resume_when_stopped(&self) -> Infallible {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;

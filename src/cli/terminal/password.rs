@@ -46,8 +46,8 @@ fn read_password_line() -> io::Result<String> {
     Ok(line.strip_suffix('\r').unwrap_or(line).to_string())
 }
 
-/// Guard that disables terminal echo until it is dropped. It also turns Ctrl-C into ordinary input, because SIGINT would
-/// kill the process and leave echo disabled.
+/// Guard that disables terminal echo until it is dropped. It also keeps Ctrl-C from raising SIGINT, which would kill
+/// the process before echo is restored.
 struct NoEchoGuard<'a> {
     input: &'a Stdin,
     original_termios: Termios,

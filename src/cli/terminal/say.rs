@@ -1,8 +1,8 @@
 //! All writes to standard output and standard error go through this module; `tests/layout.rs` enforces that.
 //!
 //! Host names, reasons and errors come from other machines, so `out!`, `outln!`, `err!` and `errln!` strip terminal
-//! control sequences. Machine-readable data bypasses the filter through `jsonln!`, [`print_formatted`] or [`data`]. Nothing
-//! here panics on a closed pipe.
+//! control sequences. Machine-readable data bypasses the filter through `jsonln!`, [`print_formatted`] or
+//! [`print_data`]. Nothing here panics on a closed pipe.
 
 use std::fmt::Arguments;
 use std::io::{ErrorKind, IsTerminal, Write};

@@ -98,7 +98,7 @@ impl ColourMode {
     }
 }
 
-/// Displays changing text. Each update replaces the previous one on a terminal, and is appended otherwise.
+/// Displays text that changes over time. On a terminal, new text overwrites the old; in a pipe or file, it is appended.
 #[derive(Debug, Default)]
 pub(in crate::cli) struct RefreshingScreen {
     displayed_text: Option<String>,
@@ -124,7 +124,7 @@ impl RefreshingScreen {
         }
         if stdout().is_terminal() {
             let clear_screen = if self.displayed_text.is_none() { "\x1b[2J" } else { "" };
-            say::verbatim(&format!("{clear_screen}{}", redraw_sequence(&text, terminal_size().1)))?;
+            say::verbatim(&format!("{clear_screen}{}", render_redraw(&text, terminal_size().1)))?;
         } else {
             say::verbatim(&format!("{}{text}", if self.displayed_text.is_none() { "" } else { "\n" }))?;
         }
@@ -135,7 +135,7 @@ impl RefreshingScreen {
 
 /// Returns the text and escape sequences that redraw the terminal with at most `height` rows of `text`. Rows are
 /// overwritten in place to avoid flicker. Line wrapping is turned off, so the terminal truncates long lines.
-fn redraw_sequence(text: &str, height: usize) -> String {
+fn render_redraw(text: &str, height: usize) -> String {
     let lines: Vec<&str> = text.lines().collect();
     let max_rows = height.saturating_sub(1).max(1);
     let visible = if lines.len() > max_rows { max_rows - 1 } else { lines.len() };
@@ -164,8 +164,8 @@ mod tests {
 
     #[test]
     fn redraw_overwrites_and_fits_the_screen() {
-        assert_eq!(redraw_sequence("a\nb\n", 24), "\x1b[H\x1b[?7la\x1b[K\nb\x1b[K\n\x1b[J\x1b[?7h");
-        let long = redraw_sequence("a\nb\nc\nd\n", 4);
+        assert_eq!(render_redraw("a\nb\n", 24), "\x1b[H\x1b[?7la\x1b[K\nb\x1b[K\n\x1b[J\x1b[?7h");
+        let long = render_redraw("a\nb\nc\nd\n", 4);
         assert!(long.contains("b\x1b[K\n… and 2 more lines") && !long.contains('c'), "{long:?}");
     }
 

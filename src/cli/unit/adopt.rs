@@ -25,7 +25,7 @@ use crate::overview::ClusterView;
 use crate::registry;
 
 /// Time to wait for an agent to report the state of a newly adopted unit.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
+const STATE_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which the command waits for the first health check of an active unit to pass.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -237,8 +237,8 @@ async fn wait_for_report(
                 return Ok(adopted);
             }
         }
-        if started_at.elapsed() >= REPORT_TIMEOUT {
-            let seconds = REPORT_TIMEOUT.as_secs();
+        if started_at.elapsed() >= STATE_REPORT_TIMEOUT {
+            let seconds = STATE_REPORT_TIMEOUT.as_secs();
             return Err(Failure::new(format!("no report within {seconds}s; check muster-agent there")));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -197,7 +197,7 @@ pub(super) async fn stop_units(
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
     let abort = unprocessed_units_error_mapper("stopped", arguments);
-    let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
+    let (units, records) = names::resolve_units_with_records(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,
         &names::expand_replicas(client, &units).await.map_err(abort)?,
@@ -218,7 +218,7 @@ pub(super) async fn destroy_units(
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
     let abort = unprocessed_units_error_mapper("destroyed", arguments);
-    let (units, records) = names::resolve_with_records(client, arguments).await.map_err(abort)?;
+    let (units, records) = names::resolve_units_with_records(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,
         &names::expand_replicas(client, &units).await.map_err(abort)?,
@@ -292,8 +292,8 @@ async fn try_run_concurrently<I: ToString, T>(
     combine_failures(failures).map(|()| successes)
 }
 
-/// Returns the local unit file if it differs from the unit's file in the store, and `None` otherwise. If `replace` is
-/// set and a template instance has no local file, the template's text takes the place of that file.
+/// Returns the local unit file if it differs from the stored one. With `replace`, a template instance that has no local
+/// file is compared using its template's unit file.
 pub(super) async fn changed_unit_file(
     client: &Client,
     argument: &str,

@@ -31,11 +31,11 @@ pub(in crate::cli) struct DrainResult {
     pub remaining: Vec<(UnitName, String)>,
 }
 
-/// Requests a drain of `machine` through the given callback, then waits until its units have moved or the timeout
-/// expires. Prints each unit's result to standard error.
+/// Calls `ask` to request a drain of `machine`, then waits up to `patience` for the machine's units to move. Prints
+/// each unit's result to standard error.
 ///
 /// # Errors
-/// Fails if the store does not respond or the callback fails.
+/// Fails if the store does not respond or `ask` fails.
 pub(in crate::cli) async fn drain(
     client: &Client,
     machine: &MachineId,

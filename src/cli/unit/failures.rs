@@ -30,8 +30,8 @@ pub(super) fn label_failures_by_unit(failed: Vec<(String, Failure)>) -> Vec<Fail
     failures
 }
 
-/// Returns a `map_err` closure that appends the names of the unprocessed units to an error. For example, if `outcome` is
-/// `started`, it appends `not started: a.service b.service`.
+/// Returns a closure for `map_err` that appends a line such as `not started: a.service b.service` to an error.
+/// `outcome` is the verb (`started`), and `arguments` are the units.
 pub(super) fn unprocessed_units_error_mapper<T: ToString>(
     outcome: &str,
     arguments: &[T],

@@ -16,7 +16,7 @@ use crate::ids::UnitName;
 use crate::model::job::{FinishedRun, JobState, RunOutcome, RunStart};
 use crate::model::timer_services::find_timer_for_service;
 use crate::model::unit::{DesiredUnitState, UnitRecord};
-use crate::overview::job_status::{cause_text, job_state, machine_name, next_run_text, result_text};
+use crate::overview::job_status::{run_cause_text, job_state, run_machine_name, next_run_text, result_text};
 use crate::overview::{ClusterView, LiveClusterView};
 use crate::registry::update_cached_record;
 
@@ -100,9 +100,9 @@ fn runs_table(job: &JobState, format: Format) -> String {
         vec![
             number,
             started,
-            machine_name(start),
+            run_machine_name(start),
             format_duration(seconds),
-            cause_text(start),
+            run_cause_text(start),
             result,
             output,
         ]
@@ -134,7 +134,7 @@ pub(super) async fn run_now(client: &Client, args: &RunNowArgs, format: Format) 
         let RunStart { number, started, .. } = &run.start;
         return Err(Failure::new(format!(
             "{unit} is already running: run {number} started on {} {} ago; follow it with `muster unit logs -f {unit}`",
-            machine_name(&run.start),
+            run_machine_name(&run.start),
             format_duration(started.seconds_until(wall_time()))
         )));
     }
@@ -152,7 +152,7 @@ pub(super) async fn run_now(client: &Client, args: &RunNowArgs, format: Format) 
     let summary = format!(
         "{unit}: run {} on {} after {}: {}",
         run.start.number,
-        machine_name(&run.start),
+        run_machine_name(&run.start),
         format_duration(run.seconds),
         result_text(&run)
     );
@@ -190,14 +190,15 @@ enum RunNowProgress {
     Withdrawn,
 }
 
-/// Returns the progress of the `run-now` request that created version `request` of the unit record.
-fn request_progress(view: &ClusterView, unit: &UnitName, request: u64) -> RunNowProgress {
+/// Returns the progress of a `muster unit run-now` request. `request` is the generation of the unit record that the
+/// command wrote.
+fn run_now_progress(view: &ClusterView, unit: &UnitName, request: u64) -> RunNowProgress {
     let Some(record) = view.units.get(unit) else { return RunNowProgress::Withdrawn };
     let job = job_state(view, unit).cloned().unwrap_or_default();
     // One run serves all requests that were made before it started.
     let serves = |run_now: Option<u64>| run_now >= Some(request);
     if let Some(run) = job.current.as_ref().filter(|run| serves(run.start.cause.run_now)) {
-        return RunNowProgress::Started(format!("running on {}", machine_name(&run.start)));
+        return RunNowProgress::Started(format!("running on {}", run_machine_name(&run.start)));
     }
     let last = job.history.iter().rfind(|run| serves(run.start.cause.run_now));
     match last {
@@ -240,7 +241,7 @@ async fn wait_for_run(
             }
         }
         let Some(view) = live.view() else { continue };
-        status = match request_progress(&view, unit, request) {
+        status = match run_now_progress(&view, unit, request) {
             RunNowProgress::Finished(run) => break Ok(run),
             RunNowProgress::Withdrawn => {
                 break Err(Failure::new(format!(
@@ -281,7 +282,7 @@ mod tests {
             placements: serde_json::from_str(&placements).unwrap(),
             ..ClusterView::default()
         };
-        request_progress(&view, &"a.service".parse().unwrap(), 5)
+        run_now_progress(&view, &"a.service".parse().unwrap(), 5)
     }
 
     #[test]

@@ -20,9 +20,8 @@ pub(super) struct UnitFilter {
 }
 
 impl UnitFilter {
-    /// Builds a filter that selects the units matching the names or patterns in `names`, including templates and
-    /// inactive units. If `names` is empty, the filter selects every unit, but omits templates and inactive units unless
-    /// `all` is set.
+    /// Builds a filter for the unit names or patterns in `names`. An empty list matches every unit. Templates and
+    /// inactive units are included only if `all` is set or `names` is not empty.
     pub fn new(names: &[String], all: bool) -> Result<Self, Failure> {
         let pattern = |name: &String| Ok((name.clone(), names::parse_pattern(name)?));
         let patterns: Vec<_> = names.iter().map(pattern).collect::<Result<_, Failure>>()?;

@@ -78,7 +78,7 @@ pub(super) async fn print_logs(
 ) -> Result<(), Failure> {
     let view = ClusterView::load(client).await?;
     let named = names::resolve_units(client, &expand_all_braces(&args.units)?).await?;
-    let query = build_query(args, add_template_instances(&view, &named))?;
+    let query = build_query(args, units_with_template_instances(&view, &named))?;
     let printer = EntryPrinter::new(&view, format);
     let selected = select_machines(&view, &args.machines)?;
     let local_id = this_machine::machine_id_or_local(None).ok();
@@ -213,7 +213,7 @@ fn build_query(args: &Args, units: Vec<UnitName>) -> Result<LogQuery, Failure> {
 }
 
 /// Returns the named units plus all instances of the named templates.
-fn add_template_instances(view: &ClusterView, named: &[UnitName]) -> Vec<UnitName> {
+fn units_with_template_instances(view: &ClusterView, named: &[UnitName]) -> Vec<UnitName> {
     let mut all = BTreeSet::new();
     for unit in named {
         let known = view.units.keys().chain(view.states.keys());

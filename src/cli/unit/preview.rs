@@ -63,9 +63,9 @@ impl PlannedStart {
     }
 
     /// Returns the `--dry-run` line for this unit, such as `web.service: unit file replaced, restarted on MACHINE`.
-    /// Returns `None` if the unit's file would not be replaced and the unit would not start or restart on its current
-    /// machine. New placements are in `actions` and are printed separately.
-    fn describe(&self, actions: &[PlacementAction]) -> Option<String> {
+    /// Returns `None` if there is nothing to report. If `actions` gives the unit a new placement, the line does not
+    /// mention the start, because the caller prints `actions` too.
+    fn dry_run_line(&self, actions: &[PlacementAction]) -> Option<String> {
         let is_placed = |action: &PlacementAction| matches!(action, PlacementAction::Place { unit, .. } | PlacementAction::Wait { unit, .. } if *unit == self.unit);
         let start = match &self.location {
             Some(location) if !actions.iter().any(is_placed) => {
@@ -111,14 +111,14 @@ impl DryRunArgs {
             let records = starts.iter().map(|start| (start.unit.clone(), start.record.clone()));
             let actions = actions_caused_by_change(cluster, |cluster| apply_records(cluster, records));
             let mut preview = PlanPreview::new(cluster, &actions);
-            preview.lines.splice(0..0, starts.iter().filter_map(|start| start.describe(&actions)));
+            preview.lines.splice(0..0, starts.iter().filter_map(|start| start.dry_run_line(&actions)));
             preview
         })
         .await
     }
 
-    /// Handles `--dry-run` and `--if-plan` for the placement changes that the function `plan` computes. Returns whether
-    /// the caller should make the changes.
+    /// Applies `--dry-run` and `--if-plan` to a set of placement changes, which the callback `plan` computes. Returns
+    /// `true` if the caller should go on and make the changes.
     pub async fn should_apply_plan(
         &self,
         client: &Client,
@@ -182,16 +182,16 @@ pub(super) async fn planned_starts(
             starts
                 .insert(0, PlannedStart { location: None, ..PlannedStart::new(&view, service, text.record) });
         }
-        let stopped = stopped_replicas(&view, &unit, &record);
+        let stopped = replicas_to_start(&view, &unit, &record);
         starts.push(PlannedStart::new(&view, unit, record.clone()));
         starts.extend(stopped.into_iter().map(|replica| PlannedStart::new(&view, replica, record.clone())));
     }
     Ok(starts)
 }
 
-/// Returns the existing replicas that would start if the stopped `template` got the record `next`. A dry run must
-/// update them separately, because the cluster state holds a copy of the template's record for each replica.
-fn stopped_replicas(view: &ClusterView, template: &UnitName, next: &UnitRecord) -> Vec<UnitName> {
+/// Returns the replicas that start when a stopped `template` is started with the record `next`. Omits replicas that
+/// `next` adds. Returns nothing if the template is already started.
+fn replicas_to_start(view: &ClusterView, template: &UnitName, next: &UnitRecord) -> Vec<UnitName> {
     let stored = view.units.get(template).filter(|stored| stored.desired != DesiredUnitState::Launched);
     let before = stored.and_then(|stored| replicas::count(template, stored)).unwrap_or_default();
     let after = replicas::count(template, next).unwrap_or_default();
@@ -251,7 +251,7 @@ mod tests {
                 is_running: runs,
                 location: Some("m1".into()),
             }
-            .describe(actions)
+            .dry_run_line(actions)
         };
         assert_eq!(effects(true, true, &[]).unwrap(), "a.service: unit file replaced, restarted on m1");
         assert_eq!(effects(false, false, &[]).unwrap(), "a.service: started on m1");

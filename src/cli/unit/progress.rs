@@ -79,8 +79,9 @@ pub(super) fn unit_operation_status(
     }
 }
 
-/// Combines the progress of all replicas of `template` into one status. `goal` is the unit state that the command waits
-/// for. Returns `None` if the unit is not a template, or if the command waits for removal and no replicas remain.
+/// Combines the statuses of a template's replicas into one, such as "2 of 3 active". `goal` is the state that the
+/// command waits for. Returns `None` if `template` is not a template, or if `goal` is removal and all replicas are
+/// gone.
 fn combined_replica_status(
     view: &ClusterView,
     template: &UnitName,
@@ -162,8 +163,9 @@ fn unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> Un
     }
 }
 
-/// Returns the status of enabling a job's schedule. While the job is running, does not wait for its machine to process
-/// version `generation` of the unit record, because the machine does that only after the run.
+/// Returns the status of `muster unit start` for a scheduled job. Normally the job's machine must first acknowledge
+/// version `generation` of the unit record. That check is skipped during a run, because the machine acknowledges only
+/// after the run ends.
 fn job_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> UnitOperationStatus {
     if job_state(view, unit).is_none_or(|job| job.current.is_none())
         && let Err(progress) = unit_state_at_generation(view, unit, generation)
@@ -177,10 +179,10 @@ fn job_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> Uni
     }
 }
 
-/// Returns the unit that the timer, path or socket unit `trigger` is waiting for. A trigger cannot start until the unit
-/// that it activates is installed on the same machine.
+/// Returns the unit whose absence keeps `trigger` from starting. `trigger` is a timer, path or socket unit, and can
+/// start only after the unit that it activates is installed on the same machine.
 ///
-/// Returns `None` if `trigger` is not waiting, or if the missing unit is not going to be installed there.
+/// Returns `None` if no unit is missing, or if the missing unit will never be installed on that machine.
 fn unit_awaited_by_trigger(view: &ClusterView, trigger: &UnitName, state: &UnitState) -> Option<UnitName> {
     let target = parse_missing_target(&state.error).filter(|_| state.active != "active")?;
     let record = view
@@ -301,9 +303,8 @@ fn pending_removal_message(view: &ClusterView, unit: &UnitName, id: &MachineId) 
     }
 }
 
-/// Returns the status of starting a global unit, which runs on every eligible machine. The start counts as successful
-/// once one machine runs the unit. The command cannot wait for all eligible machines, because it does not know which
-/// they are: each machine decides that for itself.
+/// Returns the status of starting a global unit. The start succeeds as soon as one machine runs the unit. The command
+/// cannot wait for the other machines, because only each machine's own agent knows whether that machine is eligible.
 fn global_unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> UnitOperationStatus {
     let unplaced = view
         .placements

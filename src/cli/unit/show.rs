@@ -126,7 +126,7 @@ async fn fetch_systemd_status(
     Ok(stream::iter(locations).map(fetch).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await)
 }
 
-/// Response of an agent's `status` route.
+/// Body of an agent's response to a unit status request.
 #[derive(Deserialize)]
 struct AgentStatusText {
     text: String,
@@ -251,8 +251,8 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
     lines.join("\n")
 }
 
-/// Returns the history of a unit's consecutive failures, including its current failure. The scheduler records a failure
-/// only when it retries the unit, so the current failure comes from the machine's report.
+/// Returns a unit's consecutive failures. The placement record lists only the failures that the scheduler has already
+/// retried, so the latest failure is added from the state that the machine reports.
 fn failure_history(
     view: &ClusterView,
     unit: &UnitName,

@@ -34,7 +34,7 @@ fn read_file_beside(argument: &str, name: &UnitName) -> Result<Option<String>, F
     if name.suffix() == "service" { read(&quadlet::file_name(name)) } else { Ok(None) }
 }
 
-/// Returns the text for a new unit, from its file or its template.
+/// Returns the unit file for a unit that is not stored yet: the local file if there is one, otherwise the template's.
 pub(super) async fn find_unit_text(
     client: &Client,
     argument: &str,

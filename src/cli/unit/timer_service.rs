@@ -11,9 +11,9 @@ use crate::model::reserved_units::reserved_name_reason;
 use crate::model::unit::UnitRecord;
 use crate::registry::{self, ParsedUnit};
 
-/// Finds the service that `timer` starts, if that service is not in the store yet. Returns its name and unit file,
-/// taken from the timer's directory or from a template. `argument` is the path or name that the user gave for the
-/// timer. A missing service is not an error: it may be installed on the machines, or be submitted later.
+/// Returns the name and unit file of the service that `timer` starts, so that both can be submitted together. Looks
+/// next to the timer's path `argument`, then for a template. Returns `None` if the service is already stored or no file
+/// is found.
 pub(super) async fn find_missing_service(
     client: &Client,
     argument: &str,

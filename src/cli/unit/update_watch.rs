@@ -56,11 +56,11 @@ pub(super) async fn wait_for_states_and_updates(
     combine_failures(updates.into_iter().chain([states]).filter_map(Result::err).collect())
 }
 
-/// Prints each change of the update `id` until it ends or waits for a user.
+/// Prints the progress of the rolling update `id` until it ends or needs a user's action.
 ///
 /// # Errors
-/// Fails if the update fails, is replaced, or outlasts `timeout`. Without `timeout`, waits indefinitely once the
-/// scheduler has responded.
+/// Fails if the update fails, if another command replaces it, or if `timeout` expires. If `timeout` is `None`, a
+/// default timeout applies only until the scheduler starts the update.
 pub(super) async fn watch_update(
     client: &Client,
     template: &UnitName,
@@ -94,25 +94,25 @@ pub(super) async fn watch_update(
             print_update_status(&status, format)?;
         }
         if status.is_finished_or_awaits_user() {
-            return update_result(&status);
+            return require_update_not_failed(&status);
         }
         shown = Some(status);
     }
 }
 
 /// Prints the status of an update as one line. In text output, prints nothing for a failed update, because
-/// [`update_result`] reports that as an error.
+/// [`require_update_not_failed`] reports that as an error.
 pub(super) fn print_update_status(status: &UpdateStatus, format: Format) -> Result<(), Failure> {
     if format == Format::Json {
         jsonln!(serde_json::to_string(status)?);
-    } else if update_result(status).is_ok() {
+    } else if require_update_not_failed(status).is_ok() {
         outln!("{}: {}", status.unit, status.summary());
     }
     Ok(())
 }
 
 /// Returns an error if the update has ended in a failure.
-pub(super) fn update_result(status: &UpdateStatus) -> Result<(), Failure> {
+pub(super) fn require_update_not_failed(status: &UpdateStatus) -> Result<(), Failure> {
     match status.state {
         UpdateState::Reverted | UpdateState::Failed => {
             Err(Failure::new(format!("{}: {}", status.unit, status.summary())))

@@ -18,7 +18,7 @@ pub(super) struct RecordChange<'a> {
     /// The previous value; `Null` if the record did not exist or is not JSON.
     pub old: Value,
     pub new: Value,
-    /// Template for this change's events, with only the index, time and user set.
+    /// Event with only the index, time and user set. Every event for this change starts as a copy of it.
     pub blank: TimelineEvent,
     pub hostnames: &'a BTreeMap<String, String>,
 }
@@ -56,7 +56,7 @@ pub(in crate::timeline) fn hostname_or_id(hostnames: &BTreeMap<String, String>, 
 }
 
 /// Returns a JSON string's text; empty for any other value.
-pub(super) fn text_of(value: &Value) -> &str {
+pub(super) fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
@@ -85,7 +85,7 @@ impl TimelineEvent {
         Self { severity: Severity::Error, ..self }
     }
 
-    /// Sets the reason and appends it to the text, unless it is empty.
+    /// Sets the event's reason and appends it to the event's text. Does nothing if `reason` is empty.
     pub(super) fn with_reason(self, reason: &str) -> Self {
         let words: Vec<&str> = reason.split_whitespace().collect();
         let reason: String = words.join(" ").chars().take(MAX_REASON_CHARS).collect();

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::change::{RecordChange, text_of};
+use super::change::{RecordChange, str_or_empty};
 use crate::model::journal::ClusterKey;
 use crate::timeline::event::{EventKind, State, TimelineEvent};
 
@@ -25,7 +25,7 @@ pub(super) fn presence_events(change: &RecordChange, id: &str) -> Vec<TimelineEv
     std::iter::once(lost.with_machine(id).with_state(State::Unreachable)).chain(units).collect()
 }
 
-pub(super) fn info_event(change: &RecordChange, id: &str) -> Option<TimelineEvent> {
+pub(super) fn machine_info_event(change: &RecordChange, id: &str) -> Option<TimelineEvent> {
     let event =
         |kind, what: &str| change.event(kind, format!("{} {what}", change.hostname(id))).with_machine(id);
     let up = |what| Some(event(EventKind::MachineUp, what).with_state(State::Up));
@@ -86,7 +86,7 @@ pub(super) fn reboot_request_event(
             change.event(EventKind::RebootCancelled, format!("the reboot request of {host} was withdrawn"));
         return (is_unanswered || change.blank.user.is_some()).then(|| cancelled.with_machine(id));
     };
-    let reason = if change.new.is_object() { text_of(&change.new["reason"]) } else { value };
+    let reason = if change.new.is_object() { str_or_empty(&change.new["reason"]) } else { value };
     Some(
         change
             .event(EventKind::RebootRequested, format!("{host} was told to reboot"))
@@ -99,11 +99,11 @@ pub(super) fn reboot_phase_event(change: &RecordChange, id: &str) -> Option<Time
     let RecordChange { old, new, .. } = change;
     let event =
         |kind, what: &str| change.event(kind, format!("{} {what}", change.hostname(id))).with_machine(id);
-    let reason = text_of(&new["reason"]);
+    let reason = str_or_empty(&new["reason"]);
     // Both a completed and a cancelled reboot end in the phase `releasing`; the previous phase tells them apart.
     if change.raw.is_removal() || new["phase"] == "releasing" {
         let cancelled = event(EventKind::RebootCancelled, "called off its reboot");
-        return match text_of(&old["phase"]) {
+        return match str_or_empty(&old["phase"]) {
             "releasing" | "" => None,
             "back" | "checking" => {
                 Some(event(EventKind::RebootDone, "completed its reboot").with_state(State::Up))
@@ -114,13 +114,13 @@ pub(super) fn reboot_phase_event(change: &RecordChange, id: &str) -> Option<Time
     }
     if change.changes_field("stuck") && !matches!(new["stuck"], Value::Null | Value::Bool(false)) {
         let stuck = event(EventKind::RebootStuck, "did not become healthy after its reboot");
-        return Some(stuck.with_reason(text_of(&new["waits_for"])).into_error());
+        return Some(stuck.with_reason(str_or_empty(&new["waits_for"])).into_error());
     }
     if !change.changes_field("phase") {
         return None;
     }
     let progress = |what| event(EventKind::RebootProgress, what);
-    Some(match text_of(&new["phase"]) {
+    Some(match str_or_empty(&new["phase"]) {
         "waiting-for-window" => progress("began to wait for its reboot window").with_reason(reason),
         "waiting-for-lock" => progress("began to wait for the reboot lock").with_reason(reason),
         "draining" => progress("began to move its units away for a reboot")
@@ -136,7 +136,7 @@ pub(super) fn reboot_phase_event(change: &RecordChange, id: &str) -> Option<Time
 
 pub(super) fn reboot_lock_events(change: &RecordChange) -> Vec<TimelineEvent> {
     let [old, new] = [&change.old, &change.new].map(|semaphore| {
-        semaphore["holders"].as_array().into_iter().flatten().map(text_of).collect::<Vec<_>>()
+        semaphore["holders"].as_array().into_iter().flatten().map(str_or_empty).collect::<Vec<_>>()
     });
     let names: Vec<String> = new.iter().map(|id| change.hostname(id)).collect();
     let holders = if names.is_empty() { "none".into() } else { names.join(", ") };
@@ -158,7 +158,7 @@ pub(super) fn reboot_pause_event(change: &RecordChange, group: &str, machine: Op
         true => change.event(EventKind::RebootsResumed, format!("reboots of {scope} were resumed")),
         false => change.event(EventKind::RebootsPaused, format!("reboots of {scope} were paused")),
     };
-    TimelineEvent { machine: machine.map(String::from), ..event.with_reason(text_of(&change.new["reason"])) }
+    TimelineEvent { machine: machine.map(String::from), ..event.with_reason(str_or_empty(&change.new["reason"])) }
 }
 
 pub(super) fn scheduler_lease_event(change: &RecordChange) -> Option<TimelineEvent> {

@@ -13,21 +13,21 @@ use super::event::{EventKind, Severity, State, TimelineEvent};
 use crate::model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
 use crate::model::journal::{ClusterKey, JournalChange, JournalEntry, JournalKeyChange};
 pub(super) use change::hostname_or_id;
-use change::{RecordChange, text_of};
+use change::{RecordChange, str_or_empty};
 
 #[derive(Debug, Default)]
-pub(super) struct Interpreter {
+pub(super) struct JournalInterpreter {
     /// Host names by machine id.
     pub hostnames: BTreeMap<String, String>,
     /// Machines that are shutting down for a reboot. Their absence is not reported as a failure.
     rebooting: BTreeSet<String>,
     /// Machines with a reboot request for which rebootd has reported nothing yet.
     unanswered: BTreeSet<String>,
-    /// Cordoned or drained machines, with the state to show again after a reboot.
+    /// State of each cordoned or drained machine. It is shown instead of `Up` when the machine comes back online.
     restricted: BTreeMap<String, State>,
 }
 
-impl Interpreter {
+impl JournalInterpreter {
     /// Returns the events of one journal entry. Entries must be passed in journal order.
     pub fn events_of(&mut self, entry: &JournalEntry) -> Vec<TimelineEvent> {
         let is_person =
@@ -47,7 +47,7 @@ impl Interpreter {
             text: String::new(),
         };
         let mut events = match &entry.change {
-            JournalChange::Key(change) => self.key_events(change, blank),
+            JournalChange::Key(change) => self.events_of_key_change(change, blank),
             JournalChange::Leader { member, term } => {
                 let text = format!("{member} became the store's leader (term {term})");
                 vec![blank.with_kind(EventKind::LeaderElected, text)]
@@ -66,16 +66,16 @@ impl Interpreter {
         events
     }
 
-    fn key_events(&mut self, raw: &JournalKeyChange, blank: TimelineEvent) -> Vec<TimelineEvent> {
+    fn events_of_key_change(&mut self, raw: &JournalKeyChange, blank: TimelineEvent) -> Vec<TimelineEvent> {
         let Some(key) = ClusterKey::parse(&raw.key) else { return Vec::new() };
         if raw.dir != matches!(key, ClusterKey::Presence(_)) {
             return Vec::new();
         }
         let (old, new) = RecordChange::parse_values(raw);
         if let ClusterKey::MachineInfo(id) = key
-            && !text_of(&new["hostname"]).is_empty()
+            && !str_or_empty(&new["hostname"]).is_empty()
         {
-            self.hostnames.insert(id.into(), text_of(&new["hostname"]).into());
+            self.hostnames.insert(id.into(), str_or_empty(&new["hostname"]).into());
         }
         let change = RecordChange { raw, old, new, blank, hostnames: &self.hostnames };
         let event = match key {
@@ -86,7 +86,7 @@ impl Interpreter {
             ClusterKey::Update(unit) => units::update_event(&change, unit),
             ClusterKey::UnitState { machine, unit } => units::unit_state_event(&change, machine, unit),
             ClusterKey::Heartbeat { machine, name } => units::heartbeat_event(&change, machine, name),
-            ClusterKey::MachineInfo(id) => machines::info_event(&change, id),
+            ClusterKey::MachineInfo(id) => machines::machine_info_event(&change, id),
             ClusterKey::MachineSettings(id) => machines::settings_event(&change, id),
             ClusterKey::RebootRequest(id) => {
                 machines::reboot_request_event(&change, id, self.unanswered.contains(id))
@@ -101,7 +101,8 @@ impl Interpreter {
         event.into_iter().collect()
     }
 
-    /// Adjusts the severity and state of `event` using what earlier events showed about its machine.
+    /// Corrects `event` using earlier events of the same machine. For example, a machine that goes offline during a
+    /// reboot is reported as rebooting, not as lost.
     fn apply_machine_context(&mut self, event: &mut TimelineEvent) {
         let Some(id) = &event.machine else { return };
         match event.kind {
@@ -137,7 +138,8 @@ impl Interpreter {
     }
 }
 
-/// Returns an event if the record was created, deleted, or edited by a user. Ignores expiry and updates by services.
+/// Returns the event for a record that has no event kind of its own, such as a budget. Ignores the record's expiry, and
+/// modifications that no user made.
 fn other_record_event(change: &RecordChange, noun: &str, name: &str) -> Option<TimelineEvent> {
     let verb = match (change.is_new(), change.raw.is_removal()) {
         (true, _) => "created",

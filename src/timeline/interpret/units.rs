@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::change::{RecordChange, text_of};
+use super::change::{RecordChange, str_or_empty};
 use crate::ids::UnitName;
 use crate::model::unit::describe_exit;
 use crate::timeline::event::{EventKind, State, TimelineEvent};
@@ -36,7 +36,7 @@ pub(super) fn unit_record_events(change: &RecordChange, unit: &str) -> Vec<Timel
     }
     let update_flag = |record: &Value, name: &str| record["update"][name] == true;
     let toggled = |name: &str| update_flag(old, name) != update_flag(new, name);
-    let other_request = match text_of(&new["verb"]) {
+    let other_request = match str_or_empty(&new["verb"]) {
         _ if !events.is_empty() => None,
         _ if toggled("paused") && update_flag(new, "paused") => {
             Some((EventKind::UpdateProgress, "had its update paused"))
@@ -64,7 +64,7 @@ pub(super) fn placement_event(change: &RecordChange, unit: &str) -> Option<Timel
         return None;
     }
     let (from, to) = (old["machine"].as_str(), new["machine"].as_str());
-    let mut reason = text_of(&new["reason"]).to_string();
+    let mut reason = str_or_empty(&new["reason"]).to_string();
     if let Some(id) = from {
         reason = reason.replace(
             &format!("machine {} ", id.get(..8).unwrap_or(id)),
@@ -78,7 +78,7 @@ pub(super) fn placement_event(change: &RecordChange, unit: &str) -> Option<Timel
     if let Some(machine) = new["preempted"]["machine"].as_str().filter(|_| change.changes_field("preempted"))
     {
         let what =
-            format!("was preempted on {} by {}", change.hostname(machine), text_of(&new["preempted"]["by"]));
+            format!("was preempted on {} by {}", change.hostname(machine), str_or_empty(&new["preempted"]["by"]));
         return Some(event(EventKind::UnitPreempted, what).into_warning().with_state(State::Pending));
     }
     let placed = match (from, to) {
@@ -104,31 +104,31 @@ pub(super) fn placement_event(change: &RecordChange, unit: &str) -> Option<Timel
 
 /// Returns the state that a machine reports for a unit; `None` if the unit is stopping or its state is unknown.
 fn reported_state(report: &Value) -> Option<State> {
-    let has_failed = !matches!(text_of(&report["result"]), "" | "success");
-    match text_of(&report["active"]) {
+    let has_failed = !matches!(str_or_empty(&report["result"]), "" | "success");
+    match str_or_empty(&report["active"]) {
         _ if report["refused"] == true => Some(State::Failed),
         _ if report["finished"] == true => Some(State::Finished),
         "active" | "reloading" => Some(State::Running),
         "failed" => Some(State::Failed),
-        "activating" if has_failed && text_of(&report["sub"]).starts_with("auto-restart") => {
+        "activating" if has_failed && str_or_empty(&report["sub"]).starts_with("auto-restart") => {
             Some(State::Failed)
         }
         "activating" => Some(State::Starting),
-        _ if !text_of(&report["problem"]).is_empty() => Some(State::Failed),
+        _ if !str_or_empty(&report["problem"]).is_empty() => Some(State::Failed),
         "inactive" => Some(State::Stopped),
         _ => None,
     }
 }
 
 fn failure_reason(report: &Value) -> String {
-    let (result, status) = (text_of(&report["result"]), report["exit"].as_i64());
+    let (result, status) = (str_or_empty(&report["result"]), report["exit"].as_i64());
     if let Some(exit) = status.and_then(|status| describe_exit(result, status)) {
         return exit;
     }
     match (result, status) {
         ("oom-kill", _) => "out of memory".into(),
         ("watchdog", _) => "watchdog timeout".into(),
-        ("" | "success", _) => text_of(&report["problem"]).into(),
+        ("" | "success", _) => str_or_empty(&report["problem"]).into(),
         (result, Some(status)) if status != 0 => format!("{result}, last exit status {status}"),
         (result, _) => result.into(),
     }
@@ -172,8 +172,8 @@ pub(super) fn update_event(change: &RecordChange, unit: &str) -> Option<Timeline
         return None;
     }
     let event = |kind, what: &str| change.event(kind, format!("the update of {unit} {what}")).with_unit(unit);
-    let failure = text_of(&new["failure"]);
-    Some(match text_of(&new["phase"]) {
+    let failure = str_or_empty(&new["failure"]);
+    Some(match str_or_empty(&new["phase"]) {
         "running" if old["phase"] == "canary" && !change.changes_field("target") => {
             event(EventKind::UpdateProgress, "continued after its canaries")
         }

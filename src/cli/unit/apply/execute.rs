@@ -24,7 +24,7 @@ use crate::schedule::budget::{BudgetError, budget_members};
 const BUDGET_RETRY_DELAY: Duration = Duration::from_millis(500);
 const BUDGET_RESERVATION_REASON: &str = "muster apply";
 
-/// Returns the running units that `step` restarts all at once.
+/// Returns the running units that `step` restarts. Returns none for a rolling update, which the scheduler performs.
 fn restarted_units(view: &ClusterView, step: &ApplyStep) -> Vec<UnitName> {
     match step.action {
         ApplyAction::Update if !step.has_update_policy => running_replicas_or_self(view, &step.unit),
@@ -32,7 +32,7 @@ fn restarted_units(view: &ClusterView, step: &ApplyStep) -> Vec<UnitName> {
     }
 }
 
-/// Fails if the plan stops more units at once than a disruption budget can ever allow, so that waiting would not help.
+/// Fails if the plan would stop more units at once than a disruption budget allows even with all its slots free.
 pub(super) async fn check_budgets(
     client: &Client,
     plan: &ApplyPlan,
@@ -110,7 +110,8 @@ pub(super) async fn execute(
     combine_failures(failures)
 }
 
-/// Reserves budget slots for as many steps as possible, and returns those steps. Waits until there is at least one.
+/// Returns the `pending` steps that the disruption budgets allow now, and reserves budget slots for them. If the
+/// budgets allow no step, waits until they do.
 async fn reserve_slots_for_next_steps<'a>(
     client: &Client,
     pending: &[&'a ApplyStep],

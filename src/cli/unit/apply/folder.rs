@@ -16,7 +16,7 @@ const MAX_FOLDER_ENTRIES: usize = 10_000;
 const QUADLET_UNIT_TYPES: [&str; 4] = ["container", "pod", "kube", "build"];
 
 /// Common file extensions that resemble a unit type. They are not reported as misspelled unit types.
-const NON_TYPO_EXTENSIONS: [&str; 5] = ["patch", "swp", "conf", "sock", "tar"];
+const KNOWN_NON_UNIT_EXTENSIONS: [&str; 5] = ["patch", "swp", "conf", "sock", "tar"];
 
 pub(super) struct UnitFolder {
     pub files: BTreeMap<UnitName, FolderFile>,
@@ -49,7 +49,7 @@ impl UnitFolder {
         for name in entry_names(directory)? {
             let path = directory.join(&name);
             if let Err(failure) = folder.add_entry(&path, name) {
-                failures.push(with_path(&path, &failure.message));
+                failures.push(failure_with_path(&path, &failure.message));
             }
         }
         combine_failures(failures)?;
@@ -68,7 +68,7 @@ impl UnitFolder {
 
     fn add_entry(&mut self, path: &Path, name: String) -> Result<(), Failure> {
         let is_directory = path.is_dir();
-        match classify(&name, is_directory).map_err(Failure::new)? {
+        match classify_entry(&name, is_directory).map_err(Failure::new)? {
             FolderEntryKind::Ignored => {}
             FolderEntryKind::Skipped => self.skipped.push(if is_directory { name + "/" } else { name }),
             FolderEntryKind::Unit => {
@@ -88,7 +88,7 @@ impl UnitFolder {
 }
 
 /// Builds a failure whose message starts with the file's full path instead of only its name.
-fn with_path(path: &Path, message: &str) -> Failure {
+fn failure_with_path(path: &Path, message: &str) -> Failure {
     let (name, path) = (path.file_name().unwrap_or_default().to_string_lossy(), path.display().to_string());
     let rest = message.strip_prefix(&format!("{name}: ")).unwrap_or(message);
     Failure::new(if rest.contains(&path) { rest.into() } else { format!("{path}: {rest}") })
@@ -111,7 +111,7 @@ fn entry_names(directory: &Path) -> Result<Vec<String>, Failure> {
 
 /// Classifies a directory entry as a unit file, skipped or ignored. Fails for entries that the user probably meant to
 /// apply: drop-in directories and misspelled unit types.
-fn classify(name: &str, is_directory: bool) -> Result<FolderEntryKind, String> {
+fn classify_entry(name: &str, is_directory: bool) -> Result<FolderEntryKind, String> {
     let types = || UNIT_SUFFIXES.iter().map(|suffix| &suffix[1..]).chain(QUADLET_UNIT_TYPES);
     let is_unit_file =
         |name: &str| name.rsplit_once('.').is_some_and(|(_, it)| types().any(|kind| kind == it));
@@ -129,7 +129,7 @@ fn classify(name: &str, is_directory: bool) -> Result<FolderEntryKind, String> {
         return Ok(FolderEntryKind::Unit);
     }
     match most_similar_word(suffix, types()) {
-        Some(meant) if !NON_TYPO_EXTENSIONS.contains(&suffix) && !is_unit_file(stem) => {
+        Some(meant) if !KNOWN_NON_UNIT_EXTENSIONS.contains(&suffix) && !is_unit_file(stem) => {
             Err(format!("unknown unit type; rename the file to {stem}.{meant}, or move it to a subfolder"))
         }
         _ => Ok(FolderEntryKind::Skipped),
@@ -143,20 +143,20 @@ mod tests {
     #[test]
     fn entries_are_classified_by_name() {
         for name in ["web.service", "web@.service", "a.b.timer", "web.container"] {
-            assert_eq!(classify(name, false), Ok(FolderEntryKind::Unit), "{name}");
+            assert_eq!(classify_entry(name, false), Ok(FolderEntryKind::Unit), "{name}");
         }
         for name in [".git", ".web.service.swp", "._web.service", "#web.service#", "web.service~"] {
-            assert_eq!(classify(name, false), Ok(FolderEntryKind::Ignored), "{name}");
+            assert_eq!(classify_entry(name, false), Ok(FolderEntryKind::Ignored), "{name}");
         }
         let others = "README README.md web.service.bak web.service.orig a.patch a.cfg a.conf a.sh a.yml a.toml a.env \
                       a.json a.txt a.tmpl a.sql a.pem a.py a.png a.html a.service.save a.volume a.network a.image";
         for name in others.split_whitespace() {
-            assert_eq!(classify(name, false), Ok(FolderEntryKind::Skipped), "{name}");
+            assert_eq!(classify_entry(name, false), Ok(FolderEntryKind::Skipped), "{name}");
         }
-        assert_eq!(classify("old.service", true), Ok(FolderEntryKind::Skipped));
-        assert!(classify("web.service.d", true).unwrap_err().contains("drop-ins"));
+        assert_eq!(classify_entry("old.service", true), Ok(FolderEntryKind::Skipped));
+        assert!(classify_entry("web.service.d", true).unwrap_err().contains("drop-ins"));
         for name in ["web.servce", "web.SERVICE"] {
-            assert!(classify(name, false).unwrap_err().contains("web.service"), "{name}");
+            assert!(classify_entry(name, false).unwrap_err().contains("web.service"), "{name}");
         }
     }
 

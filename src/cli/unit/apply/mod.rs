@@ -94,7 +94,7 @@ pub(in crate::cli) fn run(args: &Args, context: &Context) -> Result<(), Failure>
     })
 }
 
-/// Fails if a template's unit file is already stored, but the rolling update of its replicas to that file has failed.
+/// Fails if the plan leaves a template's unit file unchanged and the template's last rolling update has failed.
 fn require_no_failed_update(plan: &ApplyPlan, view: &ClusterView) -> Result<(), Failure> {
     let kept =
         plan.steps.iter().filter(|step| !matches!(step.action, ApplyAction::Update | ApplyAction::Prune));
@@ -124,7 +124,7 @@ async fn build_plan(
     reject_timers_of_scheduled_jobs(folder)?;
     let same_text = units_differing_only_in_line_endings(client, folder, &view).await?;
     let mut plan = ApplyPlan::new(folder, &name, &view, &same_text, args.prune);
-    if let Some((target, trigger)) = plan.pruned_trigger_target(folder) {
+    if let Some((target, trigger)) = plan.find_pruned_unit_with_trigger(folder) {
         return Err(Failure::new(format!(
             "cannot prune {target}, because {trigger} starts it; remove both files or neither"
         )));

@@ -23,7 +23,7 @@ pub(super) enum ApplyAction {
     Update,
     /// Load or start a unit whose file is unchanged.
     Start,
-    /// Restore the replica count from the unit file, which `muster unit scale` has overridden.
+    /// Reset the replica count to the unit file's `Replicas=` value, undoing `muster unit scale`.
     Scale,
     Unchanged,
 }
@@ -45,15 +45,16 @@ impl ApplyAction {
 pub(super) struct ApplyStep {
     pub unit: UnitName,
     pub action: ApplyAction,
-    /// Minimum desired state after the step (inactive < loaded < launched). A unit in a higher state keeps that state.
+    /// The step raises the unit's desired state to at least this value, in the order inactive < loaded < launched.
     pub desired: DesiredUnitState,
     pub file: Option<String>,
     pub stored_hash: Option<String>,
     pub hash: Option<String>,
-    /// Replica count from the unit file. Set only if `muster unit scale` has overridden that count.
+    /// Replica count to restore: the unit file's `Replicas=` value. `None` if the cluster already has that count.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scale_to: Option<u32>,
-    /// Whether the template has `Update=`. If so, the scheduler updates the replicas and reserves their budget slots.
+    /// Whether the unit is a template with `Update=`. The scheduler then restarts the replicas, so `muster apply`
+    /// reserves no disruption budget for them.
     #[serde(skip)]
     pub has_update_policy: bool,
     pub notes: Vec<String>,
@@ -64,11 +65,11 @@ pub(super) struct ApplyPlan {
     /// Name that marks the stored units as belonging to this folder.
     pub folder_name: String,
     pub steps: Vec<ApplyStep>,
-    /// Stored units that were applied from this folder but whose files have been deleted. Empty with `--prune`, which
-    /// adds steps that destroy them instead.
+    /// Units that are still in the store although their files were deleted from this folder. With `--prune`, this list
+    /// is empty and the plan destroys those units.
     pub orphans: Vec<UnitName>,
-    /// Whether none of the folder's units has been applied under `folder_name` before. If so, units stored under that
-    /// name may come from a different folder, and pruning them is risky.
+    /// Whether no unit in this folder has been applied under `folder_name` before. Another folder may then be using the
+    /// same name, and `--prune` would destroy that folder's units.
     pub is_folder_unfamiliar: bool,
 }
 
@@ -120,9 +121,9 @@ impl ApplyPlan {
             .collect()
     }
 
-    /// Finds a unit that would be pruned although a trigger in the folder, such as a timer, still activates it. Returns
-    /// the unit and the trigger.
-    pub fn pruned_trigger_target(&self, folder: &UnitFolder) -> Option<(UnitName, UnitName)> {
+    /// Finds a unit that `--prune` would destroy while a timer or similar unit in the folder still activates it.
+    /// Returns the pruned unit and the activating unit.
+    pub fn find_pruned_unit_with_trigger(&self, folder: &UnitFolder) -> Option<(UnitName, UnitName)> {
         let pruned = self.pruned_units();
         triggers_by_target(folder).into_iter().find(|(target, _)| pruned.contains(target))
     }
@@ -333,7 +334,7 @@ mod tests {
     #[test]
     fn pruning_the_service_of_a_remaining_timer_is_noticed() {
         let files = [("r.timer", "[Timer]\nOnCalendar=daily\n"), ("r.service", SERVICE)];
-        let target = |kept| plan(kept, &applied(&files), "prod").pruned_trigger_target(&folder(kept));
+        let target = |kept| plan(kept, &applied(&files), "prod").find_pruned_unit_with_trigger(&folder(kept));
         assert_eq!(target(&files[..1]).unwrap().0.as_str(), "r.service");
         assert_eq!(target(&files[1..]), None);
     }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::cli::unit::change::replace_unit_file;
-use crate::cli::unit::update_watch::{print_update_status, update_result, watch_update};
+use crate::cli::unit::update_watch::{print_update_status, require_update_not_failed, watch_update};
 use crate::cli::unit::verify::verify_unit_texts;
 use crate::cli::unit::{source, unit_name};
 use crate::cli::{Failure, Format};
@@ -46,8 +46,9 @@ pub(super) async fn update(
     show_latest_update(client, &template, watch, format).await
 }
 
-/// Returns the template's local file if it differs from the stored one. Skips a file that matches an earlier revision,
-/// unless `argument` is its exact path. This prevents an accidental rollback from an outdated working directory.
+/// Returns the template's local unit file if it differs from the stored one. A local file that equals an earlier
+/// revision is probably outdated, and submitting it would roll the template back. Such a file is ignored unless
+/// `argument` is its exact path.
 fn changed_local_file(
     argument: &str,
     template: &UnitName,
@@ -133,7 +134,7 @@ async fn show_latest_update(
 ) -> Result<(), Failure> {
     match read_status(client, template).await? {
         Some(status) if watch => watch_update(client, template, status.id, None, format).await,
-        Some(status) => print_update_status(&status, format).and_then(|()| update_result(&status)),
+        Some(status) => print_update_status(&status, format).and_then(|()| require_update_not_failed(&status)),
         None if format == Format::Json => {
             jsonln!(serde_json::json!({"unit": template, "state": "none"}).to_string());
             Ok(())

@@ -11,7 +11,7 @@ use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::UnitName;
 
-/// Exit status if the files differ, as for a dry run that finds changes.
+/// Exit status of `muster unit diff` if the files differ.
 const DIFFERENT_EXIT_STATUS: u8 = 2;
 
 /// One of the two unit files that `muster unit diff` compares, with its label.
@@ -37,10 +37,10 @@ pub(super) async fn print_diff(
     let (old, new) = match local {
         Some(local) => {
             let new = LabeledText { label: format!("{unit} (local file)"), text: local.text };
-            (revision(from.unwrap_or(history.current())).await?, new)
+            (revision(from.unwrap_or(history.current_revision())).await?, new)
         }
         None => {
-            let to = to.unwrap_or(history.current());
+            let to = to.unwrap_or(history.current_revision());
             let new = revision(to).await?;
             (revision(from.unwrap_or(to - 1)).await?, new)
         }

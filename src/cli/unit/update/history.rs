@@ -29,7 +29,7 @@ impl UnitHistory {
         Ok(Self { unit, revisions: registry::revisions(&record), record })
     }
 
-    pub fn current(&self) -> u64 {
+    pub fn current_revision(&self) -> u64 {
         self.revisions.last().map_or(1, |current| current.revision)
     }
 
@@ -55,8 +55,8 @@ struct HistoryRow {
     #[serde(flatten)]
     revision: UnitRevision,
     current: bool,
-    /// Number of active units that run this revision's file. If several revisions have the same file, all but the
-    /// latest show 0.
+    /// Number of active units that run this revision's unit file. If several revisions have identical files, the units
+    /// are counted only for the latest of those revisions.
     active: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     update: Option<UpdateState>,
@@ -80,7 +80,7 @@ pub(super) async fn print_history(
         let UnitRevision { revision: number, hash, .. } = revision;
         let is_latest = !history.revisions.iter().any(|it| it.hash == *hash && it.revision > *number);
         let active = states().filter(|state| is_latest && state.active == "active" && state.hash == *hash);
-        let current = *number == history.current();
+        let current = *number == history.current_revision();
         let update = UpdateStatus::of(&view, &history.unit).filter(|_| current).map(|status| status.state);
         HistoryRow { revision: revision.clone(), current, active: active.count(), update }
     };
@@ -121,7 +121,7 @@ pub(super) async fn roll_back(
     let history = UnitHistory::load(client, argument).await?;
     let UnitHistory { unit, record, .. } = &history;
     let view = ClusterView::load(client).await?;
-    let number = to.unwrap_or_else(|| rollback_revision(&view, unit, history.current()));
+    let number = to.unwrap_or_else(|| rollback_revision(&view, unit, history.current_revision()));
     let text = registry::parse_unit_for_rollback(unit, record, history.read_text(client, number).await?)?;
     if text.record.hash == record.hash {
         outln!("{unit}: the current unit file is already that of revision {number}");
