@@ -28,13 +28,14 @@ const MAX_BATCH_COMMANDS: usize = 512;
 const TARGET_BATCH_BYTES: usize = 1 << 20;
 
 /// Maximum number of write batches in flight on a low-latency network.
-const MAX_IN_FLIGHT_BATCHES: usize = 4;
+const MAX_IN_FLIGHT_BATCHES_LOW_LATENCY: usize = 4;
 
 /// Maximum number of write batches in flight on a high-latency network. The limit is large enough to keep sending
 /// batches even if each reply takes a second.
-const MAX_PIPELINED_BATCHES: usize = 256;
+const MAX_IN_FLIGHT_BATCHES_HIGH_LATENCY: usize = 256;
 
-/// A batch is sent at once if it has at least this many commands for each batch that is already in flight.
+/// Threshold for sending a write batch early: with N batches in flight, the next batch is sent at once if it has N
+/// times this many commands.
 const MIN_COMMANDS_PER_IN_FLIGHT_BATCH: usize = 24;
 
 /// Maximum time that a small batch waits for more commands while earlier batches are in flight. After this time the
@@ -44,7 +45,7 @@ const MAX_BATCH_DELAY: Duration = Duration::from_millis(5);
 /// Maximum number of times the batcher yields before closing a batch, so that ready senders can join it.
 const MAX_YIELDS_PER_BATCH: usize = 8;
 
-/// etcd's request timeout: 5 s plus two election timeouts.
+/// Time after which a write fails with a timeout. Equals etcd's request timeout: 5 s plus two election timeouts.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Extra time that a write request waits after [`WRITE_TIMEOUT`] has passed. If the Raft proposal ends right at its
@@ -57,8 +58,8 @@ struct QueuedCommand {
     command: Command,
     author: Option<String>,
     waiter: WriteWaiter,
-    /// Set by the batcher when it takes the command, or by the request when it times out. Only the first to set the
-    /// flag proceeds, so a cancelled command is never proposed.
+    /// Decides the race between proposing and cancelling this command. The batcher sets the flag to propose the
+    /// command, and a request that times out sets it to cancel. Only the side that sets the flag first goes ahead.
     is_proposed_or_cancelled: Arc<AtomicBool>,
     deadline: Instant,
     /// Time until which the command may wait for others to join its batch.
@@ -81,7 +82,7 @@ impl CommandQueue {
             node: node.clone(),
             pending,
             queue,
-            in_flight_permits: Arc::new(Semaphore::new(MAX_PIPELINED_BATCHES)),
+            in_flight_permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_BATCHES_HIGH_LATENCY)),
             batch_finished: Arc::default(),
             last_batch_number: 0,
             refresh_rate_limiter: TtlRefreshRateLimiter::new(Instant::now()),
@@ -155,7 +156,7 @@ impl CommandBatch {
         self.commands.len() >= MAX_BATCH_COMMANDS || self.bytes >= TARGET_BATCH_BYTES
     }
 
-    /// Whether the batch is large enough to send while `in_flight` batches are in flight.
+    /// Returns whether this batch is large enough to send now. `in_flight` is the number of unfinished earlier batches.
     fn should_send(&self, in_flight: usize) -> bool {
         self.is_full() || self.commands.len() >= in_flight * MIN_COMMANDS_PER_IN_FLIGHT_BATCH
     }
@@ -208,7 +209,7 @@ impl Batcher {
     }
 
     fn in_flight(&self) -> usize {
-        MAX_PIPELINED_BATCHES - self.in_flight_permits.available_permits()
+        MAX_IN_FLIGHT_BATCHES_HIGH_LATENCY - self.in_flight_permits.available_permits()
     }
 
     /// Waits for a command and starts a new batch with it.
@@ -237,7 +238,7 @@ impl Batcher {
     async fn next_batch(&mut self) -> Option<CommandBatch> {
         let mut batch = self.start_batch().await?;
         let max_in_flight =
-            if self.node.should_pipeline() { MAX_PIPELINED_BATCHES } else { MAX_IN_FLIGHT_BATCHES };
+            if self.node.should_pipeline() { MAX_IN_FLIGHT_BATCHES_HIGH_LATENCY } else { MAX_IN_FLIGHT_BATCHES_LOW_LATENCY };
         let mut delay = std::pin::pin!(tokio::time::sleep(MAX_BATCH_DELAY));
         loop {
             batch.fill_from(&mut self.queue);

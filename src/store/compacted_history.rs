@@ -7,7 +7,8 @@ use std::sync::Mutex;
 use crate::keyspace::v3::V3View;
 use crate::raft::drop_in_background;
 
-/// Maximum number of pre-compaction views to keep. If watch delivery lags by more compactions, watches are cancelled.
+/// Maximum number of keyspace views that are kept for watches, one from before each compaction. A watch that lags by
+/// more compactions than this is cancelled.
 const MAX_PRE_COMPACTION_VIEWS: usize = 16;
 
 #[derive(Debug, Default)]
@@ -22,8 +23,8 @@ struct CompactedHistoryState {
 }
 
 impl CompactedHistory {
-    /// Stores the new compact revision and the views of the v3 keyspace from before each compaction. Returns whether
-    /// the compact revision has changed.
+    /// Stores the latest compact revision. Also stores `before_compactions`, which holds one view of the v3 keyspace
+    /// from just before each new compaction. Returns whether the compact revision has changed.
     pub fn record(&self, compact_revision: i64, before_compactions: Vec<V3View>) -> bool {
         let mut state = self.0.lock().expect("compacted history lock poisoned");
         state.views.extend(before_compactions);

@@ -20,8 +20,8 @@ struct ListingSnapshot {
     listing: ListingRenderer,
     index: u64,
     raft_index: u64,
-    /// Total bytes overwritten in the keyspace when this snapshot was taken. Later growth of that total estimates how
-    /// much old data the snapshot keeps in memory.
+    /// Value of the keyspace's counter of overwritten bytes when this snapshot was taken. The counter's growth since
+    /// then estimates how much old data the snapshot keeps in memory.
     overwritten_bytes_at_start: u64,
 }
 

@@ -3,7 +3,7 @@
 use std::mem;
 
 use super::Store;
-use super::limits::{MAX_RETAINED_BYTES, RESPONSE_CHUNK_BYTES, ResourcePermit, SMALL_RESPONSE_BYTES};
+use super::limits::{MAX_RETAINED_OLD_VALUE_BYTES, RESPONSE_CHUNK_BYTES, ResourcePermit, SMALL_RESPONSE_BYTES};
 use crate::keyspace::{Key, LazyJson, ListingRenderer};
 use crate::raft::drop_in_background;
 
@@ -24,8 +24,8 @@ pub struct LargeResponse {
     key: Key,
     first_chunk: Vec<u8>,
     unsent_content: Option<UnsentContent>,
-    /// Total bytes overwritten in the keyspace when this response was created. Later growth of that total estimates how
-    /// much old data the response keeps in memory.
+    /// Value of the keyspace's counter of overwritten bytes when this response was created. The counter's growth since
+    /// then estimates how much old data the response keeps in memory.
     overwritten_bytes_at_start: u64,
     _permit: ResourcePermit,
 }
@@ -120,11 +120,11 @@ impl Store {
 /// Returns whether a response keeps too much old data in memory. The arguments are the keyspace's count of overwritten
 /// bytes, now and at the start of the response. The result is `true` in two cases:
 ///
-/// - The count has grown by more than [`MAX_RETAINED_BYTES`].
+/// - The count has grown by more than [`MAX_RETAINED_OLD_VALUE_BYTES`].
 /// - The count has decreased. This means that a Raft snapshot has replaced the keyspace, and the response still holds
 ///   the entire old keyspace.
 fn exceeds_retained_memory_limit(overwritten: u64, overwritten_at_start: u64) -> bool {
-    overwritten.checked_sub(overwritten_at_start).is_none_or(|retained| retained > MAX_RETAINED_BYTES)
+    overwritten.checked_sub(overwritten_at_start).is_none_or(|retained| retained > MAX_RETAINED_OLD_VALUE_BYTES)
 }
 
 #[cfg(test)]
@@ -134,8 +134,8 @@ mod tests {
     #[test]
     fn retained_bytes_are_limited() {
         assert!(!exceeds_retained_memory_limit(10, 10));
-        assert!(!exceeds_retained_memory_limit(MAX_RETAINED_BYTES, 0));
-        assert!(exceeds_retained_memory_limit(MAX_RETAINED_BYTES + 1, 0));
+        assert!(!exceeds_retained_memory_limit(MAX_RETAINED_OLD_VALUE_BYTES, 0));
+        assert!(exceeds_retained_memory_limit(MAX_RETAINED_OLD_VALUE_BYTES + 1, 0));
         assert!(exceeds_retained_memory_limit(9, 10), "all was replaced");
     }
 }

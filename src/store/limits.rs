@@ -31,9 +31,9 @@ pub const RESPONSE_CHUNK_BYTES: usize = 64 << 10;
 /// chunk can exceed its target size, especially after JSON escaping.
 const RESERVED_BYTES_PER_LARGE_RESPONSE: u32 = 192 << 10;
 
-/// Maximum number of bytes that may be overwritten in the keyspace while a large response is being sent. The response
-/// reads the keyspace as it was at the start, which keeps the old values in memory. Past this limit, it is aborted.
-pub const MAX_RETAINED_BYTES: u64 = 512 << 20;
+/// A large response is aborted once more than this many bytes have been overwritten in the keyspace since it began. The
+/// limit bounds memory use, because the response reads from a snapshot that keeps the old values alive.
+pub const MAX_RETAINED_OLD_VALUE_BYTES: u64 = 512 << 20;
 
 /// Memory budget for the chunks of all large responses in flight.
 const RESPONSE_BUDGET_BYTES: usize = 96 << 20;
@@ -41,8 +41,8 @@ const RESPONSE_BUDGET_BYTES: usize = 96 << 20;
 /// Maximum number of excess connections that are kept open at a time to send them a "too many connections" response.
 const MAX_CONNECTIONS_BEING_REFUSED: usize = 128;
 
-/// Clients without a certificate may hold at most the connection limit divided by this value. Applies only if the
-/// cluster has its own CA.
+/// Divisor of the connection limit that gives the limit for clients without a certificate: 2 allows them half of all
+/// connections. Applies only if the cluster has its own CA.
 const TOTAL_TO_ANONYMOUS_CONNECTION_RATIO: usize = 2;
 
 /// Time that a large request or response waits for memory.
@@ -67,7 +67,7 @@ pub struct ClientLimits {
     refusal_permits: Arc<Semaphore>,
 }
 
-/// Decides whether a new connection is served or refused.
+/// Permit for a new client connection. The variant says whether the connection is served or refused.
 #[derive(Debug)]
 pub enum ClientConnectionPermit {
     /// The connection is served.

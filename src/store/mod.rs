@@ -100,7 +100,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Number of network round-trip times by which [`CATCH_UP_TIMEOUT`] is extended. They allow a starting node to connect
 /// to its peers, elect a leader and commit an entry on a slow network.
-const CATCH_UP_ROUND_TRIPS: u32 = 12;
+const CATCH_UP_TIMEOUT_EXTRA_ROUND_TRIPS: u32 = 12;
 
 /// Entry point for reads, writes and watches on one node.
 pub struct Store {
@@ -329,8 +329,8 @@ impl Store {
         }
     }
 
-    /// Waits until this node has reapplied its Raft log after startup. That requires a leader, and there may be none.
-    /// The wait therefore ends a few seconds after startup at the latest.
+    /// Waits until this node has reapplied its Raft log after startup. Gives up a few seconds after startup, because
+    /// reapplying needs a leader and the cluster may have none.
     async fn wait_for_startup_catch_up(&self) {
         if self.is_published() {
             return;
@@ -339,7 +339,7 @@ impl Store {
             let notified = self.published_notify.notified();
             // Recompute the timeout in each iteration, because the round-trip time is not measured until shortly after
             // startup.
-            let limit = CATCH_UP_TIMEOUT + self.node.timeouts().round_trip * CATCH_UP_ROUND_TRIPS;
+            let limit = CATCH_UP_TIMEOUT + self.node.timeouts().round_trip * CATCH_UP_TIMEOUT_EXTRA_ROUND_TRIPS;
             let remaining = limit.saturating_sub(self.started_at.1.elapsed());
             // On timeout serve the local state; without a quorum nothing newer is available.
             if self.is_published()
@@ -358,7 +358,7 @@ impl Store {
     pub fn watch(&self, request: WatchRequest) -> Result<Subscription, StoreError> {
         self.pending.metrics.watch_requests.inc();
         let (state, hub) = (self.node.state(), &self.pending.hub);
-        hub.subscribe(request, || state.read(), history_and_index).map_err(|error| self.watch_error(error))
+        hub.subscribe(request, || state.read(), history_and_index).map_err(|error| self.subscribe_error_to_store_error(error))
     }
 
     /// Queues the next events from the event history for a watch that has fallen behind. Fails if the history no longer
@@ -368,7 +368,7 @@ impl Store {
         hub.advance(subscription, || state.read(), history_and_index)
     }
 
-    fn watch_error(&self, error: watch::hub::SubscribeError) -> StoreError {
+    fn subscribe_error_to_store_error(&self, error: watch::hub::SubscribeError) -> StoreError {
         match error {
             watch::hub::SubscribeError::Cleared(refusal) => StoreError::Refused(refusal),
             watch::hub::SubscribeError::Full(count) => {
@@ -378,8 +378,8 @@ impl Store {
         }
     }
 
-    /// Returns a receiver for this node's current users and roles. A permission change appears in the receiver before
-    /// any later key change is delivered to watchers.
+    /// Returns a receiver for this node's current users and roles. The receiver sees a permission change before
+    /// watchers see any key change that follows it.
     pub fn auth(&self) -> watched::Receiver<Arc<AuthState>> {
         self.pending.auth.subscribe()
     }

@@ -51,7 +51,8 @@ pub struct PendingBatches {
     /// Publishes this node's current users and roles. A permission change is published before any later key change is
     /// delivered to watchers.
     pub auth: watch::Sender<Arc<AuthState>>,
-    /// Publishes the v3 users and roles. A permission change is published before any later v3 revision.
+    /// Publishes the v3 users and roles. It is updated before `v3_revision`, so that a permission change is seen before
+    /// the writes that follow it.
     pub v3_auth: watch::Sender<Arc<V3AuthState>>,
     /// Publishes the current v3 revision. A compaction also wakes the receivers, although the revision is unchanged.
     pub v3_revision: watch::Sender<i64>,

@@ -13,9 +13,9 @@ pub const MAX_QUEUED_READS: usize = 65_536;
 /// next batch start while the previous batch waits for the quorum.
 const MAX_CONCURRENT_READ_BATCHES: usize = 2;
 
-/// Maximum time that a batch of reads waits for earlier batches on a high-latency network. It then sends its Raft
-/// ReadIndex request even if [`MAX_CONCURRENT_READ_BATCHES`] are in flight. [`READ_TIMEOUT`] bounds how many such
-/// requests can accumulate.
+/// Maximum time that a batch of reads waits for earlier batches on a high-latency network. After this time, the batch
+/// sends its Raft ReadIndex request even if [`MAX_CONCURRENT_READ_BATCHES`] are in flight. The extra requests cannot
+/// pile up without bound, because each ends after [`READ_TIMEOUT`].
 const MAX_READ_BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// Maximum number of times that the read batcher yields to other tasks before it closes a batch. Yielding lets more
@@ -63,7 +63,7 @@ pub async fn run(node: Arc<RaftNode>, mut queue: mpsc::Receiver<ReadWaiter>) {
                         let _ = waiter.send(());
                     }
                 }
-                Err(error) => tracing::debug!(%error, reads = waiters.len(), "linearizable reads failed"),
+                Err(error) => tracing::debug!(%error, reads = waiters.len(), "ReadIndex failed; the waiting reads fail"),
             }
         });
     }

@@ -173,12 +173,12 @@ async fn drain_clients(
 ) {
     if is_clean && node.is_leader() && node.members().len() > 1 {
         let handed = node.hand_over_leadership(node.timeouts().add_latency(LEADER_TRANSFER_TIMEOUT)).await;
-        tracing::info!(transferred = handed, "attempted leadership transfer before shutdown");
+        tracing::info!(transferred = handed, "tried to transfer leadership before shutdown");
     }
     client_stop.cancel();
     connections.close();
     if tokio::time::timeout(DRAIN_TIMEOUT, connections.wait()).await.is_err() {
-        tracing::warn!(connections = connections.len(), "client connections still open at shutdown");
+        tracing::warn!(connections = connections.len(), "client connections did not finish in time; shutting down anyway");
     }
 }
 
@@ -187,7 +187,7 @@ async fn stop_peer_listeners(stop: &CancellationToken, tasks: &TaskTracker) {
     stop.cancel();
     tasks.close();
     if tokio::time::timeout(DRAIN_TIMEOUT, tasks.wait()).await.is_err() {
-        tracing::warn!(connections = tasks.len(), "peer connections still open at shutdown");
+        tracing::warn!(connections = tasks.len(), "peer connections did not close in time; shutting down anyway");
     }
 }
 

@@ -56,7 +56,7 @@ pub enum StoreNodeError {
     /// The member has lost its data directory, or uses a different directory than the cluster has recorded for it.
     #[error("{0}")]
     DataLost(RaftBootstrapError),
-    /// The node failed to bootstrap or enter the cluster.
+    /// The node failed to bootstrap or join the cluster.
     #[error("{0}")]
     Enter(RaftBootstrapError),
     /// The other members rejected this member permanently.

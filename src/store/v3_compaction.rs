@@ -20,7 +20,7 @@ const REVISION_MODE_COMPACTION_INTERVAL: Duration = Duration::from_mins(5);
 const MAX_PERIODIC_COMPACTION_INTERVAL: Duration = Duration::from_hours(1);
 
 /// Number of times that the current revision is sampled between two periodic compactions.
-const SAMPLES_PER_INTERVAL: u32 = 10;
+const REVISION_SAMPLES_PER_COMPACTION: u32 = 10;
 
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -40,7 +40,7 @@ impl CompactionSchedule {
     fn sample_interval(&self) -> Duration {
         match self.mode {
             AutoCompaction::Periodic(period) => {
-                (period.min(MAX_PERIODIC_COMPACTION_INTERVAL) / SAMPLES_PER_INTERVAL).max(MIN_SAMPLE_INTERVAL)
+                (period.min(MAX_PERIODIC_COMPACTION_INTERVAL) / REVISION_SAMPLES_PER_COMPACTION).max(MIN_SAMPLE_INTERVAL)
             }
             AutoCompaction::Revisions(_) => REVISION_MODE_COMPACTION_INTERVAL,
         }

@@ -28,13 +28,14 @@ impl Store {
         &self.v3_settings
     }
 
-    /// Returns a receiver for this node's v3 revision. A permission change is published before any later revision.
+    /// Returns a receiver for this node's v3 revision. When the receiver sees a revision, all earlier permission
+    /// changes have already been published.
     pub fn watch_v3_revision(&self) -> tokio::sync::watch::Receiver<i64> {
         self.pending.v3_revision.subscribe()
     }
 
-    /// Validates and proposes a v3 command and returns its response. Completes a `V3Response::Unfinished` before
-    /// returning.
+    /// Validates and proposes a v3 command and returns its complete response. A large response is built on a blocking
+    /// thread, so the result is never `V3Response::Unfinished`.
     ///
     /// # Errors
     /// After `Timeout` the command may still take effect. If the response is too large, the command has taken effect.

@@ -22,13 +22,13 @@ impl Store {
     pub(super) async fn load_signer(&self) -> Result<CertificateSigner, AdmissionError> {
         let trusted = self.local_ca_certificates().await?;
         let keys =
-            PrivateKey::all_from_pem(&self.authority_keys().await?).map_err(AdmissionError::Authority)?;
+            PrivateKey::all_from_pem(&self.ca_private_keys_pem().await?).map_err(AdmissionError::Authority)?;
         let authority = CertificateAuthority::from_pem(&trusted, &keys).map_err(AdmissionError::Authority)?;
         Ok(CertificateSigner { authority, trusted_ca_pem: trusted })
     }
 
     /// Returns the CA's private key in PEM, or two keys during a rotation. The key gives full access to the cluster.
-    pub async fn authority_keys(&self) -> Result<String, AdmissionError> {
+    pub async fn ca_private_keys_pem(&self) -> Result<String, AdmissionError> {
         read_pem(ca_key_path(&self.ca_files.key_file)).await
     }
 

@@ -30,9 +30,9 @@ const WRONG_TOKEN_DELAY: Duration = Duration::from_secs(1);
 /// this amount, so they are valid at once on both clocks.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(150);
 
-/// Placeholder boot id of a joining machine in the check for duplicate machine ids. It matches no real boot id, so any
-/// existing registration counts as another machine.
-const NO_BOOT_ID: &str = "";
+/// Boot id that stands for a joining machine in the check for duplicate machine ids. It matches no real boot id, so the
+/// check treats every registered machine with the same machine id as a duplicate.
+const PLACEHOLDER_BOOT_ID: &str = "";
 
 struct JoinSigningRequests {
     machine: SigningRequest,
@@ -125,7 +125,7 @@ impl Store {
     fn require_unused_machine_id(&self, id: &MachineId) -> Result<(), AdmissionError> {
         let info: Option<StoredRecord<MachineInfo>> = self.read_record(&model::machine_info_key(id))?;
         // Pass `true` for "has a TTL". The machine record has no TTL of its own, but its parent directory does.
-        match presence_owner(info.map(|record| record.value), true, NO_BOOT_ID) {
+        match presence_owner(info.map(|record| record.value), true, PLACEHOLDER_BOOT_ID) {
             PresenceOwner::Unowned | PresenceOwner::ThisBoot => Ok(()),
             PresenceOwner::OtherBoot(other) => {
                 Err(AdmissionError::MachineIdInUse { id: id.clone(), hostname: other.hostname })

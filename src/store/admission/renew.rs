@@ -67,7 +67,7 @@ impl Store {
     ) -> Result<(), AdmissionError> {
         self.wait_for_consistency(Consistency::Linearizable).await?;
         let (name, admission) = self.verify_issued_by_cluster(presented)?;
-        require_unexpired(presented)?;
+        require_unexpired_certificate(presented)?;
         self.require_existing_user(name)?;
         self.ensure_admission_record(name, &admission, "").await?;
         let cluster = self.cluster_id_hex();
@@ -83,7 +83,7 @@ impl Store {
     pub async fn revoke_own_certificates(&self, presented: &Certificate) -> Result<(), AdmissionError> {
         self.wait_for_consistency(Consistency::Linearizable).await?;
         let (name, admission) = self.verify_issued_by_cluster(presented)?;
-        require_unexpired(presented)?;
+        require_unexpired_certificate(presented)?;
         let holder = self.read_record::<AdmissionRecord>(&certificate::admission_record_key(&admission))?;
         let (names, hostname) = match holder {
             Some(record) => (record.value.common_names, record.value.hostname),
@@ -152,8 +152,8 @@ impl Store {
     /// Verifies that this cluster issued the client certificate `presented`. Returns the certificate's common name and
     /// the id of its owner's [`AdmissionRecord`].
     ///
-    /// The certificate's public key must be listed in that record. If no keys are on record, the CA signature alone
-    /// suffices, except during a CA rotation, because the old CA key may have leaked.
+    /// The certificate's public key must be listed in that record. If no keys are on record, a valid CA signature is
+    /// enough. During a CA rotation the signature is not enough, because the old CA key may have leaked.
     ///
     /// # Errors
     /// `ForeignCa` if another CA signed the certificate. `NotIssuedHere` if its public key is not listed.
@@ -184,7 +184,7 @@ impl Store {
 
 /// Fails if the client certificate has expired. This check is needed because the TLS listener accepts expired
 /// certificates, so that clients can renew them.
-fn require_unexpired(presented: &Certificate) -> Result<(), AdmissionError> {
+fn require_unexpired_certificate(presented: &Certificate) -> Result<(), AdmissionError> {
     if presented.is_expired(wall_time().as_second()) {
         Err(AdmissionError::CertificateExpired)
     } else {

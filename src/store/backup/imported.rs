@@ -6,8 +6,10 @@ use crate::format::VERSION_0_2;
 use crate::keyspace::backup::{BackupEncoder, BackupInfo};
 use crate::keyspace::v3::V3Import;
 
-/// Writes `import` to `output` as a backup file. The output is deterministic: it has no source name and no timestamp.
-/// The cluster id depends on the backup's checksum, so members that convert the same snapshot must get the same bytes.
+/// Writes the imported v3 data to `output` as a backup file.
+///
+/// The same import always gives the same bytes, so the file has no source name and no timestamp. Each member converts
+/// the import separately and derives the cluster id from the checksum of its file.
 pub fn write_imported_backup(import: &V3Import, output: &mut impl Write) -> io::Result<()> {
     let info = BackupInfo {
         cluster_id: 0,

@@ -179,7 +179,8 @@ async fn ensure_added_to_cluster(
     }
 }
 
-/// Returns the other members' peer URLs if this node is a member. Otherwise adds it and returns `None`.
+/// Returns the other members' peer URLs if this node is already a member. Otherwise adds this node to the cluster and
+/// returns `None`.
 async fn list_peers_or_add_self(
     client: &Client,
     settings: &StoreSettings,

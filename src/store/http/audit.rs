@@ -22,8 +22,8 @@ pub struct PendingAuditEntry<'a> {
 }
 
 impl<'a> PendingAuditEntry<'a> {
-    /// Creates the entry and reserves space for it in the audit queue. If the queue is full, a human user's request
-    /// waits and fails on timeout; other requests get `None`.
+    /// Creates an audit entry and reserves space for it in the audit queue. If the queue is full, a human user's
+    /// request waits for space and fails after a timeout. For any other request, a full queue gives `None` at once.
     async fn begin(
         api: &'a HandlerContext,
         head: RequestHead<'_>,
@@ -91,8 +91,8 @@ impl Drop for PendingAuditEntry<'_> {
     }
 }
 
-/// Returns the request's unverified user name, and whether the name is a human user's. The handler must verify the
-/// credentials before it waits for the request body.
+/// Returns the user name that the request claims, and whether that name belongs to a human user. The name is not
+/// verified. The handler must verify the credentials before waiting for the request body.
 fn claimed_user(head: RequestHead<'_>) -> (Option<String>, bool) {
     let user = authorization::unverified_user_name(head);
     let is_human = is_human_user(user.as_deref());

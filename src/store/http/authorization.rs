@@ -126,7 +126,8 @@ enum RequiredAccess {
     },
     /// An operation that etcd restricts to root.
     Root,
-    /// An operation that requires the root role in Muster, but is missing or unrestricted in etcd.
+    /// An operation that only Muster restricts to the root role. etcd either lacks the operation or lets any client use
+    /// it.
     Operator,
     /// An operation that needs no permission. Credentials are still verified if the client sends them.
     Nothing,

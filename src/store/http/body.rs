@@ -330,7 +330,7 @@ impl<S: BodyStream> Stream for TimedBody<'_, S> {
 pub enum ConnectionReuse {
     /// The request body was fully consumed.
     KeepAlive,
-    /// Part of the request body is unread.
+    /// The connection must be closed, because part of the request body is unread.
     Close,
 }
 

@@ -64,8 +64,8 @@ const REFUSED_CLIENT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Logs each accept error once a minute, keyed by errno.
 static ACCEPT_ERROR_LOG_THROTTLE: LogThrottle<Option<i32>> = LogThrottle::new();
 
-/// Accepts clients on `listener` until `stop`. Connection tasks are tracked in `connections` and finish their current
-/// request after `stop`.
+/// Accepts clients on `listener` until `stop` is cancelled. Each open connection then finishes its current request. The
+/// connections' tasks are tracked in `connections`.
 pub async fn serve(
     store: Arc<Store>,
     listener: TcpListener,

@@ -87,8 +87,8 @@ impl KeysApiError {
         }
     }
 
-    /// Returns this error's JSON body, which is rendered on demand. If a comparison failed, also returns the compared
-    /// key. The body then quotes the key's value and may be large enough to need streaming.
+    /// Returns this error's JSON body, which is rendered on demand. For a failed comparison, also returns the compared
+    /// key. The body of that error quotes the key's value, so it may be large enough to need streaming.
     pub fn lazy_json(&self) -> (LazyJson, Option<&Key>) {
         let mut body = LazyJson::default();
         body.push(

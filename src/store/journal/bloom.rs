@@ -8,8 +8,8 @@ const FNV_PRIME: u64 = 0x0100_0000_01b3;
 const BITS_PER_HASH: usize = 12;
 const BLOOM_PROBE_COUNT: u64 = 3;
 
-/// Marker in the Bloom filter of a chunk that has a gap entry (a record of missing changes). Every key search also
-/// looks for this marker.
+/// Hash that is added to a chunk's Bloom filter if the chunk has a gap entry (a record of missing changes). Every key
+/// search also tests for this hash, so that it finds the gaps.
 pub const GAP_MARKER_HASH: u64 = 1;
 
 /// Calls `visit` with the hash of each path prefix of `key`: the root, each parent directory, and finally `key` itself.

@@ -19,7 +19,7 @@ const MASKED_TOKEN_KEY: &[u8] = b"/muster/tokens/(secret)";
 const PRIVATE_KEY_MARKER: &[u8] = b"PRIVATE KEY-----";
 
 /// Key actions in the order of their on-disk tags: an action's index in this list is the tag of its journal entries.
-const ACTIONS: [EventAction; 7] = [
+const ACTIONS_BY_TAG: [EventAction; 7] = [
     EventAction::Set,
     EventAction::Create,
     EventAction::Update,
@@ -28,14 +28,14 @@ const ACTIONS: [EventAction; 7] = [
     EventAction::CompareAndDelete,
     EventAction::Expire,
 ];
-const NOTE_TAG: u64 = 15;
+const NON_KEY_ENTRY_TAG: u64 = 15;
 
-/// Flag bits that are combined with an entry's 4-bit tag. Each marks an optional field as present.
-const HAS_PREV: u64 = 16;
-const HAS_REMOVED_KEYS: u64 = 32;
-const HAS_USER: u64 = 64;
+/// Flag bit in an entry's tag: the entry includes the key's previous state. The low 4 bits hold the entry's kind.
+const HAS_PREV_NODE_FLAG: u64 = 16;
+const HAS_REMOVED_KEYS_FLAG: u64 = 32;
+const HAS_USER_FLAG: u64 = 64;
 
-pub fn damaged(what: &str) -> io::Error {
+pub fn corruption_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.to_string())
 }
 
@@ -47,7 +47,8 @@ pub enum Content<'a> {
     RemovedDirectory,
     /// The value was not stored, because it is secret or too large.
     Withheld,
-    /// The value is stored in an earlier entry of the same journal part: the entry at the node's `modified` index.
+    /// The value is not repeated here. It is stored in the earlier entry that wrote it, whose index is the key's
+    /// `modified` index. Both entries are in the same journal part.
     Earlier,
 }
 
@@ -180,15 +181,15 @@ impl<'a> StoredNode<'a> {
             3 => Content::RemovedDirectory,
             4 => Content::Withheld,
             5 => Content::Earlier,
-            _ => return Err(damaged("a node is of an unknown kind")),
+            _ => return Err(corruption_error("a node is of an unknown kind")),
         };
         Ok(Self { content, created, modified, expiry })
     }
 }
 
 impl<'a> StoredChange<'a> {
-    /// Converts an event to its journal form, without secrets. If the key's previous value was written after store
-    /// index `stored_after`, the journal already has it, so only a reference is stored.
+    /// Converts an event to its journal form, without secrets. The journal already has all values written after store
+    /// index `stored_after`. If the key's previous value is one of them, only a reference to that value is stored.
     pub fn new(event: &'a KeyspaceEvent, removed: &'a [Key], removed_more: bool, stored_after: u64) -> Self {
         let is_token = is_token_key(event.key().as_bytes());
         let stored_prev =
@@ -220,14 +221,14 @@ impl<'a> StoredEntry<'a> {
     pub fn encode(&self, base: (u64, i64), out: &mut Vec<u8>) {
         let flag = |is_set: bool, flag: u64| if is_set { flag } else { 0 };
         let tag = match &self.body {
-            StoredBody::Note(_) => NOTE_TAG,
+            StoredBody::Note(_) => NON_KEY_ENTRY_TAG,
             StoredBody::Change(change) => {
-                ACTIONS.iter().position(|action| *action == change.action).unwrap_or_default() as u64
-                    | flag(change.prev.is_some(), HAS_PREV)
-                    | flag(!change.removed.is_empty(), HAS_REMOVED_KEYS)
+                ACTIONS_BY_TAG.iter().position(|action| *action == change.action).unwrap_or_default() as u64
+                    | flag(change.prev.is_some(), HAS_PREV_NODE_FLAG)
+                    | flag(!change.removed.is_empty(), HAS_REMOVED_KEYS_FLAG)
             }
         };
-        write_leb128(out, tag | flag(!self.user.is_empty(), HAS_USER));
+        write_leb128(out, tag | flag(!self.user.is_empty(), HAS_USER_FLAG));
         write_leb128(out, self.position.index.wrapping_sub(base.0));
         write_leb128(out, self.time.wrapping_sub(base.1).cast_unsigned());
         if !self.user.is_empty() {
@@ -254,16 +255,16 @@ impl<'a> StoredEntry<'a> {
         let tag = input.number()?;
         let mut position = JournalPosition::at(base.0.wrapping_add(input.number()?));
         let time = base.1.wrapping_add(input.number()?.cast_signed());
-        let user = if tag & HAS_USER == 0 { &[] } else { input.bytes()? };
-        if tag & NOTE_TAG == NOTE_TAG {
+        let user = if tag & HAS_USER_FLAG == 0 { &[] } else { input.bytes()? };
+        if tag & NON_KEY_ENTRY_TAG == NON_KEY_ENTRY_TAG {
             position.term = input.number()?;
             return Ok(Self { position, time, user, body: StoredBody::Note(input.bytes()?) });
         }
         let action =
-            *ACTIONS.get((tag & NOTE_TAG) as usize).ok_or_else(|| damaged("an action is unknown"))?;
+            *ACTIONS_BY_TAG.get((tag & NON_KEY_ENTRY_TAG) as usize).ok_or_else(|| corruption_error("an action is unknown"))?;
         let (key, node) = (input.bytes()?, StoredNode::decode(position.index, input)?);
-        let prev = (tag & HAS_PREV != 0).then(|| StoredNode::decode(position.index, input)).transpose()?;
-        let count = if tag & HAS_REMOVED_KEYS == 0 { 0 } else { input.number()? };
+        let prev = (tag & HAS_PREV_NODE_FLAG != 0).then(|| StoredNode::decode(position.index, input)).transpose()?;
+        let count = if tag & HAS_REMOVED_KEYS_FLAG == 0 { 0 } else { input.number()? };
         let removed = (0..count >> 1).map(|_| input.bytes()).collect::<io::Result<_>>()?;
         let change = StoredChange { action, key, node, prev, removed, removed_more: count & 1 == 1 };
         Ok(Self { position, time, user, body: StoredBody::Change(change) })
@@ -306,12 +307,12 @@ impl<'a> Decoder<'a> {
                 return Ok(number);
             }
         }
-        Err(damaged("a number is truncated"))
+        Err(corruption_error("a number is truncated"))
     }
 
     pub fn bytes(&mut self) -> io::Result<&'a [u8]> {
         let length = usize::try_from(self.number()?).unwrap_or(usize::MAX);
-        let (bytes, rest) = self.0.split_at_checked(length).ok_or_else(|| damaged("a value is truncated"))?;
+        let (bytes, rest) = self.0.split_at_checked(length).ok_or_else(|| corruption_error("a value is truncated"))?;
         self.0 = rest;
         Ok(bytes)
     }

@@ -134,12 +134,12 @@ impl Journal {
         let work = move || {
             let _permit = permit;
             let result = catch_unwind(AssertUnwindSafe(|| read(&view)));
-            result.unwrap_or_else(|_| Err(entry::damaged("reading it panicked"))).map_err(|error| {
+            result.unwrap_or_else(|_| Err(entry::corruption_error("reading it panicked"))).map_err(|error| {
                 if view.parts.iter().any(part::Part::is_deleted) {
                     return JournalReadError::Busy;
                 }
                 if !writer::is_temporary(&error) {
-                    recorder.report_damage(view.generation, error.to_string());
+                    recorder.report_corruption(view.generation, error.to_string());
                 }
                 JournalReadError::Unavailable(error.to_string())
             })

@@ -17,24 +17,24 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::entry::damaged;
+use super::entry::corruption_error;
 use super::segment::{Segment, SegmentSummary};
 
 /// Format identifier at the start of a journal part's `seal` file. Change it whenever the on-disk format changes.
 const FORMAT_ID: &str = "muster-journal-1";
 
-const SEAL_FILE: &str = "seal";
+const SEAL_FILE_NAME: &str = "seal";
 
-/// Maximum size of one sled value; longer data is split into pieces. This bounds memory use, because sled caches 256
-/// pages of up to 16 values regardless of their size.
+/// Maximum size of one value in the sled database; longer data is split into several values. This bounds sled's cache,
+/// which holds 256 pages of up to 16 values each, however large the values are.
 const MAX_SLED_VALUE_BYTES: usize = 4 << 10;
 
 const SLED_CACHE_BYTES: u64 = 256 << 10;
 
 const CHECKSUM_BYTES: usize = 4;
 
-/// Handle to one of the sled databases that make up the journal. A clone sees only the segments that existed when it
-/// was made. Segment 0 has no entries and only records where the previous part ended.
+/// Handle to one of the sled databases that make up the journal. A part holds numbered segments of entries. Segment 0
+/// is empty and only records where the previous part ended. A cloned handle does not see segments that are added later.
 #[derive(Clone, Debug)]
 pub struct Part {
     database: Database,
@@ -99,27 +99,28 @@ impl Part {
         Ok(part)
     }
 
-    /// Whether the creation of the part in `directory` was completed.
+    /// Returns whether the journal part in `directory` is complete. A crash while a part is created or deleted leaves
+    /// it incomplete.
     pub fn is_complete(directory: &Path) -> io::Result<bool> {
-        directory.join(SEAL_FILE).try_exists()
+        directory.join(SEAL_FILE_NAME).try_exists()
     }
 
     pub fn open(directory: PathBuf, owner: u64) -> io::Result<Self> {
-        let seal = fs::read_to_string(directory.join(SEAL_FILE))?;
+        let seal = fs::read_to_string(directory.join(SEAL_FILE_NAME))?;
         let sealed =
             seal.trim().strip_prefix(&format!("{FORMAT_ID} {owner:x} ")).and_then(|count| count.parse().ok());
         let sealed: u32 =
-            sealed.ok_or_else(|| damaged("its seal is unreadable or belongs to another member"))?;
+            sealed.ok_or_else(|| corruption_error("its seal is unreadable or belongs to another member"))?;
         let database = open_database(&directory)?;
         let last = database
             .0
             .range(segment_db_key(b's', 0, &[])..=segment_db_key(b's', u32::MAX, &[]))
             .next_back()
             .transpose()?;
-        let (key, summary) = last.ok_or_else(|| damaged("a database is empty"))?;
+        let (key, summary) = last.ok_or_else(|| corruption_error("a database is empty"))?;
         let segment_count = segment_number(&key)? + 1;
         if segment_count < sealed {
-            return Err(damaged("a database has lost entries"));
+            return Err(corruption_error("a database has lost entries"));
         }
         let newest = SegmentSummary::decode(&summary)?;
         let mut part = Self {
@@ -137,7 +138,8 @@ impl Part {
         Ok(part)
     }
 
-    /// Syncs the database to disk, then writes the number of synced segments to the `seal` file.
+    /// Syncs the database to disk, then records the number of synced segments in the part's `seal` file. `owner` is
+    /// the id of the data directory.
     pub fn seal(&self, owner: u64) -> io::Result<()> {
         self.flush()?;
         File::open(self.directory.join("db"))?.sync_all()?;
@@ -145,12 +147,12 @@ impl Part {
         let mut file = File::create(&temporary)?;
         writeln!(file, "{FORMAT_ID} {owner:x} {}", self.segment_count)?;
         file.sync_all()?;
-        fs::rename(temporary, self.directory.join(SEAL_FILE))
+        fs::rename(temporary, self.directory.join(SEAL_FILE_NAME))
     }
 
     /// Deletes the part's files.
     pub fn delete(self) -> io::Result<()> {
-        fs::remove_file(self.directory.join(SEAL_FILE))?;
+        fs::remove_file(self.directory.join(SEAL_FILE_NAME))?;
         // Truncate the file too: sled keeps it open for a while, so unlinking alone would not free the disk space.
         let file = File::options().write(true).open(self.directory.join("db"))?;
         self.is_deleted.store(true, Ordering::SeqCst);
@@ -203,7 +205,7 @@ impl Part {
         let mut bytes = Vec::new();
         for number in 0..=u16::MAX {
             let piece = self.database.0.get([prefix, &number.to_be_bytes()].concat())?;
-            let piece = piece.ok_or_else(|| damaged("a chunk is missing"))?;
+            let piece = piece.ok_or_else(|| corruption_error("a chunk is missing"))?;
             bytes.extend_from_slice(&piece);
             if piece.len() < MAX_SLED_VALUE_BYTES {
                 break;
@@ -211,7 +213,7 @@ impl Part {
         }
         let checksum = bytes.split_off(bytes.len().saturating_sub(CHECKSUM_BYTES));
         let is_intact = checksum == crc32fast::hash(&bytes).to_le_bytes();
-        if is_intact { Ok(bytes) } else { Err(damaged("a chunk has a wrong checksum")) }
+        if is_intact { Ok(bytes) } else { Err(corruption_error("a chunk has a wrong checksum")) }
     }
 
     pub fn chunk(&self, segment: u32, slot: u8) -> io::Result<Vec<u8>> {
@@ -224,7 +226,7 @@ impl Part {
 
     pub fn summary(&self, segment: u32) -> io::Result<SegmentSummary> {
         let bytes = self.database.0.get(segment_db_key(b's', segment, &[]))?;
-        SegmentSummary::decode(&bytes.ok_or_else(|| damaged("a segment is missing"))?)
+        SegmentSummary::decode(&bytes.ok_or_else(|| corruption_error("a segment is missing"))?)
     }
 
     /// Binary search: returns the number of the first segment for which `is_before` is false, or the segment count if
@@ -241,8 +243,10 @@ impl Part {
         Ok(low)
     }
 
-    /// Returns the segments in `range` that have entries for `topic`, each with a bitmap of the matching chunks. A
-    /// bitmap can name chunks that do not exist, because segment numbers are reused after a crash.
+    /// Returns the segments in `range` that have entries for `topic`, each with a bitmap of the matching chunks.
+    ///
+    /// A bitmap may include chunks that do not exist. It can be left over from a segment that was lost in a crash and
+    /// whose number was then reused.
     pub fn segments_with_topic(
         &self,
         topic: &str,
@@ -251,12 +255,12 @@ impl Part {
         self.database.0.range(topic_key(topic, range.start)..topic_key(topic, range.end)).map(|pair| {
             let (key, chunks) = pair?;
             let chunks =
-                chunks.as_ref().try_into().map_err(|_| damaged("the index of a topic is malformed"))?;
+                chunks.as_ref().try_into().map_err(|_| corruption_error("the index of a topic is malformed"))?;
             Ok((segment_number(&key)?, u64::from_le_bytes(chunks)))
         })
     }
 }
 
 fn segment_number(key: &[u8]) -> io::Result<u32> {
-    key.last_chunk().map(|number| u32::from_be_bytes(*number)).ok_or_else(|| damaged("a key is too short"))
+    key.last_chunk().map(|number| u32::from_be_bytes(*number)).ok_or_else(|| corruption_error("a key is too short"))
 }

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use nix::sys::statvfs::statvfs;
 
-use super::entry::damaged;
+use super::entry::corruption_error;
 use super::part::Part;
 use super::segment::{Segment, SegmentSummary};
 use crate::config::JournalLimits;
 
-/// A new journal part starts when the current one reaches 1/N of the journal's size or age limit, where N is this
-/// value.
+/// Number of parts in a full journal. A new part starts when the current part reaches the journal's size or age limit
+/// divided by this number.
 const TARGET_JOURNAL_PART_COUNT: u32 = 8;
 
 /// Disk space that the journal leaves to Raft's log and snapshots.
@@ -26,14 +26,14 @@ const MIN_FREE_BYTES: u64 = 512 << 20;
 
 /// Margin added to the journal's measured size. It covers data still in sled's write buffers and sled's file growth
 /// steps.
-const GROWTH_ALLOWANCE_BYTES: u64 = 2 << 20;
+const DISK_SIZE_MARGIN_BYTES: u64 = 2 << 20;
 
 /// Estimated disk growth per byte stored. sled writes a value on insertion and again when its page is merged or split.
-const WRITE_AMPLIFICATION: u64 = 4;
+const WRITE_AMPLIFICATION_FACTOR: u64 = 4;
 
-/// Journal segments of at least this size are flushed immediately. Otherwise the measured file size could be too low by
-/// more than [`GROWTH_ALLOWANCE_BYTES`].
-const LARGE_SEGMENT_BYTES: usize = 320 << 10;
+/// Size from which a journal segment is flushed as soon as it is stored. This keeps the unflushed data, which the
+/// measured file size omits, below [`DISK_SIZE_MARGIN_BYTES`].
+const SEGMENT_FLUSH_THRESHOLD_BYTES: usize = 320 << 10;
 
 pub struct JournalParts {
     directory: PathBuf,
@@ -47,7 +47,7 @@ pub struct JournalParts {
     newest_bytes: u64,
 }
 
-/// Fails with `StorageFull` if the journal would take space that the store needs.
+/// Fails with `StorageFull` if the disk has less than [`MIN_FREE_BYTES`] free.
 fn require_free_space(directory: &Path) -> io::Result<()> {
     let disk = statvfs(directory)?;
     // Some file systems report no size.
@@ -62,12 +62,13 @@ fn part_directory(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("{number:08}"))
 }
 
-fn millis(duration: Duration) -> i64 {
+fn duration_to_millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
 impl JournalParts {
-    /// Opens the journal in `directory`. If there is none, creates an empty one whose entries will follow `start.last`.
+    /// Opens the journal in `directory`. If no journal exists, creates an empty one that begins after the position
+    /// `start.last`.
     pub fn open(
         directory: &Path,
         owner: u64,
@@ -91,7 +92,7 @@ impl JournalParts {
             }
             let part = Part::open(path, owner)?;
             if closed.last().is_some_and(|(previous, _)| previous.newest.last.index != part.begins_after) {
-                return Err(damaged("a part is missing"));
+                return Err(corruption_error("a part is missing"));
             }
             let size = part.size_on_disk()?;
             closed.push((part, size));
@@ -108,7 +109,7 @@ impl JournalParts {
         Ok(Self { directory: directory.into(), owner, limits, closed, newest, newest_number, newest_bytes })
     }
 
-    pub fn all(&self) -> Vec<Part> {
+    pub fn all_parts(&self) -> Vec<Part> {
         self.closed.iter().map(|(part, _)| part).chain([&self.newest]).cloned().collect()
     }
 
@@ -121,21 +122,22 @@ impl JournalParts {
         segment.close_chunk();
         let bytes = segment.bytes;
         // Only delete old parts here. Do not start a new one yet: the segment may refer to values in the current part.
-        self.delete_oldest_parts(WRITE_AMPLIFICATION * bytes as u64, now)?;
+        self.delete_oldest_parts(WRITE_AMPLIFICATION_FACTOR * bytes as u64, now)?;
         self.newest.append(segment)?;
-        if bytes >= LARGE_SEGMENT_BYTES {
+        if bytes >= SEGMENT_FLUSH_THRESHOLD_BYTES {
             self.newest.flush()?;
         }
         self.enforce_limits(now)
     }
 
-    /// Starts a new part if the newest is large or old, and deletes the oldest parts that exceed a limit.
+    /// Enforces the journal's size and age limits. Starts a new part if the current part is too large or too old, and
+    /// deletes the oldest parts as needed.
     ///
     /// # Errors
-    /// `StorageFull` if the disk is too full even without the closed parts.
+    /// `StorageFull` if too little disk space is free even after all older parts have been deleted.
     pub fn enforce_limits(&mut self, now: i64) -> io::Result<()> {
         self.newest_bytes = self.newest.size_on_disk()?;
-        let max_age = millis(self.limits.max_age);
+        let max_age = duration_to_millis(self.limits.max_age);
         let is_due = |begin: i64| {
             self.newest_bytes >= self.limits.max_bytes / u64::from(TARGET_JOURNAL_PART_COUNT)
                 || now.saturating_sub(begin) >= max_age / i64::from(TARGET_JOURNAL_PART_COUNT)
@@ -154,8 +156,8 @@ impl JournalParts {
 
     /// Deletes closed parts until none is too old and the journal can grow by `incoming_bytes`.
     fn delete_oldest_parts(&mut self, incoming_bytes: u64, now: i64) -> io::Result<()> {
-        let (max_age, closed) = (millis(self.limits.max_age), self.closed.iter().map(|(_, size)| size));
-        let mut total = closed.sum::<u64>() + self.newest_bytes + incoming_bytes + GROWTH_ALLOWANCE_BYTES;
+        let (max_age, closed) = (duration_to_millis(self.limits.max_age), self.closed.iter().map(|(_, size)| size));
+        let mut total = closed.sum::<u64>() + self.newest_bytes + incoming_bytes + DISK_SIZE_MARGIN_BYTES;
         while let Some((oldest, size)) = self.closed.first()
             && (total > self.limits.max_bytes
                 || now.saturating_sub(oldest.newest.max_time) >= max_age
@@ -169,8 +171,8 @@ impl JournalParts {
 
     /// Returns the time until [`Self::enforce_limits`] must next close or delete a journal part because of its age.
     /// Returns `None` if the journal is empty.
-    pub fn next_expiry(&self, now: i64) -> Option<Duration> {
-        let max_age = millis(self.limits.max_age);
+    pub fn time_until_age_limit(&self, now: i64) -> Option<Duration> {
+        let max_age = duration_to_millis(self.limits.max_age);
         let close_at = self
             .newest
             .begins_at

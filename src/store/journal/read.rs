@@ -22,10 +22,10 @@ use crate::model::journal::{
 /// Time limit for one journal search. At the limit, the search returns partial results and a position to resume from.
 const MAX_SEARCH_TIME: Duration = Duration::from_millis(500);
 
-/// Size of keys and values at which a page of journal query results is full.
+/// A page of journal query results ends once its keys and values total this many bytes.
 const TARGET_PAGE_BYTES: usize = 1 << 20;
 
-/// Number of segments whose index entries are read at once.
+/// Number of journal segments that a search looks up in the search index in one step.
 const SEGMENTS_PER_INDEX_SCAN: u32 = 512;
 
 /// Decides which journal entries a client may read. Holds the client's user name and a snapshot of the users and roles.
@@ -144,8 +144,8 @@ fn is_within_query_bounds(entry: &StoredEntry, query: &JournalQuery) -> bool {
         && query.until.is_none_or(|until| time <= until)
 }
 
-/// Calls `visit` for each journal entry that may match `target`, within the bounds and in the order of `query`. If
-/// `visit` or the time limit stops the search early, returns the position to resume from.
+/// Calls `visit` for each journal entry that may match `target`. `query` sets the bounds and the order. Returns the
+/// position to resume from if the search stopped early, because `visit` asked for that or time ran out.
 pub fn search(
     view: &JournalView,
     target: &SearchTarget,

@@ -17,16 +17,16 @@ use crate::raft::AppliedBatch;
 const MAX_QUEUED_BYTES: u64 = 64 << 20;
 
 /// Queue size at which the writer stops waiting for more events.
-const WRITE_THRESHOLD_BYTES: u64 = 4 << 20;
+const IMMEDIATE_WRITE_THRESHOLD_BYTES: u64 = 4 << 20;
 
 /// Maximum time that an event stays queued, so that several events can be written to the journal together.
 const WRITE_DELAY: Duration = Duration::from_millis(500);
 
-/// Shorter [`WRITE_DELAY`] for changes of Muster's own keys and cluster events, which the timeline shows live.
+/// Replaces [`WRITE_DELAY`] for entries that the timeline shows live: cluster events and changes of Muster's own keys.
 const TIMELINE_EVENT_WRITE_DELAY: Duration = Duration::from_millis(50);
 
-/// Limit on the total length of the keys that are listed for one removed directory.
-const MAX_REMOVED_KEY_BYTES: usize = 256 << 10;
+/// The journal entry for a directory's removal lists the removed keys, up to this total length.
+const MAX_REMOVED_KEY_LIST_BYTES: usize = 256 << 10;
 
 /// Approximate size of a queued journal entry other than a key change, such as a leader election.
 const NON_KEY_ENTRY_BYTES: u64 = 256;
@@ -77,7 +77,7 @@ pub struct WriterInput {
     pub index: u64,
     /// Sequence number of the latest [`JournalRecorder::request_write`] call.
     pub request: u64,
-    /// Corruption that a reader has reported: the generation of the affected journal, and the error message.
+    /// Corruption that a reader has found: the `generation` of the journal view that it read, and the error message.
     pub damage: Option<(u64, String)>,
     pub is_closed: bool,
 }
@@ -86,7 +86,7 @@ pub struct WriterInput {
 struct Queue {
     input: WriterInput,
     bytes: u64,
-    /// When the writer should take the input; `None` while there is nothing to do.
+    /// Time at which the writer thread should process the queue; `None` while there is nothing to do.
     due: Option<Instant>,
     /// Whether the node has loaded its keyspace at startup. Until then `input.baseline` is not valid.
     is_loaded: bool,
@@ -110,7 +110,7 @@ impl Queue {
         let mut key_bytes = 0;
         let fits = |key: &&Key| {
             key_bytes += key.as_bytes().len();
-            key_bytes <= MAX_REMOVED_KEY_BYTES
+            key_bytes <= MAX_REMOVED_KEY_LIST_BYTES
         };
         let removed: Vec<Key> = change.removed_descendants.iter().take_while(fits).cloned().collect();
         let removed_more = removed.len() < change.removed_descendants.len();
@@ -131,7 +131,7 @@ impl JournalRecorder {
         self.queue.lock().expect("journal queue lock poisoned")
     }
 
-    /// Makes the writer run after `delay` at the latest.
+    /// Schedules the journal's writer thread to wake after `delay`, unless it is due to wake sooner.
     fn schedule(&self, queue: &mut Queue, delay: Duration) {
         let now = Instant::now();
         if queue.due.is_none_or(|due| now + delay < due) {
@@ -188,7 +188,7 @@ impl JournalRecorder {
             }
             queue.input.index = index;
         }
-        if queue.bytes >= WRITE_THRESHOLD_BYTES {
+        if queue.bytes >= IMMEDIATE_WRITE_THRESHOLD_BYTES {
             self.schedule(&mut queue, Duration::ZERO);
         } else if queue.bytes > bytes_before {
             self.schedule(&mut queue, if has_topic { TIMELINE_EVENT_WRITE_DELAY } else { WRITE_DELAY });
@@ -217,7 +217,8 @@ impl JournalRecorder {
         );
     }
 
-    /// Asks the writer to write all queued entries now. Returns a sequence number that the caller can wait for.
+    /// Asks the writer thread to write all queued entries now. Returns the sequence number of this request, which the
+    /// writer publishes when it is done.
     pub fn request_write(&self) -> u64 {
         let mut queue = self.queue();
         queue.input.request += 1;
@@ -225,7 +226,7 @@ impl JournalRecorder {
         queue.input.request
     }
 
-    pub fn report_damage(&self, generation: u64, problem: String) {
+    pub fn report_corruption(&self, generation: u64, problem: String) {
         let mut queue = self.queue();
         queue.input.damage = Some((generation, problem));
         self.schedule(&mut queue, Duration::ZERO);
@@ -238,8 +239,10 @@ impl JournalRecorder {
         self.schedule(&mut queue, Duration::ZERO);
     }
 
-    /// Blocks until there is work or `timeout` has passed. Returns `None` if the node has stopped before it loaded its
-    /// keyspace. The empty `buffer` becomes the new queue, so that Raft's task rarely has to grow it.
+    /// Takes all queued work for the writer thread. Blocks until the work is due or `timeout` has passed. Returns
+    /// `None` if the node stopped before loading its keyspace.
+    ///
+    /// `buffer` must be empty. It is reused as the new queue, which saves allocations in Raft's task.
     pub fn take(&self, timeout: Option<Duration>, buffer: Vec<QueuedEntry>) -> Option<WriterInput> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut queue = self.queue();

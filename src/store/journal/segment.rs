@@ -19,13 +19,15 @@ const MAX_CHUNKS: usize = 64;
 /// A segment is closed once it has this size, even with fewer chunks.
 const TARGET_SEGMENT_BYTES: usize = 256 << 10;
 
-/// Topic under which gap entries (records of missing changes) are indexed. Every query by topic includes it.
+/// Search topic under which gap entries (records of missing changes) are indexed. Every search by topic also looks up
+/// this topic, so that it finds the gaps.
 pub const GAP_TOPIC: &str = "gap";
 
 /// Positions and time range of one journal segment. After a restart, writing resumes from the newest summary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SegmentSummary {
-    /// Position of the last entry before the segment, or the position at which the journal began.
+    /// Position of the last entry in earlier segments. If there is no such entry, the position at which the journal
+    /// began.
     pub after: JournalPosition,
     pub last: JournalPosition,
     /// Time of the earliest entry, in milliseconds since 1970.
@@ -87,7 +89,8 @@ pub fn is_muster_or_locksmith_key(key: &[u8]) -> bool {
     key.starts_with(ROOT.as_bytes()) || key.starts_with(LOCKSMITH_DIR.as_bytes())
 }
 
-/// Returns the topics under which `entry` is indexed. A directory removal also gets the topics of the removed keys.
+/// Returns the search topics under which `entry` is indexed. If the entry removes a directory, the result includes the
+/// topics of the keys in that directory.
 pub fn topics_of(entry: &StoredEntry) -> Vec<String> {
     match &entry.body {
         StoredBody::Note(_) => vec![CLUSTER_TOPIC.into()],
@@ -115,7 +118,7 @@ pub struct Segment {
     pub topics: BTreeMap<String, u64>,
     pub bytes: usize,
     open_chunk: Vec<u8>,
-    /// Index and time of the last entry in the open chunk.
+    /// Store index and time of the last entry in the open chunk. The next entry stores its own as deltas from these.
     base: (u64, i64),
     hashes: Vec<u64>,
     /// Path prefix hashes of the previous key. Prefixes shared with that key are not added to the Bloom filter again.

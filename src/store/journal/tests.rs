@@ -58,13 +58,13 @@ impl Node {
         self.journal.recorder().record_commands(at, commands.iter().zip(&results), &changes);
     }
 
-    /// Waits for the writer, however slow this computer is.
-    async fn settle(&self) {
+    /// Waits without a timeout until the writer has written all queued entries.
+    async fn wait_for_writer(&self) {
         while matches!(self.journal.current_view().await, Err(super::JournalReadError::Busy)) {}
     }
 
     async fn read(&self, mut query: JournalQuery) -> Vec<JournalEntry> {
-        self.settle().await;
+        self.wait_for_writer().await;
         let mut entries = Vec::new();
         loop {
             let page = self.journal.read(query.clone(), ReadRights::default()).await.unwrap();
@@ -89,10 +89,10 @@ async fn replayed_watches_equal_those_from_memory() {
             _ => set(path, &number.to_string().repeat(number as usize % 40 * 50)),
         }]);
         if number % 100 == 0 {
-            node.settle().await;
+            node.wait_for_writer().await;
         }
     }
-    node.settle().await;
+    node.wait_for_writer().await;
     let index = node.keyspace.index();
     for (path, recursive) in [("", true), ("/a", true), ("/a", false), ("/a/d/z", false), ("/never", false)] {
         for start in (1..=index).step_by(23) {
@@ -162,7 +162,7 @@ async fn the_size_limit_drops_the_oldest_changes() {
         let mut node = Node::start(directory.path(), limits, Keyspace::new(1));
         for _ in 0..24 {
             node.apply(&vec![set("/a", &"x".repeat(value_bytes)); batch]);
-            node.settle().await;
+            node.wait_for_writer().await;
             let used = disk_usage(directory.path());
             assert!(used <= limits.max_bytes, "{used} bytes on disk with values of {value_bytes}");
         }
@@ -179,7 +179,7 @@ async fn the_age_limit_drops_old_changes() {
     for days_ago in [91, 89, 0] {
         node.time = now_millis() - days_ago * DAY_MILLIS;
         node.apply(&[set("/a", "x")]);
-        node.settle().await;
+        node.wait_for_writer().await;
     }
     let entries = node.read(JournalQuery::for_key("/a", false)).await;
     assert_eq!(entries.iter().map(|entry| entry.index).collect::<Vec<_>>(), [2, 3]);
@@ -189,13 +189,13 @@ async fn the_age_limit_drops_old_changes() {
 #[tokio::test]
 #[ignore = "writes 10 million events"]
 async fn a_day_of_one_unit_among_ten_million_events() {
-    const EVENTS: i64 = 10_000_000;
+    const EVENT_COUNT: i64 = 10_000_000;
     let directory = tempfile::tempdir().unwrap();
     let mut node =
         Node::start(directory.path(), JournalLimits { max_bytes: 16 << 30, ..LIMITS }, Keyspace::new(1));
     let (end, started) = (node.time, Instant::now());
-    for batch in 0..EVENTS / 100 {
-        node.time = end - 10 * DAY_MILLIS + batch * 1000 * DAY_MILLIS / EVENTS;
+    for batch in 0..EVENT_COUNT / 100 {
+        node.time = end - 10 * DAY_MILLIS + batch * 1000 * DAY_MILLIS / EVENT_COUNT;
         let command = |number: i64| match number % 10 {
             0 => set(
                 &format!("/muster/machines/m/units/u{}.service", number / 10 % 500),
@@ -205,10 +205,10 @@ async fn a_day_of_one_unit_among_ten_million_events() {
         };
         node.apply(&(batch * 100..batch * 100 + 100).map(command).collect::<Vec<_>>());
         if batch % 200 == 0 {
-            node.settle().await;
+            node.wait_for_writer().await;
         }
     }
-    node.settle().await;
+    node.wait_for_writer().await;
     println!("written in {:?}: {} MiB", started.elapsed(), disk_usage(directory.path()) >> 20);
     let day = |days_ago| Some(jiff::Timestamp::from_millisecond(end - days_ago * DAY_MILLIS).unwrap());
     let unit = JournalQuery::new(JournalSelector::Topics(unit_topics("u7.service")));

@@ -23,14 +23,16 @@ impl Default for JournalState {
 /// The journal at one moment. Later writes do not change it.
 #[derive(Debug)]
 pub struct JournalView {
-    /// Number of times the journal has been opened. The writer ignores corruption reports for an older generation.
+    /// Number of times the journal has been opened. A reader includes it when reporting corruption, so that the writer
+    /// can ignore reports about a journal that it has since reopened.
     pub generation: u64,
     /// The journal's databases, oldest first; never empty.
     pub parts: Vec<Part>,
-    /// Position up to which the journal is current. It can be past the last entry, because TTL refreshes have no entry.
+    /// Position of the latest change that the journal has processed. It can be later than `last_entry`, because TTL
+    /// refreshes are not recorded.
     pub head: JournalPosition,
     pub last_entry: JournalPosition,
-    /// Upper bound on the position of the newest entry that is indexed by topic.
+    /// No entry after this position has a search topic.
     pub last_entry_with_topic: JournalPosition,
     /// Store index after which the journal has no gaps.
     pub complete_after: u64,

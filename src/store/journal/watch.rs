@@ -13,8 +13,8 @@ use crate::keyspace::KeyspaceEvent;
 use crate::model::journal::{JournalPosition, JournalQuery};
 use crate::store::watch::event_queue::MAX_QUEUED_EVENTS;
 
-/// Total value size at which one batch of watch events from the journal is full.
-const TARGET_REPLAY_BYTES: usize = 64 << 10;
+/// A batch of watch events that is read from the journal ends once its values total this many bytes.
+const TARGET_EVENT_BATCH_BYTES: usize = 64 << 10;
 
 /// Time limit for searching the journal for a watch's next event. After it, the watch fails with "history cleared".
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -81,7 +81,7 @@ fn read_watch_events(
                 None => withheld_index = Some(entry.position.index),
             }
         }
-        let is_full = events.len() >= max_events.min(MAX_QUEUED_EVENTS) || bytes >= TARGET_REPLAY_BYTES;
+        let is_full = events.len() >= max_events.min(MAX_QUEUED_EVENTS) || bytes >= TARGET_EVENT_BATCH_BYTES;
         Ok(if is_full || withheld_index.is_some() {
             ControlFlow::Break(())
         } else {

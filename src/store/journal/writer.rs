@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use tokio::sync::watch;
 
-use super::entry::{StoredBody, StoredChange, StoredEntry, damaged};
+use super::entry::{StoredBody, StoredChange, StoredEntry, corruption_error};
 use super::parts::JournalParts;
 use super::recorder::{JournalRecorder, QueuedBody, QueuedEntry, WriterInput, now_millis};
 use super::segment::{Segment, SegmentSummary, is_muster_or_locksmith_key};
@@ -19,11 +19,12 @@ use crate::config::JournalLimits;
 use crate::model::journal::{JournalChange, JournalPosition};
 use crate::raft::lower_thread_priority;
 
-/// Requests get the CPU first. With a much higher value, busy processes would starve the writer and cause gaps.
+/// Nice value of the journal's writer thread, so that client requests get the CPU first. With a much higher value,
+/// other processes could starve the writer, and the journal would lose changes.
 const WRITER_NICENESS: i32 = 3;
 
 /// Number of queued entries that are loaded into the CPU cache together.
-const PREFETCH_ENTRIES: usize = 64;
+const ENTRIES_PER_PREFETCH: usize = 64;
 
 /// Delay before the journal is tried again after a temporary error or repeated corruption.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -87,28 +88,28 @@ impl JournalWriter {
             buffer = input.entries;
             buffer.clear();
             buffer.shrink_to(2 * entry_count);
-            if is_written && let Err(error) = self.guarded(|writer| writer.flush(entry_count > 0, is_closed))
+            if is_written && let Err(error) = self.catch_panic(|writer| writer.flush(entry_count > 0, is_closed))
             {
                 self.handle_failure(&error);
             }
             if is_closed {
                 return;
             }
-            let expiry = self.parts.as_ref().and_then(|parts| parts.next_expiry(now_millis()));
+            let expiry = self.parts.as_ref().and_then(|parts| parts.time_until_age_limit(now_millis()));
             timeout = expiry.map(|expiry| if is_written { expiry } else { expiry.max(RETRY_DELAY) });
         }
     }
 
     /// Runs `work` and converts a panic into an error, because sled panics on some kinds of corruption.
-    fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> io::Result<T>) -> io::Result<T> {
-        catch_unwind(AssertUnwindSafe(|| work(self))).unwrap_or_else(|_| Err(damaged("using it panicked")))
+    fn catch_panic<T>(&mut self, work: impl FnOnce(&mut Self) -> io::Result<T>) -> io::Result<T> {
+        catch_unwind(AssertUnwindSafe(|| work(self))).unwrap_or_else(|_| Err(corruption_error("using it panicked")))
     }
 
     fn process(&mut self, input: &WriterInput) -> Result<Arc<JournalView>, String> {
         if let Some((_, problem)) =
             input.damage.as_ref().filter(|(it, _)| *it == self.generation && self.parts.is_some())
         {
-            self.handle_failure(&damaged(problem));
+            self.handle_failure(&corruption_error(problem));
         }
         loop {
             if let Some((problem, _)) =
@@ -116,7 +117,7 @@ impl JournalWriter {
             {
                 return Err(problem.clone());
             }
-            match self.guarded(|writer| writer.write(input)) {
+            match self.catch_panic(|writer| writer.write(input)) {
                 Ok(view) => {
                     if self.failure.take().is_some() {
                         tracing::info!("writes to the store's change journal succeed again");
@@ -159,7 +160,7 @@ impl JournalWriter {
             self.gap_reason = format!("the journal was damaged and started anew ({problem})");
         } else {
             if !is_repeat {
-                tracing::warn!(directory, error = problem, "cannot write the journal; it will have a gap");
+                tracing::warn!(directory, error = problem, "cannot write the store's change journal; some changes will be missing from it");
             }
             if !self.was_damaged {
                 self.gap_reason = format!("the journal could not be written ({problem})");
@@ -200,7 +201,7 @@ impl JournalWriter {
             push_non_key_entry(&mut segment, JournalPosition::at(baseline.index), time, b"", &gap)?;
         }
         let mut entries =
-            input.entries.chunks(PREFETCH_ENTRIES).inspect(|run| prefetch(run)).flatten().peekable();
+            input.entries.chunks(ENTRIES_PER_PREFETCH).inspect(|run| prefetch(run)).flatten().peekable();
         while entries.peek().is_some() || !segment.is_empty() {
             while !segment.is_full()
                 && let Some(entry) = entries.next()
@@ -219,7 +220,7 @@ impl JournalWriter {
         let SegmentSummary { last, complete_after, .. } = parts.newest.newest;
         Ok(JournalView {
             generation: self.generation,
-            parts: parts.all(),
+            parts: parts.all_parts(),
             head: last.max(JournalPosition::at(input.index)),
             last_entry: last,
             last_entry_with_topic: self.last_entry_with_topic,
@@ -228,8 +229,8 @@ impl JournalWriter {
     }
 }
 
-/// Loads the events of `entries` into the CPU cache. In this short loop the cache misses overlap; during encoding each
-/// would stall the CPU on its own.
+/// Loads the events of `entries` into the CPU cache before they are encoded. This is faster, because the CPU can
+/// overlap the cache misses of a short loop, but not those of the long encoding loop.
 fn prefetch(entries: &[QueuedEntry]) {
     for entry in entries {
         let QueuedBody::Change { event, .. } = &entry.body else { continue };

@@ -13,7 +13,8 @@ use crate::store::{Store, StoreError};
 /// Delay between two attempts to raise the cluster version.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Time that a request waits for the cluster version to rise. A new cluster starts with the oldest version.
+/// Maximum time that a request waits for the cluster version that it needs. The wait helps in a new cluster, which
+/// starts at the oldest version and raises it shortly afterwards.
 const VERSION_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Store {
@@ -36,8 +37,8 @@ impl Store {
         Err(StoreError::FailedPrecondition(error.to_string()))
     }
 
-    /// Returns the name and version of a member that keeps the cluster version below `needed`. Prefers a member that is
-    /// too old over one that has never started, whose version is `None`.
+    /// Returns the name and version of a member that keeps the cluster version below `needed`. The version is `None`
+    /// for a member that has never started. Such a member is returned only if no other member is too old.
     pub fn member_below_version(&self, needed: Version) -> Option<(String, Option<Version>)> {
         let (version, id) = {
             let keyspace = &self.node().state().read().keyspace;

@@ -12,12 +12,14 @@ use crate::store::http::origin::is_cross_site;
 enum Requirement {
     /// The method needs no credentials and does not verify any.
     Nothing,
-    /// The caller must be authenticated if v2 auth is enabled. Otherwise no credentials are needed, as in etcd 3.4.
+    /// Any authenticated caller is accepted. Credentials are required only while v2 auth is enabled; otherwise
+    /// anonymous callers are accepted too, as in etcd 3.4.
     Name,
     /// The caller must be a v3 user. The method's handler checks the user's permissions on the keys.
     User,
     Root,
-    /// The caller needs v2's root role if v2 auth is enabled, and otherwise v3's. These methods affect both keyspaces.
+    /// The method affects both the v2 and the v3 keyspace. The caller needs the v2 root role if v2 auth is enabled, and
+    /// the v3 root role otherwise.
     ClusterAdmin,
 }
 

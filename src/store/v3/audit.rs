@@ -11,7 +11,7 @@ use crate::store::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
 /// Length at which the description of a request's keys is cut off.
 const MAX_KEY_DESCRIPTION_BYTES: usize = 8 << 10;
 
-/// Read-only v3 methods, except `Snapshot`. Denied calls of these methods are not audited, like denied v2 reads.
+/// v3 methods whose denied calls are not audited, because they only read. `Snapshot` also only reads, but is audited.
 const READ_ONLY_METHODS: [&str; 17] = [
     "Range",
     "Watch",
@@ -39,7 +39,7 @@ pub struct PendingAuditEntry<'a> {
 }
 
 impl PendingAuditEntry<'_> {
-    /// Logs the entry. `result` holds the v3 revision after the request, or 0.
+    /// Logs the entry with the request's outcome. `Ok` holds the v3 revision after the request, or 0 if none applies.
     pub fn finish(mut self, result: Result<i64, &V3Error>) {
         let Some(line) = &mut self.line else { return };
         line.0.index = result.map_or(0, i64::cast_unsigned);
@@ -134,8 +134,8 @@ impl V3Call {
         PendingAuditEntry { audit: self.store.audit(), line: None }
     }
 
-    /// Reserves an audit entry. With `may_wait`, a human user's request waits for space in the queue and fails on
-    /// timeout.
+    /// Reserves space for an entry in the audit queue. If the queue is full and `may_wait` is set, a human user's
+    /// request waits for space and fails after a timeout.
     async fn reserve_entry(
         &self,
         action: &'static str,

@@ -19,9 +19,9 @@ use crate::trust::Certificate;
 /// Length of the prefix of a gRPC message: a compression flag and the message's length.
 pub(super) const GRPC_PREFIX_BYTES: usize = 5;
 
-/// Number of consecutive failed leader checks after which a long-running call with `hasleader` is ended. Allowing
-/// several lets the call survive an ordinary election.
-const MAX_CHECKS_WITHOUT_LEADER: u32 = 3;
+/// Number of consecutive checks that must find no leader before a long-running call is ended. Applies only if the
+/// client sent the `hasleader` metadata. Requiring several checks lets the call survive an ordinary election.
+const MAX_FAILED_LEADER_CHECKS: u32 = 3;
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub enum Encoding {
 #[derive(Clone)]
 pub struct V3Call {
     pub store: Arc<Store>,
-    /// gRPC path of the method, also for a call through the gateway.
+    /// gRPC path of the called method. Calls through the JSON gateway use the gRPC path here too.
     pub method: &'static str,
     pub encoding: Encoding,
     /// gRPC metadata, or the HTTP headers of a gateway request.
@@ -135,7 +135,7 @@ impl V3Call {
 
     async fn wait_for_leader_loss(&self) {
         let mut checks_without_leader = 0;
-        while checks_without_leader < MAX_CHECKS_WITHOUT_LEADER {
+        while checks_without_leader < MAX_FAILED_LEADER_CHECKS {
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
             let has_leader = self.store.node().healthy_leader().is_some();
             checks_without_leader = if has_leader { 0 } else { checks_without_leader + 1 };

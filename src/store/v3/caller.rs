@@ -49,8 +49,10 @@ impl AuthChanges {
         Self { v2, v3, seen: store.auth_states() }
     }
 
-    /// Returns whether users or roles have changed since the last call. Reads the state machine directly, because a
-    /// change notification can arrive after watch events that the change should have blocked.
+    /// Returns whether users or roles have changed since the last call.
+    ///
+    /// Reads the state machine instead of relying on the change notification. The notification can arrive late, and a
+    /// watch would meanwhile send events that its user may no longer read.
     pub fn take_change(&mut self, store: &Store) -> bool {
         let previous = std::mem::replace(&mut self.seen, store.auth_states());
         !Arc::ptr_eq(&previous.v2, &self.seen.v2) || !Arc::ptr_eq(&previous.v3, &self.seen.v3)
@@ -66,7 +68,8 @@ impl AuthChanges {
     }
 }
 
-/// Fails if `certificate` has expired. Such a certificate is good only for its own renewal, even without auth.
+/// Fails if `certificate` has expired, even while auth is disabled. An expired certificate may be used only to request
+/// its renewal.
 pub fn reject_expired(certificate: Option<&Certificate>) -> Result<(), V3Error> {
     let is_expired = certificate.is_some_and(|certificate| certificate.is_expired(wall_time().as_second()));
     if is_expired { Err(V3Error::PermissionDenied) } else { Ok(()) }
@@ -78,8 +81,8 @@ impl Store {
         self.pending.auth.borrow().is_enabled() || self.pending.v3_auth.borrow().is_enabled()
     }
 
-    /// Returns the v2 and v3 users and roles from the state machine, taking its lock. They are therefore at least as
-    /// new as any keys that were read earlier.
+    /// Returns the v2 and v3 users and roles. Reads them under the state machine's lock, so they are at least as new as
+    /// any keys that the caller has already read.
     pub(super) fn auth_states(&self) -> AuthStates {
         let replica = self.node.state().read();
         AuthStates { v2: replica.keyspace.auth().clone(), v3: replica.keyspace.v3().auth().clone() }
@@ -161,8 +164,8 @@ impl Store {
         Err(V3Error::AuthFailed)
     }
 
-    /// Requires v3's root role for a v2 admin endpoint; called while v2 auth is disabled. Without this check, any
-    /// client could export or replace the v3 data, or gain all v3 permissions by creating a v2 root user.
+    /// Requires the v3 root role. The v2 admin endpoints call this while v2 auth is disabled. Without the check, any
+    /// client could export or replace the v3 data. It could also create a v2 root user and so gain all v3 permissions.
     pub async fn require_v3_root(
         &self,
         headers: &HeaderMap,

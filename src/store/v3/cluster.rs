@@ -70,12 +70,12 @@ pub async fn promote(
     call: &V3Call,
     request: proto::MemberPromoteRequest,
 ) -> Result<proto::MemberPromoteResponse, V3Error> {
-    call.run_audited("v3 member promote", format!("{:x}", request.id), promote_if_in_sync(call, request.id))
+    call.run_audited("v3 member promote", format!("{:x}", request.id), promote_learner_if_caught_up(call, request.id))
         .await?;
     Ok(proto::MemberPromoteResponse { header: call.header(0), members: members(call) })
 }
 
-async fn promote_if_in_sync(call: &V3Call, id: u64) -> Result<(), V3Error> {
+async fn promote_learner_if_caught_up(call: &V3Call, id: u64) -> Result<(), V3Error> {
     call.store.wait_for_consistency(Consistency::Linearizable).await?;
     if members(call).iter().any(|member| member.id == id && member.is_learner) {
         let node = call.store.node();

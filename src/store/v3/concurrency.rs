@@ -82,7 +82,7 @@ async fn observe_one_leader(
     let leader = match first {
         Some(leader) => leader,
         None => {
-            let leader = wait_for_next_candidate(call, queue, since).await?;
+            let leader = wait_for_election_candidate(call, queue, since).await?;
             since = leader.mod_revision;
             leader
         }
@@ -98,7 +98,7 @@ async fn observe_one_leader(
     }
 }
 
-async fn wait_for_next_candidate(
+async fn wait_for_election_candidate(
     call: &V3Call,
     queue: &KeyQueue<'_>,
     since: i64,

@@ -12,8 +12,8 @@ use crate::proto::{Code, V3Error};
 /// logins have a separate limit of the same size.
 const MAX_CONCURRENT_SHORT_CALLS: u64 = 16_384;
 
-/// Runs one v3 call. The transport must hold a [`super::CallRecord`] meanwhile, so that the call counts toward the
-/// limits on concurrent calls.
+/// Runs one v3 call. The gRPC or gateway handler must hold a [`super::CallRecord`] during the call, so that the call
+/// counts toward the concurrency limits.
 pub async fn dispatch(method: &Method, call: V3Call, reader: &mut RequestReader) -> Result<Reply, V3Error> {
     let running = async {
         check_call_limit(method, &call)?;
@@ -55,8 +55,11 @@ fn check_call_limit(method: &Method, call: &V3Call) -> Result<(), V3Error> {
     Ok(())
 }
 
-/// Waits until the cluster version supports the v3 API. Fails with `FailedPrecondition` if a member is too old, and
-/// otherwise with `Unavailable`, which clients retry.
+/// Waits briefly until the cluster version supports the v3 API.
+///
+/// # Errors
+/// `FailedPrecondition` if a member is too old. `Unavailable`, which clients retry, if the wait times out for another
+/// reason.
 async fn wait_for_cluster_version(call: &V3Call) -> Result<(), V3Error> {
     if call.store.wait_for_cluster_version(VERSION_0_2).await.is_ok() {
         return Ok(());

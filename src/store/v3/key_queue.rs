@@ -24,7 +24,7 @@ pub struct KeyQueue<'a> {
     pub range_end: Bytes,
 }
 
-/// A contender's key in the queue.
+/// Key that represents one client in the queue for a lock or an election.
 #[derive(Clone)]
 pub struct QueueEntry {
     pub key: Bytes,
@@ -53,8 +53,8 @@ impl<'a> KeyQueue<'a> {
         Self { call, range_end: prefix_range_end(&prefix), prefix }
     }
 
-    /// Adds a key for `lease` to the queue and waits until that key is first. An existing key keeps its position, and
-    /// gets `value` if one is given.
+    /// Adds a key for `lease` to the lock's queue and waits until that key is first. If the lease already has a key in
+    /// the queue, that key keeps its position. If `value` is given, it is stored in the key.
     pub async fn acquire(
         &self,
         lease: i64,
@@ -71,7 +71,7 @@ impl<'a> KeyQueue<'a> {
         let key = [&self.prefix, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into();
         let mut entry = QueueEntry { key, lease, create_revision: 0 };
         let mut insertion = entry.put_txn(value.clone().unwrap_or_default());
-        insertion.failure = single_op_list(TxnOperation::Range(entry.range_request()));
+        insertion.failure = to_request_ops(TxnOperation::Range(entry.range_request()));
         let response = kv::txn(self.call, insertion).await?;
         let existing = match response.responses.first().and_then(|op| op.response.as_ref()) {
             Some(TxnResult::Range(range)) => range.kvs.first(),
@@ -178,11 +178,11 @@ impl QueueEntry {
             range_end: Bytes::new(),
             target_union: Some(CompareOperand::CreateRevision(self.create_revision)),
         };
-        TxnRequest { compare: vec![compare], success: single_op_list(operation), failure: Vec::new() }
+        TxnRequest { compare: vec![compare], success: to_request_ops(operation), failure: Vec::new() }
     }
 }
 
-fn single_op_list(operation: TxnOperation) -> Vec<RequestOp> {
+fn to_request_ops(operation: TxnOperation) -> Vec<RequestOp> {
     vec![RequestOp { request: Some(operation) }]
 }
 

@@ -13,7 +13,8 @@ use crate::store::backup::live::LiveBackupError;
 use crate::store::http::ETCD_VERSION;
 use crate::store::{Consistency, StoreError};
 
-/// Page size to which the reported `dbSize` is rounded up. It reports at least one page, because clients divide by it.
+/// The `dbSize` in a status response is rounded up to a multiple of this size. It is never 0, because clients divide by
+/// it.
 const DB_PAGE_BYTES: u64 = 4096;
 
 /// Size of one message of a snapshot, well below the 4 MiB that gRPC clients accept by default.
@@ -93,7 +94,8 @@ pub async fn hash_kv(call: &V3Call, request: proto::HashKvRequest) -> Result<pro
     })
 }
 
-/// Streams a backup of both keyspaces, followed by its [`snapshot_suffix`].
+/// Serves `Snapshot`: streams a backup of the v2 and v3 keys. Appends the padding and checksum that `etcdctl` expects
+/// (see [`snapshot_suffix`]).
 pub async fn snapshot(
     call: &V3Call,
     _: proto::SnapshotRequest,

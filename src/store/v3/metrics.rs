@@ -35,7 +35,8 @@ const CODE_LABELS: [&str; 17] = [
 pub enum CallClass {
     Short,
     LongRunning,
-    /// Health checks and logins, which need no credentials. A separate limit keeps them from starving other calls.
+    /// Health checks and logins, which need no credentials. They have their own concurrency limit, so that they cannot
+    /// crowd out other calls.
     Anonymous,
 }
 

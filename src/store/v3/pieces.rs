@@ -22,13 +22,14 @@ const KVS_FIELD: Field = Field(2, "kvs");
 const PREV_KVS_FIELD: Field = Field(3, "prev_kvs");
 const TXN_RESPONSES_FIELD: Field = Field(3, "responses");
 
-/// Result of a unary call that can be encoded incrementally, because it may hold any number of keys.
+/// A unary call's result that can be encoded piece by piece while it is sent. Needed for results that may hold any
+/// number of keys.
 pub trait InPieces: Sized + Send + 'static {
     /// Returns the encoded response if it is small.
     fn encode_if_small(&self, encoding: Encoding) -> Option<Reply>;
 
     /// Returns the result's memory use in bytes, excluding data that it shares with the keyspace.
-    fn own_bytes(&self) -> usize;
+    fn unshared_memory_bytes(&self) -> usize;
 
     fn write(self, writer: &mut MessageWriter<'_>) -> impl Future<Output = Result<(), V3Error>> + Send;
 }
@@ -40,7 +41,7 @@ pub async fn reply(call: &V3Call, result: impl InPieces) -> Result<Reply, V3Erro
     }
 }
 
-/// Replies with a message that cannot be encoded in pieces.
+/// Builds the reply for a response message that must be encoded all at once, even if it is large.
 pub async fn reply_whole(
     call: &V3Call,
     message: impl Message + JsonMessage + 'static,
@@ -49,7 +50,7 @@ pub async fn reply_whole(
 }
 
 async fn reply_large(call: &V3Call, result: impl InPieces) -> Result<Reply, V3Error> {
-    let result_memory = call.store.v3.reserve_result_memory(result.own_bytes())?;
+    let result_memory = call.store.v3.reserve_result_memory(result.unshared_memory_bytes())?;
     let piece_memory =
         call.store.limits().reserve_response_memory().await.ok_or_else(too_many_large_responses_error)?;
     let encoding = call.encoding;
@@ -73,7 +74,7 @@ impl<T: Message + JsonMessage + 'static> InPieces for Indivisible<T> {
         encode_if_small(&self.0, 0, encoding)
     }
 
-    fn own_bytes(&self) -> usize {
+    fn unshared_memory_bytes(&self) -> usize {
         self.0.encoded_len()
     }
 
@@ -102,7 +103,7 @@ impl InPieces for RangeResult {
         encode_if_small(&self.to_response(), 0, encoding)
     }
 
-    fn own_bytes(&self) -> usize {
+    fn unshared_memory_bytes(&self) -> usize {
         0
     }
 
@@ -120,7 +121,7 @@ impl InPieces for DeleteRangeResponse {
         encode_if_small(self, self.prev_kvs.len(), encoding)
     }
 
-    fn own_bytes(&self) -> usize {
+    fn unshared_memory_bytes(&self) -> usize {
         size_of_val(&self.prev_kvs[..])
     }
 
@@ -136,7 +137,7 @@ impl InPieces for TxnResponse {
         encode_if_small(self, count_keys(self), encoding)
     }
 
-    fn own_bytes(&self) -> usize {
+    fn unshared_memory_bytes(&self) -> usize {
         count_keys(self) * size_of::<KeyValue>()
     }
 

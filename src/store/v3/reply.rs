@@ -53,7 +53,8 @@ pub struct ReplyStream {
 }
 
 impl ReplyStream {
-    /// Returns the next piece, the error that ended the call, or `None` if the call succeeded.
+    /// Polls for the next chunk of the response. Gives `Ok(None)` once the call has ended successfully, and `Err` if
+    /// the call failed.
     pub fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, V3Error>> {
         if let Some(piece) = ready!(self.pieces.poll_recv(context)) {
             return Poll::Ready(Ok(Some(piece)));

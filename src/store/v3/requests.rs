@@ -24,7 +24,7 @@ const JSON_TO_PROTOBUF_SIZE_RATIO: usize = 2;
 /// minimum transfer rate.
 const MESSAGE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Limits on discarding the rest of a rejected request.
+/// Maximum number of bytes that are read and discarded from the body of a rejected request.
 const MAX_DRAINED_BYTES: usize = 10 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -113,8 +113,9 @@ impl RequestReader {
         Ok(())
     }
 
-    /// Reserves memory for twice the buffered bytes. Only the first reservation waits, because calls that wait while they
-    /// hold memory could deadlock each other.
+    /// Grows the memory reservation to twice the buffer's size if the buffer has outgrown it. Only the first
+    /// reservation waits for free memory. Later ones fail instead, because calls that wait while holding memory could
+    /// deadlock.
     async fn reserve_memory(&mut self, call: &V3Call) -> Result<(), V3Error> {
         let (limits, buffered) = (call.store.limits(), self.buffer.len());
         let max = max_message_bytes(call) * JSON_TO_PROTOBUF_SIZE_RATIO;
@@ -227,8 +228,8 @@ struct JsonScanner {
 }
 
 impl JsonScanner {
-    /// Returns the length of the object at the start of `text`. If `text` starts with something else, returns its whole
-    /// length, so that the parser reports the error.
+    /// Returns the length of the JSON object at the start of `text`, or `None` if the object is incomplete. If `text`
+    /// does not start with `{`, returns the length of `text`, so that the JSON parser gets it and reports the error.
     fn find_end(&mut self, text: &[u8]) -> Option<usize> {
         if *text.first()? != b'{' {
             return Some(text.len());

@@ -11,7 +11,7 @@ use crate::proto::{Code, V3Error};
 const RESULT_MEMORY_BUDGET_BYTES: u32 = 512 << 20;
 
 pub struct V3NodeState {
-    /// Maximum number of v3 watches. The same value separately limits the number of long-running calls.
+    /// Maximum number of v3 watches. Long-running calls have a separate limit of the same size.
     pub(super) max_watchers: u64,
     pub(super) hub: WatchHub,
     result_memory: Arc<Semaphore>,
@@ -23,8 +23,8 @@ impl V3NodeState {
         Self { max_watchers, hub: WatchHub::default(), result_memory }
     }
 
-    /// Counts a response of `bytes` toward the memory budget. Fails instead of waiting, as the memory is already
-    /// allocated.
+    /// Reserves `bytes` from the memory budget for large results. Fails at once if the budget is exhausted. Waiting
+    /// would save no memory, because the result is already allocated.
     pub(super) fn reserve_result_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, V3Error> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(RESULT_MEMORY_BUDGET_BYTES);
         self.result_memory.clone().try_acquire_many_owned(bytes).map_err(|_| too_many_large_responses_error())

@@ -17,8 +17,8 @@ use crate::proto::{Code, V3Error};
 use crate::trust::TrustError;
 use crate::trust::jwt::{JwtKeys, equal_in_constant_time, hmac_sha256};
 
-/// Maximum number of simple (non-JWT) tokens whose last use is recorded within one token TTL. Using a recorded token
-/// extends its validity; further tokens expire without that extension.
+/// Maximum number of simple (non-JWT) tokens whose time of last use is tracked. Each use of a tracked token restarts
+/// its TTL. Tokens beyond this limit still work, but using them does not restart their TTL.
 const MAX_TRACKED_TOKENS: usize = 50_000;
 
 pub struct TokenProvider {
@@ -28,8 +28,8 @@ pub struct TokenProvider {
     last_uses: Mutex<LastUses>,
 }
 
-/// Time at which each simple (non-JWT) token was last used on this member, on the cluster clock. Once per token TTL,
-/// `current` replaces `previous`, which drops old entries without a timer or a scan.
+/// Tracks when each simple (non-JWT) token was last used on this member, by the cluster clock. Old entries are dropped
+/// by rotating two maps: once per token TTL, `current` becomes `previous`.
 #[derive(Default)]
 struct LastUses {
     current: HashMap<Vec<u8>, i64>,

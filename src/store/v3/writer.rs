@@ -12,7 +12,7 @@ use crate::store::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
 
 /// Largest message of a JSON stream that is sent as a single HTTP chunk. Splitting is avoided because some clients
 /// parse each chunk as one message.
-const MAX_UNSPLIT_JSON_BYTES: usize = 4 << 20;
+const MAX_SINGLE_CHUNK_JSON_BYTES: usize = 4 << 20;
 
 /// Time that a client may stall, or fall behind the minimum transfer rate, while it reads a large response.
 const READER_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,7 +53,8 @@ impl<'a> MessageWriter<'a> {
         writer
     }
 
-    /// Sets whether sending fails if the client reads too slowly. Enable it while the sender holds much memory.
+    /// Turns the timeout for slow clients on or off. Turn it on while the response holds much memory, so that a client
+    /// that stops reading cannot keep that memory in use.
     pub fn require_fast_reader(&mut self, is_required: bool) {
         self.stall_timeout = is_required.then(|| StallTimeout::new(READER_STALL_TIMEOUT));
     }
@@ -195,7 +196,7 @@ impl<'a> MessageWriter<'a> {
 
     pub async fn flush_if_full(&mut self) -> Result<(), V3Error> {
         let is_json_stream = self.is_stream && self.encoding == Encoding::Json;
-        let limit = if is_json_stream { MAX_UNSPLIT_JSON_BYTES } else { RESPONSE_CHUNK_BYTES };
+        let limit = if is_json_stream { MAX_SINGLE_CHUNK_JSON_BYTES } else { RESPONSE_CHUNK_BYTES };
         if self.buffer.len() < limit { Ok(()) } else { self.flush().await }
     }
 

@@ -121,7 +121,7 @@ impl EventQueue {
         .await
     }
 
-    /// Whether [`Self::next`] would wait.
+    /// Returns whether the queue is empty and still open, so that [`Self::next`] would wait.
     pub fn is_idle(&self) -> bool {
         let state = self.state();
         state.queue.is_empty() && state.end_reason.is_none()

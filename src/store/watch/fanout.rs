@@ -14,7 +14,7 @@ const MAX_QUEUED_BYTES: u64 = 64 << 20;
 
 /// Largest event batch that the calling thread frees itself when there are no watchers. Freeing a larger batch is slow,
 /// so that work is left to the event delivery thread.
-const MAX_INLINE_DROP_BYTES: u64 = 64 << 10;
+const MAX_BYTES_FREED_BY_SENDER: u64 = 64 << 10;
 
 /// Handle to the thread that delivers events to watchers. Events must be sent in the order in which they were applied.
 /// Sending never waits for a watcher.
@@ -28,8 +28,7 @@ pub struct WatchEventFanout {
 #[derive(Debug)]
 pub struct EventBatch {
     pub changes: Vec<AppliedChange>,
-    /// Position in `changes` at which a backup was restored: the events before it precede the restore. `None` if this
-    /// log entry restored no backup.
+    /// If this log entry restored a backup, the number of events in `changes` that happened before the restore.
     pub events_before_restore: Option<usize>,
 }
 
@@ -49,7 +48,7 @@ impl EventBatch {
         };
         let (before, after) = self.changes.split_at(events_before_restore);
         let deliveries = hub.publish(before);
-        hub.close_all();
+        hub.close_all_watches();
         deliveries + hub.publish(after)
     }
 }
@@ -138,7 +137,7 @@ impl WatchEventFanout {
         }
         let batch_bytes = batch.approx_bytes();
         if self.hub.watcher_count() == 0
-            && batch_bytes <= MAX_INLINE_DROP_BYTES
+            && batch_bytes <= MAX_BYTES_FREED_BY_SENDER
             && batch.events_before_restore.is_none()
         {
             batch.publish(&self.hub);
@@ -188,7 +187,7 @@ fn run(hub: &WatcherHub, metrics: &StoreMetrics, queue: &FanoutQueue) {
             FanoutItem::Gap { includes_restore } => {
                 metrics.fanout_overflows.inc();
                 tracing::info!("watch event queue overflowed; watchers continue from the history");
-                if includes_restore { hub.close_all() } else { hub.resume_after_overflow() }
+                if includes_restore { hub.close_all_watches() } else { hub.resume_after_overflow() }
             }
         }
     }
@@ -303,7 +302,7 @@ mod tests {
         let _watch = f.watch();
         // Block the fan-out thread.
         let hub = f.hub.clone();
-        let _held = hub.block_publishing();
+        let _held = hub.block_event_delivery();
         let began = Instant::now();
         for _ in 0..3000 {
             fanout.send(f.write(vec![b'x'; 64 << 10]).0);

@@ -54,7 +54,7 @@ enum SubscriptionStage {
     Behind,
     /// The watch receives new events as they happen. Holds the watcher's id in the [`WatcherHub`].
     Live(u64),
-    /// The watch wants only one event, and that event is already queued.
+    /// A one-shot watch whose event is already queued.
     Done,
 }
 
@@ -174,8 +174,8 @@ pub struct WatcherHub {
     max_watches: u64,
     /// Store index of the last event that was dispatched to the watchers.
     published_index: AtomicU64,
-    /// Installing a Raft snapshot skips events. The latest snapshot skipped those after this store index, up to
-    /// `snapshot_gap_end`.
+    /// Store index of the last event before the gap that the latest installed Raft snapshot left in the event stream.
+    /// The gap ends at `snapshot_gap_end`.
     snapshot_gap_start: AtomicU64,
     /// Store index of the last event that this node skipped by installing a Raft snapshot.
     snapshot_gap_end: AtomicU64,
@@ -442,7 +442,7 @@ impl WatcherHub {
 
     /// Ends all watches after a backup has been restored. A client that resumes its watch gets a "history cleared" error
     /// and must read its keys again.
-    pub fn close_all(&self) {
+    pub fn close_all_watches(&self) {
         self.end_all_watches(WatchEndReason::Closed, self.state());
     }
 
@@ -481,7 +481,7 @@ impl WatcherHub {
 #[cfg(test)]
 impl WatcherHub {
     /// Blocks publishing and registration until the guard is dropped.
-    pub(super) fn block_publishing(&self) -> impl Drop + '_ {
+    pub(super) fn block_event_delivery(&self) -> impl Drop + '_ {
         self.state()
     }
 }
@@ -723,7 +723,7 @@ mod tests {
         let mut stream = f.watch("/a", false, true, None);
         let mut idle = f.watch("/b", false, false, None);
         f.set("/a");
-        f.hub.close_all();
+        f.hub.close_all_watches();
         f.set("/a");
         f.set("/b");
         assert_eq!(take(&mut stream), Some(Ok(1)));

@@ -123,7 +123,7 @@ impl DiscoveryRegistration {
                 // determines the initial members.
                 tracing::debug!(
                     members = registered.members.len(),
-                    "enough members have registered for discovery; rereading the list to confirm their order"
+                    "enough members have registered for discovery; rereading the list to confirm which registered first"
                 );
             }
         }
@@ -220,11 +220,11 @@ impl DiscoveryRegistration {
     async fn publish_client_urls(&self, client_urls: &[String]) {
         let key = format!("{CLIENT_URLS_DIR}/{}", self.own_member_key());
         if let Err(error) = self.registry.set(&key, &client_urls.join(",")).await {
-            tracing::warn!(%error, "cannot publish client URLs for discovery; nodes beyond the initial size cannot join via this node");
+            tracing::warn!(%error, "cannot publish client URLs to the discovery service; nodes that join later cannot find this node there");
         }
     }
 
-    /// Waits until the registration is visible, so that the next read includes it.
+    /// Waits until the discovery service shows this node's registration, which was written at store index `created`.
     async fn wait_until_registration_visible(&mut self, created: u64) -> Result<(), DiscoveryError> {
         let key = self.own_member_key();
         let visible = self.registry.wait_for_change(&key, false, created);

@@ -67,32 +67,32 @@ impl DashboardCaller {
         if !self.is_node_ready() || certificate.is_some_and(|it| it.is_expired(wall_time().as_second())) {
             return None;
         }
-        self.user_if_valid(certificate.and_then(|it| it.common_name.clone()), IdentityProof::AccessControlOff)
+        self.user_if_sign_in_valid(certificate.and_then(|it| it.common_name.clone()), IdentityProof::AccessControlOff)
     }
 
     /// Returns the user that the caller's client certificate names, if that user exists.
     pub fn sign_in_with_certificate(&self) -> Option<DelegatedUser> {
         let certificate = self.connection.certificate.clone()?;
-        self.user_if_valid(Some(certificate.common_name.clone()?), IdentityProof::Certificate(certificate))
+        self.user_if_sign_in_valid(Some(certificate.common_name.clone()?), IdentityProof::Certificate(certificate))
     }
 
     pub async fn sign_in_with_password(&self, name: &str, password: &str) -> Option<DelegatedUser> {
         let auth = auth_state(&self.store);
         let hash_of = |name: &str| auth.user(name.as_bytes()).map(|(_, user)| user.hash.clone());
         // For an unknown user, check against root's hash so that timing does not reveal which users exist.
-        // `user_if_valid` then rejects the unknown user.
+        // `user_if_sign_in_valid` then rejects the unknown user.
         let hash = hash_of(name).or_else(|| hash_of(ROOT))?;
         let is_correct = self.store.passwords().verify(&hash, password.as_bytes()).await;
-        self.user_if_valid(Some(name.into()), IdentityProof::Password(hash)).filter(|_| is_correct)
+        self.user_if_sign_in_valid(Some(name.into()), IdentityProof::Password(hash)).filter(|_| is_correct)
     }
 
-    /// Returns an identity that may read everything, for data that all pages share. The dashboard must check
-    /// [`DelegatedUser::may`] before it shows that data to a user.
+    /// Returns the store node's own identity, which may read everything. The dashboard uses it to load the data that
+    /// all pages share, and must check [`DelegatedUser::may_access_key`] before showing that data to a user.
     pub fn node_identity(&self) -> DelegatedUser {
         DelegatedUser { store: self.store.clone(), name: Some(ROOT.into()), proof: IdentityProof::Node }
     }
 
-    fn user_if_valid(&self, name: Option<String>, proof: IdentityProof) -> Option<DelegatedUser> {
+    fn user_if_sign_in_valid(&self, name: Option<String>, proof: IdentityProof) -> Option<DelegatedUser> {
         Some(DelegatedUser { store: self.store.clone(), name, proof }).filter(DelegatedUser::is_valid)
     }
 }

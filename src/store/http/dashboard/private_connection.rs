@@ -26,10 +26,10 @@ use crate::trust::{Certificate, MaybeTlsStream};
 
 const MAX_CONNECTIONS: usize = 64;
 /// Time within which a connection must send its first request.
-const TICKET_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of bytes at the start of a dashboard connection that are searched for its secret ticket. Equals the size
-/// limit of the request line plus headers.
-const MAX_TICKET_OFFSET_BYTES: usize = 32 << 10;
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of bytes at the start of a loopback connection that are searched for the secret that admits the dashboard.
+/// Equals the size limit of the request line plus headers.
+const MAX_PEEKED_HEAD_BYTES: usize = 32 << 10;
 
 /// A store client that acts as one user, over a private loopback port. Dropping it closes that port and its
 /// connections.
@@ -85,7 +85,7 @@ async fn accept_connections(
             last_ttl_refresh: Default::default(),
         });
         connections.spawn(async move {
-            if stream.set_nodelay(true).is_ok() && has_ticket(&stream, &ticket).await {
+            if stream.set_nodelay(true).is_ok() && first_request_has_secret(&stream, &ticket).await {
                 let stop = CancellationToken::new();
                 Box::pin(serve_requests(MaybeTlsStream::Plain(stream), address, &origin, &router, &stop))
                     .await;
@@ -96,9 +96,9 @@ async fn accept_connections(
 
 /// Returns whether the first request on `stream` contains the secret `ticket`, without consuming input. One peek is
 /// enough, because the client writes all headers at once and loopback does not split them.
-async fn has_ticket(stream: &TcpStream, ticket: &str) -> bool {
-    let mut head = vec![0; MAX_TICKET_OFFSET_BYTES];
-    let Ok(Ok(length)) = tokio::time::timeout(TICKET_TIMEOUT, stream.peek(&mut head)).await else {
+async fn first_request_has_secret(stream: &TcpStream, ticket: &str) -> bool {
+    let mut head = vec![0; MAX_PEEKED_HEAD_BYTES];
+    let Ok(Ok(length)) = tokio::time::timeout(FIRST_REQUEST_TIMEOUT, stream.peek(&mut head)).await else {
         return false;
     };
     // Compares in constant time.
@@ -135,7 +135,7 @@ mod tests {
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         client.write_all(first_bytes.as_bytes()).await.unwrap();
         drop(client);
-        has_ticket(&listener.accept().await.unwrap().0, "dGlja2V0").await
+        first_request_has_secret(&listener.accept().await.unwrap().0, "dGlja2V0").await
     }
 
     #[tokio::test]

@@ -68,7 +68,7 @@ async fn serve_ca_key(api: &HandlerContext, head: RequestHead<'_>) -> AdmissionR
             b"only store nodes may read the CA key",
         )));
     }
-    let key = api.store.authority_keys().await.map_err(error_response)?;
+    let key = api.store.ca_private_keys_pem().await.map_err(error_response)?;
     tracing::info!(name, "CA private key sent to a store node");
     Ok(with_caching_disabled(with_content_type(StatusCode::OK, PEM_CONTENT_TYPE, key.into())))
 }
@@ -166,7 +166,7 @@ fn error_response(error: AdmissionError) -> Box<Response> {
         | AdmissionError::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
     };
     if status.is_server_error() {
-        tracing::warn!(%error, "cannot serve a certificate request on this node");
+        tracing::warn!(%error, "a join, renewal or other certificate request failed with a server error");
     }
     Box::new(message_response(status, error.to_string().as_bytes()))
 }

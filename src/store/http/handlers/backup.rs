@@ -42,7 +42,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
     }
 }
 
-/// A restore step, or the response to an invalid request.
+/// Result of parsing a restore request: the requested step, or an HTTP error response.
 type ParsedRestoreStep = Result<RestoreStep, Box<Response>>;
 
 async fn stream_backup(api: &HandlerContext) -> Response {

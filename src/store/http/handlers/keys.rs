@@ -24,13 +24,13 @@ use crate::store::http::response::{IndexHeaders, KeysApiError, method_not_allowe
 use crate::store::http::{HandlerContext, audit, authorization, body};
 use crate::store::{Consistency, LargeResponse, ProposalResult, ResponseContent, StoreError};
 
-/// Maximum length of a key, in bytes. It is twice the length that etcd's limit on HTTP requests allows.
+/// Maximum length of a key, in bytes. This is twice the longest key that fits in an HTTP request to etcd.
 const MAX_KEY_BYTES: usize = 8 << 10;
 
 /// Total size of values below which the response to a write is encoded in one piece. Larger responses may be streamed.
 const SMALL_VALUE_BYTES: usize = 8 << 10;
 
-/// Maximum number of path components in a key. etcd accepts no deeper keys, because it limits the request line.
+/// Maximum number of path components in a key. A deeper key would not fit in etcd's HTTP request line either.
 const MAX_KEY_COMPONENTS: usize = 2048;
 
 pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {

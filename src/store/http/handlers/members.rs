@@ -224,7 +224,8 @@ async fn read_member_request(
     parse_member_request(&body.bytes).map_err(bad_request)
 }
 
-/// Requires `application/json`. As in etcd, the type is trimmed and lower-cased only if it has parameters.
+/// Fails with status 415 unless `Content-Type` is `application/json`. As in etcd, case and spaces are ignored only if
+/// the header has parameters, such as `; charset=utf-8`.
 pub(in crate::store::http) fn check_content_type(headers: &HeaderMap) -> Result<(), MemberRequestError> {
     let given = headers.get(header::CONTENT_TYPE).map(|value| value.as_bytes()).unwrap_or_default();
     let given = String::from_utf8_lossy(given);

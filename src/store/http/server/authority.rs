@@ -26,12 +26,13 @@ const HEADERS_FRAME_TYPE: u8 = 1;
 
 /// Huffman codes of `http` and `https`, with their lengths in bits.
 const SCHEME_HUFFMAN_CODES: [(u64, u32); 2] = [(0x27_4a6b, 22), (0x4e9_4d68, 27)];
-/// Huffman codes of `://` and `B--`.
-const SEPARATOR_HUFFMAN_CODE: u64 = 0x5_c618;
-const REPLACEMENT_HUFFMAN_CODE: u64 = 0x5_d596;
-const SEPARATOR_HUFFMAN_BITS: u32 = 19;
+/// HPACK Huffman code of `://`.
+const SCHEME_SEPARATOR_HUFFMAN_CODE: u64 = 0x5_c618;
+/// HPACK Huffman code of `B--`, which replaces `://` and has the same length.
+const SEPARATOR_REPLACEMENT_HUFFMAN_CODE: u64 = 0x5_d596;
+const SCHEME_SEPARATOR_HUFFMAN_BITS: u32 = 19;
 /// Huffman code of `X`, which fills exactly one byte.
-const FILLER_HUFFMAN_CODE: u8 = 0xfc;
+const LETTER_X_HUFFMAN_CODE: u8 = 0xfc;
 
 /// Socket wrapper that repairs an invalid HTTP/2 `:authority` header and leaves all other data unchanged.
 pub struct AuthorityRepair<S> {
@@ -40,8 +41,8 @@ pub struct AuthorityRepair<S> {
     /// Number of upcoming input bytes that need no further scanning. The next HTTP/2 frame starts after them.
     checked: usize,
     is_done: bool,
-    /// Whether every request is scanned, not only the first. Set once the client sends an endpoint list as
-    /// `:authority`.
+    /// Whether the `:authority` header of every request is checked, instead of only the first request's. Set once the
+    /// client has sent a list of endpoints in that header, as etcd's Go client 3.5.0 does.
     checks_all_requests: bool,
 }
 
@@ -106,12 +107,13 @@ fn find_authority(block: &mut [u8]) -> Option<(&mut [u8], bool)> {
     }
 }
 
-/// Fills the `:authority` value with `X` if it is an endpoint list, which starts with `#`. Returns whether it did.
+/// Overwrites the `:authority` value with `X` characters if it starts with `#`, which marks a list of endpoints.
+/// Returns whether the value was overwritten.
 fn overwrite_endpoint_list(value: &mut [u8], is_huffman_coded: bool) -> bool {
     match (is_huffman_coded, &*value) {
         (false, [b'#', ..]) => value.fill(b'X'),
         // The Huffman code of `#` is 0xffa.
-        (true, [0xff, 0xa0..=0xaf, ..]) => value.fill(FILLER_HUFFMAN_CODE),
+        (true, [0xff, 0xa0..=0xaf, ..]) => value.fill(LETTER_X_HUFFMAN_CODE),
         _ => return false,
     }
     true
@@ -129,9 +131,9 @@ fn replace_scheme_separator(value: &mut [u8], is_huffman_coded: bool) {
     let Some(start) = value.first_chunk_mut::<8>() else { return };
     let bits = u64::from_be_bytes(*start);
     for (scheme, scheme_bits) in SCHEME_HUFFMAN_CODES {
-        let shift = u64::BITS - scheme_bits - SEPARATOR_HUFFMAN_BITS;
-        if bits >> shift == (scheme << SEPARATOR_HUFFMAN_BITS) | SEPARATOR_HUFFMAN_CODE {
-            *start = (bits ^ ((SEPARATOR_HUFFMAN_CODE ^ REPLACEMENT_HUFFMAN_CODE) << shift)).to_be_bytes();
+        let shift = u64::BITS - scheme_bits - SCHEME_SEPARATOR_HUFFMAN_BITS;
+        if bits >> shift == (scheme << SCHEME_SEPARATOR_HUFFMAN_BITS) | SCHEME_SEPARATOR_HUFFMAN_CODE {
+            *start = (bits ^ ((SCHEME_SEPARATOR_HUFFMAN_CODE ^ SEPARATOR_REPLACEMENT_HUFFMAN_CODE) << shift)).to_be_bytes();
         }
     }
 }
@@ -218,7 +220,7 @@ mod tests {
             (connection(b"http://a:1", 0), connection(b"httpB--a:1", 0)),
             (connection(b"http:2379", 0), connection(b"http:2379", 0)),
             (connection(b"#initially=[a:1]", 0), connection(&[b'X'; 16], 0)),
-            (connection(&[0xff, 0xa3, 0x54], 0x80), connection(&[FILLER_HUFFMAN_CODE; 3], 0x80)),
+            (connection(&[0xff, 0xa3, 0x54], 0x80), connection(&[LETTER_X_HUFFMAN_CODE; 3], 0x80)),
             (connection(&coded, 0x80), connection(&repaired, 0x80)),
         ] {
             for split in 0..sent.len() {

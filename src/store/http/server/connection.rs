@@ -108,8 +108,8 @@ pub async fn serve_connection(
     }
 }
 
-/// Resolves when the client's certificate expires, so that the caller can close the connection. Never resolves if the
-/// certificate has expired already, because the client needs the connection to renew it.
+/// Resolves when the client's certificate expires, so that the caller can close the connection. Never resolves for a
+/// certificate that has already expired: its client needs the connection to request a renewal.
 async fn wait_for_expiry(certificate: Option<&Certificate>) {
     let now = wall_time().as_second();
     match certificate.map(|presented| presented.not_after.saturating_sub(now)).map(u64::try_from) {
@@ -195,7 +195,7 @@ pub async fn serve_requests(
             Ok(Some((reusable, rest))) => (stream, read_ahead) = (reusable, rest),
             Ok(None) => return,
             Err(error) => {
-                tracing::debug!(%peer, %error, "watch or response task failed; connection closed");
+                tracing::debug!(%peer, %error, "the task that sends a watch or large response failed; closing the connection");
                 return;
             }
         }

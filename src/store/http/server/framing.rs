@@ -21,7 +21,8 @@ impl BodyFraming {
         Self { chunked, keep_alive: chunked && !closes }
     }
 
-    /// Disables keep-alive if the response has a `Connection` header, which this server only ever sets to `close`.
+    /// Disables keep-alive if the response has a `Connection` header. This server sends that header only as
+    /// `Connection: close`.
     pub fn with_response_headers(self, headers: &HeaderMap) -> Self {
         Self { keep_alive: self.keep_alive && !headers.contains_key(CONNECTION), ..self }
     }

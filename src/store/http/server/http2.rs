@@ -28,11 +28,13 @@ use crate::store::http::v3::{V3Connection, gateway, grpc};
 /// Limit on the calls in progress on one connection. Some clients open a stream for each watch.
 const MAX_STREAMS: u32 = 16_384;
 
-/// HTTP/2 flow control windows for request data, per stream and per connection.
+/// HTTP/2 flow control window for the request data of one stream.
 ///
-/// The HTTP/2 library closes a connection that has more than one unread small frame per 512 bytes of connection window.
-/// These sizes stay below that limit even if one stream fills its window with small messages, or if each of
-/// [`MAX_STREAMS`] streams sends one request.
+/// The HTTP/2 library closes a connection that has too many unread small frames. It allows one such frame per 512 bytes
+/// of [`CONNECTION_WINDOW_BYTES`]. The two window sizes are chosen so that neither of these cases reaches that limit:
+///
+/// - One stream fills its window with small messages.
+/// - Each of [`MAX_STREAMS`] streams sends one request.
 const STREAM_WINDOW_BYTES: u32 = 192 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
@@ -47,8 +49,8 @@ const MAX_HEADER_BYTES: u32 = 32 << 10;
 const PING_INTERVAL: Duration = Duration::from_secs(2 * 3600);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Serves requests until the client disconnects. After `connection.stop` is cancelled, accepts no new requests and
-/// returns once the current ones have finished. Dropping the future ends all of them.
+/// Serves HTTP/2 requests until the client disconnects. After `connection.stop` is cancelled, accepts no new requests
+/// and returns once the open requests have finished. Dropping the future aborts all open requests.
 pub async fn serve(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     connection: V3Connection,

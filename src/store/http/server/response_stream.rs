@@ -49,8 +49,8 @@ impl From<io::Error> for SendBodyError {
 struct ResetOnDrop(Option<MaybeTlsStream>);
 
 impl ResetOnDrop {
-    /// Returns the stream without resetting it.
-    fn finish(mut self) -> Option<MaybeTlsStream> {
+    /// Disarms the guard and returns the stream, so that the TCP connection is not reset.
+    fn disarm(mut self) -> Option<MaybeTlsStream> {
         self.0.take()
     }
 }
@@ -85,7 +85,7 @@ pub async fn send_large_response(
     }
     // 0 restores the system default.
     set_unsent_bytes_limit(stream, peer, 0);
-    let stream = reset_guard.finish()?;
+    let stream = reset_guard.disarm()?;
     if framing.keep_alive {
         return Some(stream);
     }
@@ -213,7 +213,7 @@ mod tests {
             client.read_exact(&mut chunk).unwrap();
             let reset_guard = ResetOnDrop(Some(stream));
             if finished {
-                drop(reset_guard.finish());
+                drop(reset_guard.disarm());
             } else {
                 drop(reset_guard);
             }

@@ -184,8 +184,8 @@ pub enum StoreResponseBody {
     /// Placeholder body for a watch or large response. Hyper sends only the headers, and the real body is then written
     /// directly to the socket.
     Deferred {
-        /// State of the connection. Polling this body sets `headers_buffered` in it, because hyper polls a body only
-        /// after it has buffered the response headers.
+        /// State of the connection. The `headers_buffered` flag is set when hyper polls this body, because hyper does
+        /// so only after it has buffered the response headers.
         progress: Arc<HttpExchangeState>,
     },
 }

@@ -90,7 +90,7 @@ impl<'a> HyperSocket<'a> {
     }
 }
 
-/// Moves as many bytes as fit into the buffer.
+/// Moves bytes from the front of `bytes` into `buffer`, as many as fit.
 fn fill_read_buf(bytes: &mut Bytes, buffer: &mut ReadBuf<'_>) {
     let length = bytes.len().min(buffer.remaining());
     buffer.put_slice(&bytes[..length]);

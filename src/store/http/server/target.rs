@@ -47,8 +47,8 @@ pub struct RewrittenInput {
 }
 
 impl RequestTargetRewriter {
-    /// Percent-encodes the request target in the next input `bytes`, which must not be empty. After the end of a
-    /// request's headers, calls `body` to learn how many body bytes to skip.
+    /// Processes the next `bytes` from the client and percent-encodes any request target in them. `bytes` must not be
+    /// empty. After a request's headers, calls `body` to get the length of the request body, which is left unchanged.
     pub fn rewrite(&mut self, bytes: &[u8], body: impl FnOnce() -> Option<BodyLength>) -> RewrittenInput {
         if self.0 == RewriterState::HeadEnd {
             self.0 = match body() {

@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::index::{RangeIndex, WatchedRange};
-use super::replay::{ALL_KEYS, PAGE_BYTES, event_bytes, event_key, event_revision};
+use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, event_bytes, event_key, event_revision};
 use crate::keyspace::v3::V3View;
 use crate::proto::{Event, V3Error};
 use crate::raft::drop_in_background;
@@ -17,8 +17,9 @@ use crate::store::{Store, StoreError};
 /// revision may exceed this size.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 
-/// Bytes of key and range end for which a watch counts as one additional watcher toward `max_watchers`.
-const RANGE_BYTES_PER_WATCHER: usize = 1 << 10;
+/// A watch with long keys counts as several watches toward `max_watchers`. It counts once more for each time that this
+/// many bytes fit into its key plus range end.
+const KEY_BYTES_COUNTED_AS_ONE_WATCH: usize = 1 << 10;
 
 #[derive(Default)]
 pub struct WatchHub(Mutex<HubState>);
@@ -31,9 +32,9 @@ struct HubState {
     last_id: i64,
     /// Revision up to which all events have been distributed.
     dispatched: i64,
-    /// Total weight of all watches, which `max_watchers` limits.
+    /// Number of watches that count toward `max_watchers`. A watch with long keys counts more than once.
     weight: u64,
-    /// Runs only while there are subscriptions.
+    /// Task that distributes new events to the queues. It runs only while there are subscriptions.
     dispatcher: Option<AbortOnDropHandle<()>>,
 }
 
@@ -45,24 +46,25 @@ struct EventQueue {
     wake: Arc<Notify>,
 }
 
-/// What happened in a subscription's ranges since the last [`Subscription::take`].
+/// Events in a subscription's watched ranges since the last [`Subscription::take`].
 pub struct QueuedEvents {
-    /// Events of whole revisions, in order. Empty if `missed_from` is set.
+    /// Queued events in revision order. A revision's events are never split. Empty if `missed_from` is set.
     pub events: Vec<Arc<Event>>,
-    /// First revision whose events must be read from the history instead.
+    /// Set if events were dropped from the queue. The stream must read the history from this revision on.
     pub missed_from: Option<i64>,
-    /// Revision up to which `events` and `missed_from` account for all events.
+    /// Latest revision that this result covers. Every event up to it is in `events` or, if `missed_from` is set, must
+    /// be read from the history.
     pub revision: i64,
 }
 
 impl EventQueue {
-    /// Adds `event` unless the queue has it already. Returns whether the queue overflowed instead.
+    /// Queues `event`, unless it is a duplicate. Returns `true` if the queue has just overflowed and was emptied.
     fn push(&mut self, event: &Arc<Event>) -> bool {
         match self.events.last() {
             _ if self.missed_from.is_some() => return false,
             Some(last) if Arc::ptr_eq(last, event) => return false,
             Some(last) if self.bytes > MAX_QUEUED_BYTES && event_revision(last) != event_revision(event) => {
-                self.miss(event_revision(event));
+                self.fall_back_to_history(event_revision(event));
                 return true;
             }
             Some(_) => {}
@@ -73,9 +75,9 @@ impl EventQueue {
         false
     }
 
-    /// Records that the events of `revision` were missed. Drops the queued events, so the stream reads all from the
-    /// history.
-    fn miss(&mut self, revision: i64) {
+    /// Drops the queued events and makes the stream read from the history instead. The stream starts at the first
+    /// dropped event, or at `revision` if the queue was empty.
+    fn fall_back_to_history(&mut self, revision: i64) {
         let events = std::mem::take(&mut self.events);
         self.missed_from.get_or_insert(events.first().map_or(revision, |first| event_revision(first)));
         self.wake.notify_one();
@@ -105,15 +107,16 @@ impl HubState {
         }
         if !self.dispatch(&current, store) {
             let first_missed = self.dispatched + 1;
-            self.queues.values_mut().for_each(|queue| queue.miss(first_missed));
+            self.queues.values_mut().for_each(|queue| queue.fall_back_to_history(first_missed));
             self.dispatched = current.revision();
         }
     }
 
-    /// Distributes the new events in `view`. Returns `false` if they are compacted.
+    /// Distributes the events in `view` that have not been distributed yet. Returns `false` if a compaction has already
+    /// removed some of them.
     fn dispatch(&mut self, view: &V3View, store: &Store) -> bool {
         while self.dispatched < view.revision() {
-            let Ok(page) = view.events(ALL_KEYS, self.dispatched + 1, PAGE_BYTES) else { return false };
+            let Ok(page) = view.events(ALL_KEYS, self.dispatched + 1, EVENT_PAGE_BYTES) else { return false };
             for event in page.events.into_iter().map(Arc::new) {
                 self.index.for_each_match(event_key(&event), |_, ids| {
                     for id in ids {
@@ -144,7 +147,8 @@ async fn run_dispatcher(store: Arc<Store>) {
     }
 }
 
-/// The watches of one stream and its queue in the hub. Dropping it removes them.
+/// Registration of one `Watch` stream in the hub, with its watches and its event queue. Dropping it unregisters the
+/// stream.
 pub struct Subscription {
     store: Arc<Store>,
     id: i64,
@@ -170,14 +174,15 @@ impl Subscription {
         Self { store: store.clone(), id, wake, index: RangeIndex::default(), ranges: HashMap::new() }
     }
 
-    /// Adds a watch with an unused id. Returns the revision after which the hub queues its events.
+    /// Adds a watch; `watch_id` must not be in use. Returns the last revision that the hub has already distributed.
+    /// Only later events are queued for the new watch.
     pub fn add(&mut self, watch_id: i64, range: WatchedRange) -> Result<i64, V3Error> {
         let (mut hub, limit) = (lock_hub(&self.store), self.store.v3.max_watchers);
-        if hub.weight + weight(&range) > limit {
+        if hub.weight + watch_limit_cost(&range) > limit {
             self.store.metrics().watches_refused.inc();
             return Err(StoreError::TooManyWatches(limit).into());
         }
-        hub.weight += weight(&range);
+        hub.weight += watch_limit_cost(&range);
         hub.catch_up(&self.store);
         hub.index.insert(&range, self.id);
         self.index.insert(&range, watch_id);
@@ -189,7 +194,7 @@ impl Subscription {
     pub fn remove(&mut self, watch_id: i64) {
         let Some(range) = self.ranges.remove(&watch_id) else { return };
         let mut hub = lock_hub(&self.store);
-        hub.weight -= weight(&range);
+        hub.weight -= watch_limit_cost(&range);
         if self.index.remove(&range, watch_id) {
             hub.index.remove(&range, self.id);
         }
@@ -204,7 +209,7 @@ impl Subscription {
         self.ranges.get(&watch_id)
     }
 
-    /// Waits until [`Self::take`] may have something new. Cancel-safe.
+    /// Waits until [`Self::take`] has new events to return. May wake spuriously. Cancel-safe.
     pub async fn changed(&self) {
         self.wake.notified().await;
     }
@@ -247,8 +252,8 @@ impl Drop for Subscription {
     }
 }
 
-fn weight(range: &WatchedRange) -> u64 {
-    1 + ((range.start.len() + range.end.len()) / RANGE_BYTES_PER_WATCHER) as u64
+fn watch_limit_cost(range: &WatchedRange) -> u64 {
+    1 + ((range.start.len() + range.end.len()) / KEY_BYTES_COUNTED_AS_ONE_WATCH) as u64
 }
 
 #[cfg(test)]
@@ -269,7 +274,7 @@ mod tests {
         }
         assert_eq!((queue.events.len(), queue.missed_from), (3, None));
         assert!(queue.push(&event(6, 0)) && !queue.push(&event(7, 0)));
-        queue.miss(8);
+        queue.fall_back_to_history(8);
         assert_eq!((queue.events.len(), queue.missed_from), (0, Some(4)));
     }
 }

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::proto::{Bytes, prefix_range_end};
 
-/// `range_end` that means "no upper bound".
-const UNBOUNDED: &[u8] = b"\0";
+/// Value of `range_end` with which a range has no upper bound.
+const UNBOUNDED_RANGE_END: &[u8] = b"\0";
 
-/// One key if `end` is empty, otherwise the keys from `start` up to but excluding `end`.
+/// The keys that a watch covers: from `start` up to but excluding `end`. If `end` is empty, only the key `start`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WatchedRange {
     pub start: Bytes,
@@ -18,7 +18,7 @@ impl WatchedRange {
     pub fn contains(&self, key: &[u8]) -> bool {
         match &self.end[..] {
             [] => *key == *self.start,
-            end => *key >= *self.start && (end == UNBOUNDED || key < end),
+            end => *key >= *self.start && (end == UNBOUNDED_RANGE_END || key < end),
         }
     }
 
@@ -30,14 +30,15 @@ impl WatchedRange {
     fn common_prefix(&self) -> Bytes {
         match &self.end[..] {
             [] => self.start.clone(),
-            UNBOUNDED => Bytes::new(),
+            UNBOUNDED_RANGE_END => Bytes::new(),
             end if *end == *prefix_range_end(&self.start) => self.start.clone(),
             end => self.start.slice(..self.start.iter().zip(end).take_while(|(a, b)| a == b).count()),
         }
     }
 }
 
-/// Ranges, each with the ids of its watchers. A lookup costs one hash lookup per distinct prefix length.
+/// Maps watched key ranges to the ids of their watchers. Ranges are grouped by the prefix that their keys share.
+/// Finding the ranges that contain a key takes one hash lookup per distinct prefix length.
 #[derive(Debug, Default)]
 pub struct RangeIndex {
     by_prefix: HashMap<Bytes, BTreeMap<WatchedRange, BTreeSet<i64>>>,

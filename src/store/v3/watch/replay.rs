@@ -5,12 +5,12 @@ use std::sync::Arc;
 use crate::keyspace::v3::{EventsCompacted, KeyRange, V3View};
 use crate::proto::{Event, KeyValue};
 
-/// Approximate size of the events that are read, and sent in one message, at a time.
-pub const PAGE_BYTES: usize = 256 << 10;
+/// Approximate size of one page of watch events. A page is read from the history in one step and sent as one message.
+pub const EVENT_PAGE_BYTES: usize = 256 << 10;
 
 pub const ALL_KEYS: KeyRange<'static> = KeyRange { key: &[], range_end: &[0] };
 
-/// The revisions from `next` to `last`, inclusive, that are still to be read.
+/// Cursor for reading past events from the history. The revisions `next..=last` have not been read yet.
 pub struct Replay {
     pub next: i64,
     pub last: i64,
@@ -21,13 +21,13 @@ impl Replay {
         self.next > self.last
     }
 
-    /// Returns the next events in `range`, possibly none.
+    /// Reads the next page of events for the keys in `range` and advances the cursor. The page may be empty.
     pub fn next_page(
         &mut self,
         view: V3View,
         range: KeyRange<'_>,
     ) -> Result<Vec<Arc<Event>>, EventsCompacted> {
-        let page = view.events(range, self.next, PAGE_BYTES)?;
+        let page = view.events(range, self.next, EVENT_PAGE_BYTES)?;
         self.next = page.next_revision.min(self.last + 1);
         Ok(page
             .events

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::hub::Subscription;
 use super::index::WatchedRange;
-use super::replay::{ALL_KEYS, PAGE_BYTES, Replay, event_bytes, event_key, event_revision};
+use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, Replay, event_bytes, event_key, event_revision};
 use crate::keyspace::v3::KeyRange;
 use crate::keyspace::v3::auth::RangeAccess;
 use crate::proto::{
@@ -25,16 +25,17 @@ use crate::store::v3::writer::{Field, MessageWriter, list_length};
 /// Watch id of a response that belongs to no single watch.
 const NO_WATCH_ID: i64 = -1;
 
-const EVENTS: Field = Field(11, "events");
+const EVENTS_FIELD: Field = Field(11, "events");
 
-/// A batch with more events holds much memory, so its client is disconnected if it stops reading.
+/// A batch with more watch events than this counts as large. While a large batch is sent, a client that stops reading
+/// is disconnected, to free the batch's memory.
 const MAX_SMALL_BATCH_EVENTS: usize = 16_384;
 
-/// Number of requests that are handled in a row, so that their responses share one write.
-const MAX_BURST_REQUESTS: usize = 64;
+/// Maximum number of waiting requests that are handled before their responses are flushed together.
+const MAX_REQUESTS_PER_FLUSH: usize = 64;
 
 struct Watcher {
-    /// Events before this revision have been sent already, or were not asked for.
+    /// First revision whose events this watch still needs.
     next_revision: i64,
     wants_puts: bool,
     wants_deletes: bool,
@@ -74,7 +75,7 @@ struct WatchStream<'a> {
     writer: MessageWriter<'a>,
     subscription: Subscription,
     watchers: BTreeMap<i64, Watcher>,
-    /// Lowest id that may be picked for a watch whose client chose none.
+    /// Next watch id to try if a client creates a watch without choosing an id.
     next_id: i64,
     /// Time of the next round of progress notifications; `None` if no watch wants them.
     progress_due: Option<Instant>,
@@ -105,11 +106,11 @@ pub async fn serve(
         };
         // The handlers are boxed, so that an idle stream holds little memory.
         tokio::select! {
-            () = stream.auth.changed() => Box::pin(stream.cancel_forbidden()).await?,
+            () = stream.auth.changed() => Box::pin(stream.cancel_unauthorized_watches()).await?,
             () = stream.subscription.changed() => drop(Box::pin(stream.send_queued()).await?),
             Some(()) = progress => Box::pin(stream.notify_progress()).await?,
             request = requests.next(call), if is_receiving => match request? {
-                Some(request) => Box::pin(stream.handle_burst(request, &mut requests)).await?,
+                Some(request) => Box::pin(stream.handle_ready_requests(request, &mut requests)).await?,
                 None => is_receiving = false,
             },
         }
@@ -126,7 +127,7 @@ impl WatchStream<'_> {
     }
 
     /// Cancels the watches whose ranges the caller may no longer read.
-    async fn cancel_forbidden(&mut self) -> Result<(), V3Error> {
+    async fn cancel_unauthorized_watches(&mut self) -> Result<(), V3Error> {
         let denied = |id: &i64| Some((*id, self.check_access(self.subscription.range(*id)?).err()?));
         for (id, error) in self.watchers.keys().filter_map(denied).collect::<Vec<_>>() {
             let (header, cancel_reason) = (self.call.current_header(), cancel_reason(&error));
@@ -135,14 +136,14 @@ impl WatchStream<'_> {
         Ok(())
     }
 
-    /// Handles `first` and the requests that have already arrived after it.
-    async fn handle_burst(
+    /// Handles the request `first`, then the requests in `rest` that have already arrived. Does not wait for more.
+    async fn handle_ready_requests(
         &mut self,
         first: WatchRequest,
         rest: &mut Requests<WatchRequest>,
     ) -> Result<(), V3Error> {
         self.handle(first).await?;
-        for _ in 1..MAX_BURST_REQUESTS {
+        for _ in 1..MAX_REQUESTS_PER_FLUSH {
             let Some(request) = rest.next(self.call).now_or_never().transpose()?.flatten() else { break };
             self.handle(request).await?;
         }
@@ -205,7 +206,8 @@ impl WatchStream<'_> {
         Ok(())
     }
 
-    /// Returns the new watch's id and the revision after which its events are queued, or the reason for refusing it.
+    /// Registers a new watch with the hub. Returns the watch's id and the last revision that the hub has already
+    /// distributed. `Err` holds the cancel reason for the client.
     fn subscribe(&mut self, requested_id: i64, range: &WatchedRange) -> Result<(i64, i64), String> {
         self.check_access(range).map_err(|error| cancel_reason(&error))?;
         if range.is_empty() {
@@ -231,7 +233,7 @@ impl WatchStream<'_> {
         self.writer.write_message(&WatchResponse { watch_id, canceled: true, ..response }).await
     }
 
-    /// Sends the queued events. Returns the revision up to which every watch has been served.
+    /// Sends the queued events. Returns the revision up to which all watches have now received their events.
     async fn send_queued(&mut self) -> Result<i64, V3Error> {
         let queued = self.subscription.take();
         if let Some(next) = queued.missed_from {
@@ -244,7 +246,8 @@ impl WatchStream<'_> {
         Ok(queued.revision)
     }
 
-    /// Sends past events to all watches, or just to the watch in `only`. Cancels watches whose events are compacted.
+    /// Sends events from the history to all watches, or to a single watch if `only` is set. Cancels any watch that
+    /// needs a compacted revision.
     async fn send_history(
         &mut self,
         mut replay: Replay,
@@ -255,15 +258,15 @@ impl WatchStream<'_> {
         while !replay.is_finished() && only.is_none_or(|id| self.watchers.contains_key(&id)) {
             match replay.next_page(self.call.view(), range) {
                 Ok(events) => {
-                    let own_bytes = events.len() * size_of::<Event>();
+                    let unshared_memory_bytes = events.len() * size_of::<Event>();
                     let is_large = events.len() > MAX_SMALL_BATCH_EVENTS;
                     let _memory =
-                        is_large.then(|| self.call.store.v3.reserve_result_memory(own_bytes)).transpose()?;
+                        is_large.then(|| self.call.store.v3.reserve_result_memory(unshared_memory_bytes)).transpose()?;
                     self.send_batch(&events, only, Some(replay.next - 1)).await?;
                 }
                 Err(compacted) => {
                     replay.next = compacted.compact_revision;
-                    self.cancel_compacted(compacted.compact_revision, only).await?;
+                    self.cancel_compacted_watches(compacted.compact_revision, only).await?;
                 }
             }
             tokio::task::yield_now().await;
@@ -271,7 +274,7 @@ impl WatchStream<'_> {
         Ok(())
     }
 
-    async fn cancel_compacted(&mut self, compact_revision: i64, only: Option<i64>) -> Result<(), V3Error> {
+    async fn cancel_compacted_watches(&mut self, compact_revision: i64, only: Option<i64>) -> Result<(), V3Error> {
         let candidates = self.watchers.range(only.map_or(i64::MIN..=i64::MAX, |id| id..=id));
         let behind = candidates.filter(|(_, watcher)| watcher.next_revision < compact_revision);
         for id in behind.map(|(id, _)| *id).collect::<Vec<_>>() {
@@ -282,9 +285,10 @@ impl WatchStream<'_> {
         Ok(())
     }
 
-    /// Sends each watch its matching `events`, which must be whole revisions. A response's header has `revision` if
-    /// given, or else the revision of its last event. A later revision would make a client that resumes from it skip
-    /// events.
+    /// Sends each watch the `events` that match it. `events` must not contain only part of a revision.
+    ///
+    /// The response header reports `revision`, or the revision of the response's last event if `revision` is `None`.
+    /// Clients resume from the reported revision, so reporting a later one would make them skip events.
     async fn send_batch(
         &mut self,
         events: &[Arc<Event>],
@@ -292,7 +296,7 @@ impl WatchStream<'_> {
         revision: Option<i64>,
     ) -> Result<(), V3Error> {
         if self.auth.take_change(&self.call.store) {
-            Box::pin(self.cancel_forbidden()).await?;
+            Box::pin(self.cancel_unauthorized_watches()).await?;
         }
         let mut matches: BTreeMap<&WatchedRange, (&BTreeSet<i64>, Range<usize>)> = BTreeMap::new();
         for (position, event) in events.iter().enumerate() {
@@ -336,10 +340,11 @@ impl WatchStream<'_> {
     }
 }
 
-/// Returns the ids of the watches that may be notified of progress up to `revision`; [`NO_WATCH_ID`] stands for all.
+/// Returns the ids of the watches that may get a progress notification for `revision`. If all may, returns just
+/// [`NO_WATCH_ID`].
 ///
-/// Omits watches that start after `revision`, as happens when a watch resumes on a lagging member. A notification would
-/// move the client's resume point back, so it would receive events twice after its next reconnection.
+/// Omits watches that start after `revision`, such as a watch that has resumed on a lagging member. The notification
+/// would make their client resume from too early a revision and receive events twice.
 fn progress_recipients(watchers: &BTreeMap<i64, Watcher>, revision: i64) -> Vec<i64> {
     let reached = watchers.iter().filter(|(_, watcher)| watcher.next_revision <= revision + 1);
     let ids: Vec<i64> = reached.map(|(id, _)| *id).collect();
@@ -350,7 +355,8 @@ fn next_progress_time(call: &V3Call) -> Instant {
     Instant::now() + call.store.v3_settings().watch_progress_interval
 }
 
-/// Writes `events` as one response, or as fragments of up to `fragment_bytes` if the watcher asked for them.
+/// Writes `events` as one response. If the watcher asked for fragments, splits the response into messages of up to
+/// `fragment_bytes`.
 async fn write_events(
     writer: &mut MessageWriter<'_>,
     mut response: WatchResponse,
@@ -363,7 +369,7 @@ async fn write_events(
         if watcher.wants_fragments {
             let mut bytes = response.encoded_len();
             let is_too_much = |event: &&Event| {
-                bytes += list_length(EVENTS, std::iter::once(watcher.to_message(event)));
+                bytes += list_length(EVENTS_FIELD, std::iter::once(watcher.to_message(event)));
                 bytes >= fragment_bytes
             };
             count = events.iter().position(is_too_much).unwrap_or(count).max(1);
@@ -371,19 +377,20 @@ async fn write_events(
         let (fragment, rest) = events.split_at(count);
         (response.fragment, events) = (!rest.is_empty(), rest);
         let messages = || (0..count).map(|index| watcher.to_message(fragment[index]));
-        writer.begin_message(|| response.encoded_len() + list_length(EVENTS, messages()))?;
+        writer.begin_message(|| response.encoded_len() + list_length(EVENTS_FIELD, messages()))?;
         writer.write_fields(&response);
-        writer.write_list(EVENTS, messages()).await?;
+        writer.write_list(EVENTS_FIELD, messages()).await?;
         writer.end_message().await?;
     }
     Ok(())
 }
 
-/// Returns the number of events at the start of `events` that go into one response: whole revisions, until a page is full.
+/// Returns how many of the leading `events` go into one response. Adds whole revisions until their size reaches
+/// [`EVENT_PAGE_BYTES`].
 fn batch_length(events: &[Arc<Event>]) -> usize {
     let (mut length, mut bytes) = (0, 0);
     for revision in events.chunk_by(|a, b| event_revision(a) == event_revision(b)) {
-        if bytes >= PAGE_BYTES {
+        if bytes >= EVENT_PAGE_BYTES {
             break;
         }
         length += revision.len();

@@ -160,7 +160,7 @@ async fn propose_auth_command(
     command: AuthCommand,
 ) -> Result<AuthChange, AuthRequestError> {
     let applied = api.store.propose(Command::Auth(Box::new(command))).await.map_err(|error| {
-        tracing::info!(%error, "auth change failed or timed out");
+        tracing::info!(%error, "cannot commit a change of users, roles or auth state; after a timeout it may still take effect");
         AuthRequestError::Server
     })?;
     Ok((*applied.auth.ok_or(AuthRequestError::Server)?)?)

@@ -52,7 +52,7 @@ pub fn role_json(name: &str, role: &StoredRole) -> Vec<u8> {
     out
 }
 
-/// Renders a role and a newline.
+/// Renders a role as JSON, followed by a newline.
 pub fn role_json_line(name: &str, stored_role: &StoredRole) -> Bytes {
     let mut out = role_json(name, stored_role);
     out.push(b'\n');

@@ -69,8 +69,8 @@ async fn get_user(api: &HandlerContext, name: &[u8], query: &str) -> Result<Resp
     Ok(json(StatusCode::OK, body.into()))
 }
 
-/// Renders each of the user's roles as JSON, giving `None` for a role that does not exist. Also returns whether each
-/// role lookup succeeded, because `/v2/stats/store` counts these lookups as reads.
+/// Returns two lists. The first has the JSON of each of the user's roles, or `None` if the role does not exist. The
+/// second says whether each role lookup succeeded; `/v2/stats/store` counts these lookups as reads.
 fn render_user_roles(auth: &AuthState, name: &str, user: &StoredUser) -> (Vec<Option<Vec<u8>>>, Vec<bool>) {
     let render_role = |role: &str| auth.role(role.as_bytes()).map(|found| render::role_json(role, &found));
     let roles: Vec<_> = user.roles(name).map(render_role).collect();
