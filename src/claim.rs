@@ -29,9 +29,9 @@ const DUPLICATE_RECORD_TTL_SECONDS: u64 = 24 * 60 * 60;
 )]
 pub struct DuplicateMachineId {
     pub id: MachineId,
-    /// Host name of the other machine.
+    /// Host name of the machine that is already using the id.
     pub other: String,
-    /// Boot id of the other machine.
+    /// Boot id of the machine that is already using the id.
     pub boot_id: String,
 }
 
@@ -56,9 +56,9 @@ impl StoredRegistration {
         Self { owner: presence_owner(description, expires, boot_id), info_index, dir, raft_term }
     }
 
-    /// Converts this registration into the input for duplicate machine id detection: its remaining TTL, its expiry time
-    /// and its owner's `boot_id`.
-    fn to_observation<'a>(&'a self, boot_id: &'a str) -> PresenceObservation<'a> {
+    /// Returns the fields of this registration that the duplicate id detector needs. `boot_id` is the registered boot
+    /// id.
+    fn to_presence_observation<'a>(&'a self, boot_id: &'a str) -> PresenceObservation<'a> {
         let remaining_seconds = self.dir.ttl.and_then(|seconds| seconds.try_into().ok()).unwrap_or_default();
         let expires = self.dir.expiration.as_deref().unwrap_or_default();
         PresenceObservation { boot_id, remaining_ttl: Duration::from_secs(remaining_seconds), expires }
@@ -144,7 +144,7 @@ pub async fn wait_until_id_available(
                     let is_ending = is_lease && found.dir.ttl <= Some(1);
                     if !is_ending
                         && detector.confirms_duplicate(
-                            &found.to_observation(&other.boot_id),
+                            &found.to_presence_observation(&other.boot_id),
                             began,
                             epoch.elapsed(),
                         )
@@ -155,14 +155,14 @@ pub async fn wait_until_id_available(
                     if wait_log.should_log_now() {
                         tracing::info!(
                             boot_id = other.boot_id,
-                            hostname = %other.hostname, "machine id is registered by another boot; waiting for that registration to expire"
+                            hostname = %other.hostname, "machine id is still registered with a different boot id; waiting for that registration to expire"
                         );
                     }
                 }
             },
             Ok(None) => return Ok(None),
             Err(error) => {
-                tracing::debug!(%error, "cannot read the owner of this machine id; retrying");
+                tracing::debug!(%error, "cannot check whether this machine id is already registered; retrying");
                 detector.reset();
                 backoff.wait().await;
                 continue;

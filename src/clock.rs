@@ -71,8 +71,8 @@ impl ClusterClock {
         self.value_nanos
     }
 
-    /// Discards the time that has passed between the last update and `now`, as if the clock had been paused. Returns the
-    /// unchanged clock value.
+    /// Skips the time between the last update and `now` without advancing the clock, as if the clock had been paused.
+    /// Returns the clock value.
     pub fn discard_elapsed_time(&mut self, now: Instant) -> i64 {
         self.updated_at = self.updated_at.max(now);
         self.value_nanos

@@ -61,7 +61,7 @@ pub const UNIT_SUFFIXES: [&str; 11] = [
     ".scope",
 ];
 
-const ADMISSION_ID_BYTES: usize = 16;
+const ADMISSION_ID_HEX_DIGITS: usize = 16;
 const MAX_MACHINE_ID_BYTES: usize = 64;
 /// Maximum length of a unit name. File names are limited to 255 bytes, and systemd appends `.d` for the drop-in
 /// directory.
@@ -150,9 +150,9 @@ impl FromStr for AdmissionId {
 
     fn from_str(text: &str) -> Result<Self, NameError> {
         let kind = "admission";
-        validate_identifier(kind, text, ADMISSION_ID_BYTES, |c| matches!(c, '0'..='9' | 'a'..='f'))?;
-        if text.len() < ADMISSION_ID_BYTES {
-            return Err(NameError::Length { kind, text: text.into(), max: ADMISSION_ID_BYTES });
+        validate_identifier(kind, text, ADMISSION_ID_HEX_DIGITS, |c| matches!(c, '0'..='9' | 'a'..='f'))?;
+        if text.len() < ADMISSION_ID_HEX_DIGITS {
+            return Err(NameError::Length { kind, text: text.into(), max: ADMISSION_ID_HEX_DIGITS });
         }
         Ok(Self(text.into()))
     }

@@ -19,7 +19,7 @@ pub struct LogThrottle<K = ()>(Mutex<LogThrottleState<K>>);
 struct LogThrottleState<K> {
     interval: Duration,
     kinds: BTreeMap<K, ThrottleEntry>,
-    /// Rate-limit state shared by the message kinds that exceed the limit of [`MAX_MESSAGE_KINDS`].
+    /// Rate-limit state that all further message kinds share once [`MAX_MESSAGE_KINDS`] kinds are tracked.
     overflow_entry: Option<ThrottleEntry>,
 }
 
@@ -34,8 +34,8 @@ impl ThrottleEntry {
         now.saturating_duration_since(self.last_logged_at) < interval
     }
 
-    /// Records one occurrence of a message. If the message should be logged again, returns the number of suppressed
-    /// occurrences.
+    /// Records one occurrence of a message. Returns `None` if the message was last logged within `interval`. Otherwise
+    /// returns the number of occurrences that were suppressed since then.
     fn should_log_again(&mut self, now: Instant, interval: Duration) -> Option<u64> {
         if self.is_recent(now, interval) {
             self.suppressed += 1;

@@ -47,7 +47,7 @@ pub fn decode<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeErr
     decode_with(bytes, |fields| T::deserialize(fields))
 }
 
-/// Like [`decode`], with `read` in place of the type's `Deserialize` implementation.
+/// Decodes all of `bytes` with the function `read`. Fails if `read` leaves bytes unread.
 pub fn decode_with<'de, T>(
     bytes: &'de [u8],
     read: impl FnOnce(FieldDeserializer<'_, 'de>) -> Result<T, DecodeError>,

@@ -25,7 +25,7 @@ pub(crate) use nested::extendable;
 pub use nested::{read_nested, write_nested};
 pub use next_version::max_supported_version;
 #[cfg(debug_assertions)]
-pub use next_version::{VERSION as NEXT, is_encoding_before_next_version, upgrade_test_field_value};
+pub use next_version::{SIMULATED_NEXT_VERSION, is_encoding_before_next_version, upgrade_test_field_value};
 pub use version::{
     CURRENT_VERSION, MIN_VERSION, VERSION_0_2, Version, is_encoding_older_than, with_encoding_version,
 };

@@ -7,8 +7,9 @@ use serde::{Deserializer, Serialize, Serializer};
 
 use super::fields::{DecodeError, FieldDeserializer, decode_with};
 
-/// Implements `Serialize` and `Deserialize` with a length prefix, so the type can gain fields even when nested. Derive
-/// the type with `#[serde(remote = "Self")]`, and mark added fields `#[serde(default)]`.
+/// Implements `Serialize` and `Deserialize` for a type so that its encoding has a length prefix. The prefix allows
+/// adding fields later, even if the type is nested in another. The type must derive both traits with
+/// `#[serde(remote = "Self")]`, and added fields need `#[serde(default)]`.
 macro_rules! extendable {
     ($type:ty) => {
         impl serde::Serialize for $type {

@@ -3,12 +3,12 @@
 
 use super::version::{CURRENT_VERSION, Version};
 
-pub const VERSION: Version = Version::new(0, 3);
+pub const SIMULATED_NEXT_VERSION: Version = Version::new(0, 3);
 
 /// Returns the newest data format version that this process supports. This is [`CURRENT_VERSION`], except in upgrade
 /// tests that simulate a newer release.
 pub fn max_supported_version() -> Version {
-    if is_next_version_simulated() { VERSION } else { CURRENT_VERSION }
+    if is_next_version_simulated() { SIMULATED_NEXT_VERSION } else { CURRENT_VERSION }
 }
 
 /// Returns whether this process simulates the next Muster release for an upgrade test. Setting
@@ -20,15 +20,15 @@ pub fn is_next_version_simulated() -> bool {
     *IS_SIMULATED
 }
 
-/// Returns whether the current encoding version predates the future release that upgrade tests simulate. Used with
-/// `skip_serializing_if` to omit that release's dummy fields.
+/// Returns whether this thread is encoding for a version older than the simulated next release. Used as
+/// `skip_serializing_if` for the dummy fields that upgrade tests add.
 #[cfg(debug_assertions)]
 pub fn is_encoding_before_next_version<T>(_: &T) -> bool {
-    super::version::is_encoding_older_than(VERSION)
+    super::version::is_encoding_older_than(SIMULATED_NEXT_VERSION)
 }
 
-/// Returns `Some(text)` if this process simulates the next Muster release for an upgrade test, and `None` otherwise. The
-/// result fills a dummy field that only the simulated release has.
+/// Returns the value for a dummy field that upgrade tests add: `Some(text)` if this process simulates the next Muster
+/// release, and `None` otherwise.
 #[cfg(debug_assertions)]
 pub fn upgrade_test_field_value(text: &str) -> Option<String> {
     is_next_version_simulated().then(|| text.into())

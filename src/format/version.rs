@@ -27,7 +27,7 @@ impl Version {
         self.0
     }
 
-    /// Inverse of [`number`](Self::number).
+    /// Converts an integer returned by [`Self::number`] back into a version.
     pub const fn from_number(number: u16) -> Self {
         Self(number)
     }

@@ -136,11 +136,11 @@ mod tests {
     #[cfg(debug_assertions)]
     #[test]
     fn next_version_command_requires_the_next_version() {
-        use crate::format::NEXT;
+        use crate::format::SIMULATED_NEXT_VERSION;
         let remark = [Command::Remark { id: 1, text: "x".into() }];
-        let early = BatchError::ClusterVersionTooLow { needed: NEXT, cluster: CURRENT_VERSION };
+        let early = BatchError::ClusterVersionTooLow { needed: SIMULATED_NEXT_VERSION, cluster: CURRENT_VERSION };
         assert_eq!(encode(&remark, CURRENT_VERSION), Err(early));
-        let bytes = encode(&remark, NEXT).unwrap();
+        let bytes = encode(&remark, SIMULATED_NEXT_VERSION).unwrap();
         assert!(matches!(decode(&bytes), Err(BatchError::TooNew { .. })));
         let smuggled = [&CURRENT_VERSION.number().to_le_bytes()[..], &bytes[2..]].concat();
         assert!(matches!(decode(&smuggled), Err(BatchError::Damaged(_))));

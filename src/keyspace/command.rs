@@ -176,7 +176,7 @@ impl Command {
     pub fn min_version(&self) -> Version {
         match self {
             #[cfg(debug_assertions)]
-            Self::Remark { .. } => crate::format::NEXT,
+            Self::Remark { .. } => crate::format::SIMULATED_NEXT_VERSION,
             Self::V3(_) | Self::Author { .. } => VERSION_0_2,
             _ => MIN_VERSION,
         }

@@ -6,7 +6,7 @@ use tokio_util::bytes::Bytes;
 
 use super::backup::frame::FrameHeader;
 use super::backup::{
-    BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, RESTORED_INDEX_LIMIT,
+    BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, RESTORABLE_STORE_INDEX_LIMIT,
 };
 use super::{AppliedChange, Command, HistoryState, Key, Keyspace, KeyspaceRecord, batch};
 use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
@@ -123,7 +123,7 @@ pub fn backup(input: &[u8]) {
     let found = Keyspace::from_backup(HISTORY_EVENTS, summary.required_version, |take| {
         chunks.iter().try_for_each(|chunk| take(chunk))
     });
-    if summary.index >= RESTORED_INDEX_LIMIT {
+    if summary.index >= RESTORABLE_STORE_INDEX_LIMIT {
         return assert!(found.is_err(), "its next backup could not be read");
     }
     let mut keyspace = found.expect("a backup that was checked is a keyspace");

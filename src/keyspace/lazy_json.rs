@@ -20,7 +20,7 @@ pub struct LazyJson {
     /// Pending output, in order. Each pair holds finished JSON text, followed by a large value that still has to be
     /// escaped.
     parts: VecDeque<(Vec<u8>, Blob)>,
-    /// Number of bytes already output from the first value in `parts`.
+    /// Number of bytes of the first large value in `parts` that have already been written.
     offset: usize,
     /// Finished JSON text that ends the document. It is output after everything in `parts`.
     trailing_text: Vec<u8>,

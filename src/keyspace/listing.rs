@@ -49,7 +49,7 @@ struct RenderState {
     cursor: Option<(Arc<TreeNode>, bool)>,
     /// Subdirectories whose JSON objects have been started but not closed yet, outermost first.
     open_directories: Vec<Arc<TreeNode>>,
-    /// Whether the next listing entry will be the first one written for the current directory.
+    /// Whether no child of the current directory has been written yet.
     is_first_child: bool,
     /// Whether the `nodes` array of the requested directory has been opened.
     has_nodes_array: bool,

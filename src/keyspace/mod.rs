@@ -65,11 +65,11 @@ const MAX_NODES_FOR_DEBUG_CHECK: usize = 1000;
 
 /// Maximum number of keys that one [`Command::Expire`] removes. The limit bounds the time needed to apply a log entry.
 /// If expired keys remain, the leader proposes another `Expire`.
-const MAX_EXPIRED_PER_SWEEP: usize = 8192;
+const MAX_EXPIRED_KEYS_PER_SWEEP: usize = 8192;
 
-/// Maximum number of expired keys that are removed before each ordinary command runs. The limit is low because one log
-/// entry can hold hundreds of commands.
-const MAX_EXPIRED_PER_COMMAND: usize = 512;
+/// Maximum number of expired keys to remove before applying a command other than `Expire`. The limit is low because one
+/// log entry can hold hundreds of commands.
+const MAX_EXPIRED_KEYS_PER_COMMAND: usize = 512;
 
 /// Number of digits in the key names that the store generates for POST requests (etcd's "in-order keys").
 pub const IN_ORDER_KEY_DIGITS: usize = 20;
@@ -143,7 +143,7 @@ impl Keyspace {
         self.now
     }
 
-    /// Returns the cluster version. All members support it, and no newer format is written.
+    /// Returns the cluster version: a data format version that all members support. No member writes a newer format.
     pub fn version(&self) -> Version {
         self.version
     }
@@ -171,13 +171,13 @@ impl Keyspace {
         &self.v3
     }
 
-    /// Fails if the current state does not allow `command`.
+    /// Fails if the sender of `command` lacks permission, or if a raised alarm forbids the command.
     pub fn check_v3_command(&self, command: &V3Command) -> Result<(), V3Error> {
         self.v3.check_command(command, self.auth.is_enabled())
     }
 
-    /// Returns the current v3 revision and auth state, and the compactions since the last call. The caller passes them
-    /// to the v3 services.
+    /// Returns what the v3 services, such as Watch, need to know after a log entry is applied. Each compaction is
+    /// reported only once.
     pub fn take_v3_announcement(&mut self) -> V3Announcement {
         self.v3.take_announcement()
     }
@@ -217,10 +217,10 @@ impl Keyspace {
         self.tree.size()
     }
 
-    /// Returns a running total of the bytes in overwritten or deleted keys that a tree snapshot may still reference.
+    /// Returns a running total of the bytes in overwritten or deleted keys that a directory listing may keep in memory.
     ///
-    /// A [directory listing](Self::track_listing) holds such a snapshot while it is being sent. To estimate how much old
-    /// data a listing keeps in memory, subtract the total at its start from the current total.
+    /// A [listing](Self::track_listing) holds a snapshot of the key tree until it has been sent. The growth of this
+    /// total since the listing began is an estimate of the old data in that snapshot.
     pub fn overwritten_bytes(&self) -> u64 {
         self.overwritten_bytes.bytes()
     }
@@ -260,7 +260,7 @@ impl Keyspace {
         self.now = LogTimestamp { clock: at.clock.max(self.now.clock), wall: at.wall };
         self.advance_restore_timers();
         let max_expired =
-            if matches!(command, Command::Expire) { MAX_EXPIRED_PER_SWEEP } else { MAX_EXPIRED_PER_COMMAND };
+            if matches!(command, Command::Expire) { MAX_EXPIRED_KEYS_PER_SWEEP } else { MAX_EXPIRED_KEYS_PER_COMMAND };
         self.expire_due_keys(max_expired, changes);
         self.v3.expire_leases(self.now.clock, max_expired);
         let (changes_before, index_after_expiry) = (changes.len(), self.index);
@@ -308,7 +308,7 @@ impl Keyspace {
             }
             #[cfg(debug_assertions)]
             Command::Remark { id, text } => {
-                self.members.set_remark(*id, text);
+                self.members.set_upgrade_test_field(*id, text);
                 return Ok(self.command_result(None));
             }
             Command::Set { key, dir, content } => self.set(key, *dir, content)?,

@@ -7,10 +7,9 @@ use super::{KeyTree, TreeNode};
 /// Approximate memory use of one entry in the key tree, excluding its key and value.
 const NODE_OVERHEAD_BYTES: u64 = 200;
 
-/// Running total of the bytes in overwritten or deleted keys that a snapshot of the key tree may still reference.
+/// Running total of the bytes in overwritten or deleted keys that a snapshot of the key tree may keep in memory.
 ///
-/// It is used to estimate how much old data a snapshot keeps in memory. That amount is at most the current total minus
-/// the total when the snapshot was taken.
+/// The growth of this total since a snapshot was taken is an upper bound on the old data that the snapshot holds.
 #[derive(Debug, Default)]
 pub struct OverwrittenBytes {
     bytes: u64,

@@ -44,8 +44,7 @@ pub enum KeyspaceRecord {
     Auth(Arc<AuthState>),
     Counters(OperationCounters),
     Roster(MemberList),
-    /// Stores where the event history begins and which backup restore was completed last. Must precede the `Event`
-    /// records.
+    /// Start of the event history, and the last completed backup restore. This record must precede all `Event` records.
     Past(HistoryState),
     /// Header of a restore in progress.
     Staging(StagedRestoreHeader),

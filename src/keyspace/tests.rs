@@ -9,7 +9,7 @@ fn key(text: &str) -> Key {
     Key::parse(text.as_bytes()).unwrap()
 }
 
-fn at(secs: i64) -> LogTimestamp {
+fn timestamp_at(secs: i64) -> LogTimestamp {
     LogTimestamp { clock: secs * NANOS_PER_SECOND, wall: WALL_NANOS + secs * NANOS_PER_SECOND }
 }
 
@@ -17,7 +17,7 @@ fn content(value: &str) -> WriteContent {
     WriteContent { value: value.into(), ..WriteContent::default() }
 }
 
-fn ttl(value: &str, secs: u64) -> WriteContent {
+fn content_with_ttl(value: &str, secs: u64) -> WriteContent {
     WriteContent { ttl: Some(Ttl::from_secs(secs)), ..content(value) }
 }
 
@@ -45,15 +45,15 @@ impl Fixture {
     }
 
     fn apply(&mut self, command: Command) -> Result<AppliedCommand, CommandError> {
-        self.keyspace.apply(&command, at(self.time), &mut self.changes)
+        self.keyspace.apply(&command, timestamp_at(self.time), &mut self.changes)
     }
 
-    fn json(&mut self, command: Command) -> String {
+    fn apply_to_json(&mut self, command: Command) -> String {
         let event = self.apply(command).unwrap().event.unwrap();
         String::from_utf8(event.to_json_line()).unwrap()
     }
 
-    fn code(&mut self, command: Command) -> (u16, String) {
+    fn apply_err(&mut self, command: Command) -> (u16, String) {
         let refusal = self.apply(command).unwrap_err();
         (refusal.error.code(), String::from_utf8(refusal.error.cause()).unwrap())
     }
@@ -71,16 +71,16 @@ impl Fixture {
 fn responses_have_the_etcd_format() {
     let mut f = Fixture::new();
     assert_eq!(
-        f.json(set("/a", content("1"))),
+        f.apply_to_json(set("/a", content("1"))),
         "{\"action\":\"set\",\"node\":{\"key\":\"/a\",\"value\":\"1\",\"modifiedIndex\":1,\"createdIndex\":1}}\n"
     );
     assert_eq!(
-        f.json(set("/a", content("2"))),
+        f.apply_to_json(set("/a", content("2"))),
         "{\"action\":\"set\",\"node\":{\"key\":\"/a\",\"value\":\"2\",\"modifiedIndex\":2,\"createdIndex\":2},\
          \"prevNode\":{\"key\":\"/a\",\"value\":\"1\",\"modifiedIndex\":1,\"createdIndex\":1}}\n"
     );
     assert_eq!(
-        f.json(rm("/a", false, false)),
+        f.apply_to_json(rm("/a", false, false)),
         "{\"action\":\"delete\",\"node\":{\"key\":\"/a\",\"modifiedIndex\":3,\"createdIndex\":2},\
          \"prevNode\":{\"key\":\"/a\",\"value\":\"2\",\"modifiedIndex\":2,\"createdIndex\":2}}\n"
     );
@@ -115,20 +115,20 @@ fn rejected_commands_return_code_and_cause_and_change_nothing() {
     f.apply(set("/f", content("v"))).unwrap();
     f.apply(mkdir("/d")).unwrap();
     f.apply(set("/d/x", content("v"))).unwrap();
-    assert_eq!(f.code(set("/f/x", content("v"))), (104, "/f".into()));
-    assert_eq!(f.code(set("/d", content("v"))), (102, "/d".into()));
-    assert_eq!(f.code(mkdir("/d")), (105, "/d".into()));
-    assert_eq!(f.code(rm("/d", false, false)), (102, "/d".into()));
-    assert_eq!(f.code(rm("/d", true, false)), (108, "/d".into()));
-    assert_eq!(f.code(rm("/m/x/y", false, false)), (100, "/m".into()));
-    assert_eq!(f.code(set("/", content("v"))), (107, "/".into()));
-    assert_eq!(f.code(Command::Update { key: key("/d"), content: content("v") }), (102, "/d".into()));
+    assert_eq!(f.apply_err(set("/f/x", content("v"))), (104, "/f".into()));
+    assert_eq!(f.apply_err(set("/d", content("v"))), (102, "/d".into()));
+    assert_eq!(f.apply_err(mkdir("/d")), (105, "/d".into()));
+    assert_eq!(f.apply_err(rm("/d", false, false)), (102, "/d".into()));
+    assert_eq!(f.apply_err(rm("/d", true, false)), (108, "/d".into()));
+    assert_eq!(f.apply_err(rm("/m/x/y", false, false)), (100, "/m".into()));
+    assert_eq!(f.apply_err(set("/", content("v"))), (107, "/".into()));
+    assert_eq!(f.apply_err(Command::Update { key: key("/d"), content: content("v") }), (102, "/d".into()));
     assert_eq!(f.keyspace.index(), 3);
     assert!(f.keyspace.find(&key("/f/x")).is_err());
 }
 
 #[test]
-fn swaps_compare_value_before_index() {
+fn compare_and_swap_reports_value_mismatch_before_index_mismatch() {
     let mut f = Fixture::new();
     f.apply(set("/a", content("1"))).unwrap();
     let swap = |value: &str, index| Command::CompareAndSwap {
@@ -136,30 +136,30 @@ fn swaps_compare_value_before_index() {
         compare: CompareCondition { value: Some(value.into()), index },
         content: content("2"),
     };
-    assert_eq!(f.code(swap("9", Some(7))), (101, "[9 != 1] [7 != 1]".into()));
-    assert_eq!(f.code(swap("1", Some(7))), (101, "[7 != 1]".into()));
-    let json = f.json(swap("1", Some(1)));
+    assert_eq!(f.apply_err(swap("9", Some(7))), (101, "[9 != 1] [7 != 1]".into()));
+    assert_eq!(f.apply_err(swap("1", Some(7))), (101, "[7 != 1]".into()));
+    let json = f.apply_to_json(swap("1", Some(1)));
     assert!(json.starts_with("{\"action\":\"compareAndSwap\"") && json.contains("\"createdIndex\":1}"));
 }
 
 #[test]
 fn swap_on_an_expired_key_is_not_found() {
     let mut f = Fixture::new();
-    f.apply(set("/a", ttl("1", 5))).unwrap();
+    f.apply(set("/a", content_with_ttl("1", 5))).unwrap();
     f.time = 6;
     let compare = CompareCondition { value: Some("1".into()), index: None };
     let swap = Command::CompareAndSwap { key: key("/a"), compare, content: content("2") };
-    assert_eq!(f.code(swap), (100, "/a".into()));
+    assert_eq!(f.apply_err(swap), (100, "/a".into()));
     assert_eq!(f.keyspace.index(), 2, "the expiry takes an index");
 }
 
 #[test]
 fn keys_expire_in_deadline_order_with_their_descendants() {
     let mut f = Fixture::new();
-    f.apply(set("/late", ttl("", 3))).unwrap();
-    f.apply(set("/early", ttl("", 2))).unwrap();
-    f.apply(Command::Create { key: key("/d"), dir: true, content: ttl("", 4) }).unwrap();
-    f.apply(set("/d/x", ttl("", 9))).unwrap();
+    f.apply(set("/late", content_with_ttl("", 3))).unwrap();
+    f.apply(set("/early", content_with_ttl("", 2))).unwrap();
+    f.apply(Command::Create { key: key("/d"), dir: true, content: content_with_ttl("", 4) }).unwrap();
+    f.apply(set("/d/x", content_with_ttl("", 9))).unwrap();
     f.changes.clear();
     f.time = 2;
     f.apply(Command::Expire).unwrap();
@@ -183,37 +183,37 @@ fn keys_expire_in_deadline_order_with_their_descendants() {
 #[test]
 fn ttl_is_shown_rounded_up_and_overflow_follows_etcd() {
     let mut f = Fixture::new();
-    assert!(f.json(set("/a", ttl("", 3))).contains("\"ttl\":3"));
+    assert!(f.apply_to_json(set("/a", content_with_ttl("", 3))).contains("\"ttl\":3"));
     f.time = 1;
     assert!(f.get("/a", false).contains("\"ttl\":2"));
-    assert!(f.json(set("/b", ttl("", u64::MAX))).contains("\"ttl\":-1"));
-    assert!(!f.json(set("/c", ttl("", 9_223_372_036))).contains("expiration"));
+    assert!(f.apply_to_json(set("/b", content_with_ttl("", u64::MAX))).contains("\"ttl\":-1"));
+    assert!(!f.apply_to_json(set("/c", content_with_ttl("", 9_223_372_036))).contains("expiration"));
 }
 
 #[test]
 fn refresh_keeps_the_value_and_notifies_no_watcher() {
     let mut f = Fixture::new();
-    f.apply(set("/a", ttl("v", 5))).unwrap();
-    let refresh = WriteContent { refresh: true, ..ttl("", 9) };
-    let json = f.json(Command::Update { key: key("/a"), content: refresh.clone() });
+    f.apply(set("/a", content_with_ttl("v", 5))).unwrap();
+    let refresh = WriteContent { refresh: true, ..content_with_ttl("", 9) };
+    let json = f.apply_to_json(Command::Update { key: key("/a"), content: refresh.clone() });
     assert!(json.contains("\"value\":\"v\"") && json.contains("\"ttl\":9"), "{json}");
     assert_eq!(f.keyspace.history().next_event(b"/a", false, 2, 2), Ok(None));
-    assert_eq!(f.code(set("/none", refresh.clone())), (100, "/none".into()));
+    assert_eq!(f.apply_err(set("/none", refresh.clone())), (100, "/none".into()));
     f.apply(mkdir("/d")).unwrap();
-    assert_eq!(f.code(set("/d", refresh.clone())), (102, "/d".into()));
-    let json = f.json(Command::Update { key: key("/d"), content: refresh });
+    assert_eq!(f.apply_err(set("/d", refresh.clone())), (102, "/d".into()));
+    let json = f.apply_to_json(Command::Update { key: key("/d"), content: refresh });
     assert!(json.contains("\"modifiedIndex\":4,\"createdIndex\":3"), "{json}");
     assert!(f.get("/d", false).contains("\"modifiedIndex\":3,\"createdIndex\":3"));
 }
 
 #[test]
-fn in_order_names_are_the_index() {
+fn in_order_keys_are_named_after_the_store_index() {
     let mut f = Fixture::new();
     f.apply(set("/x", content(""))).unwrap();
     let post = |path: &str| Command::CreateInOrder { dir_key: key(path), dir: false, content: content("v") };
-    assert!(f.json(post("/q")).contains("\"key\":\"/q/00000000000000000002\""));
-    assert!(f.json(post("/")).contains("\"key\":\"/00000000000000000003\""));
-    assert_eq!(f.code(post("/x")), (104, "/x".into()));
+    assert!(f.apply_to_json(post("/q")).contains("\"key\":\"/q/00000000000000000002\""));
+    assert!(f.apply_to_json(post("/")).contains("\"key\":\"/00000000000000000003\""));
+    assert_eq!(f.apply_err(post("/x")), (104, "/x".into()));
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn only_directory_removal_matches_watches_on_descendants() {
 }
 
 #[test]
-fn a_failed_compare_gives_the_values_byte_for_byte() {
+fn compare_failure_reports_non_utf8_values_unchanged() {
     let mut f = Fixture::new();
     f.apply(set("/a", WriteContent { value: b"\xff"[..].into(), ..WriteContent::default() })).unwrap();
     let compare = CompareCondition { value: Some(b"\xc3"[..].into()), index: Some(9) };
@@ -291,7 +291,7 @@ fn history_byte_limit_and_cleared_index_survive_a_snapshot() {
 #[test]
 fn size_tracks_writes_and_deletes() {
     let mut f = Fixture::new();
-    f.apply(set("/d/a", ttl("123", 50))).unwrap();
+    f.apply(set("/d/a", content_with_ttl("123", 50))).unwrap();
     f.apply(set("/d/b", content("1"))).unwrap();
     assert_eq!((f.keyspace.len(), f.keyspace.ttl_key_count()), (3, 1));
     assert_eq!(f.keyspace.size(), TreeSize { directories: 1, bytes: 2 + 4 + 3 + 4 + 1 });
@@ -304,7 +304,7 @@ fn size_tracks_writes_and_deletes() {
 #[test]
 fn snapshot_is_isolated_and_round_trips() {
     let mut f = Fixture::new();
-    f.apply(set("/a/b", ttl("1", 50))).unwrap();
+    f.apply(set("/a/b", content_with_ttl("1", 50))).unwrap();
     let client_urls = vec!["http://x".into()];
     f.apply(Command::Publish { id: 7, name: "n".into(), client_urls, version: MIN_VERSION, remark: None })
         .unwrap();
@@ -333,7 +333,7 @@ fn empty_directories_are_found() {
         f.apply(set(key, content("1"))).unwrap();
     }
     let dir = |path: &str, content| Command::Set { key: key(path), dir: true, content };
-    f.apply(dir("/h/ends", ttl("", 50))).unwrap();
+    f.apply(dir("/h/ends", content_with_ttl("", 50))).unwrap();
     let found = |f: &Fixture, path| {
         let names = f
             .keyspace
@@ -421,16 +421,16 @@ fn refresh_and_compare_do_not_copy_large_values() {
         assert!(values.last().unwrap().is_shared_with(&value));
     }
     // Restarting TTLs after a restore does not copy the value either.
-    f.keyspace.rebase_ttls(0);
+    f.keyspace.resume_ttls_after_restore(0);
     assert!(f.keyspace.find(&key("/a")).unwrap().blob().unwrap().is_shared_with(&value));
 }
 
 #[test]
 fn expiry_proceeds_in_bounded_ordered_batches() {
     let mut f = Fixture::new();
-    let total = MAX_EXPIRED_PER_SWEEP + MAX_EXPIRED_PER_COMMAND + 100;
+    let total = MAX_EXPIRED_KEYS_PER_SWEEP + MAX_EXPIRED_KEYS_PER_COMMAND + 100;
     for n in 0..total {
-        f.apply(set(&format!("/{n:05}"), ttl("", 5))).unwrap();
+        f.apply(set(&format!("/{n:05}"), content_with_ttl("", 5))).unwrap();
     }
     f.time = 6;
     let mut expired = |command: Command| {
@@ -440,9 +440,9 @@ fn expiry_proceeds_in_bounded_ordered_batches() {
         (expired.map(|change| change.event.key().clone()).collect::<Vec<_>>(), f.keyspace.next_expiry())
     };
     let (beside, left) = expired(set("/a", content("")));
-    assert_eq!((beside.len(), left.is_some()), (MAX_EXPIRED_PER_COMMAND, true), "more is due");
+    assert_eq!((beside.len(), left.is_some()), (MAX_EXPIRED_KEYS_PER_COMMAND, true), "more is due");
     let (first, left) = expired(Command::Expire);
-    assert_eq!((first.len(), left.is_some()), (MAX_EXPIRED_PER_SWEEP, true));
+    assert_eq!((first.len(), left.is_some()), (MAX_EXPIRED_KEYS_PER_SWEEP, true));
     let (last, left) = expired(Command::Expire);
     assert_eq!((last.len(), left), (100, None));
     let all = [beside, first, last].concat();

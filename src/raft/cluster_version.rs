@@ -25,7 +25,7 @@ impl ClusterVersion {
     }
 
     /// Creates the tracker for a node that has not joined a cluster yet. It starts at the oldest supported version.
-    pub fn unknown() -> Self {
+    pub fn before_join() -> Self {
         Self::new(MIN_VERSION)
     }
 

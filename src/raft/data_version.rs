@@ -20,8 +20,8 @@ const FORMAT_VERSION: u16 = 1;
 pub const CORRUPTION_RECOVERY_HINT: &str =
     "remove this member from the cluster, empty its data directory and add it again, or restore a backup";
 
-/// File and directory names that show that a node has already used a data directory.
-const DATA_DIR_ENTRIES: [&str; 4] = ["log", "state", "snapshots", "watermark"];
+/// A data directory that contains any of these files or subdirectories has been used by a node before.
+const USED_DATA_DIR_MARKERS: [&str; 4] = ["log", "state", "snapshots", "watermark"];
 
 /// Returns the oldest Muster version that can read `data_dir`. If the directory is new, creates its `version` file.
 ///
@@ -31,7 +31,7 @@ const DATA_DIR_ENTRIES: [&str; 4] = ["log", "state", "snapshots", "watermark"];
 pub fn open(data_dir: &Path) -> io::Result<Version> {
     match read(data_dir)? {
         Some(version) => Ok(version),
-        None if DATA_DIR_ENTRIES.iter().any(|name| data_dir.join(name).exists()) => {
+        None if USED_DATA_DIR_MARKERS.iter().any(|name| data_dir.join(name).exists()) => {
             let path = data_dir.join(FILE_NAME);
             let message = format!(
                 "{}: damaged: the file is missing, but the directory contains data. If a version before 0.1 wrote the \

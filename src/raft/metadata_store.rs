@@ -24,9 +24,9 @@ pub struct MemberIdentity {
     pub cluster: u64,
 }
 
-/// Upper bound of the random amount by which a node's start counter (start epoch) increases at each start. The
-/// randomness gives two copies of one data directory different epochs.
-const START_EPOCH_JITTER: u64 = 1 << 20;
+/// At each start, a node increases its start epoch (a start counter) by a random amount up to this value. Two copies of
+/// one data directory therefore get different epochs.
+const MAX_START_EPOCH_INCREMENT: u64 = 1 << 20;
 
 /// Durable key-value store for small values. Clones share the database.
 #[derive(Clone)]
@@ -51,23 +51,22 @@ impl MetadataStore {
             let text = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or_default();
             Err(sled::Error::ReportableBug(text.to_string()))
         });
-        let db = opened.map_err(|error| open_error(directory, error))?;
+        let db = opened.map_err(|error| describe_open_error(directory, error))?;
         // Open sled's file to fsync it. sled only calls sync_file_range(2), which is not safe against power loss.
         let file = File::open(directory.join("db"))?.into();
         Ok(Self { db, file })
     }
 
-    /// Allocates and saves a new start epoch, a number that increases each time this node starts. The state machine uses
-    /// it to discard delayed proposals from before a restart.
+    /// Allocates and saves a new start epoch, a number that increases each time this node starts. The state machine
+    /// uses it to discard delayed proposals from before a restart.
     ///
-    /// The new epoch is greater than the saved epoch. It is also greater than `applied`, this node's latest epoch in the
-    /// state machine. Finally, it is at least the wall time in nanoseconds, so it still increases if the data directory
-    /// is replaced.
+    /// The new epoch exceeds both the saved epoch and `applied`, the highest epoch of this node in the state machine.
+    /// It is also at least the wall time in nanoseconds, so that it increases even if the data directory is replaced.
     pub fn next_start_epoch(&self, applied: u64) -> io::Result<u64> {
         let earlier = self.last_start_epoch()?.max(applied);
         // Add a random amount, so that two copies of one data directory get different epochs even if the wall clock is
         // behind.
-        let next = earlier + 1 + crate::raft::random_id()? % START_EPOCH_JITTER;
+        let next = earlier + 1 + crate::raft::random_id()? % MAX_START_EPOCH_INCREMENT;
         let start_epoch = u64::try_from(wall_nanos()).unwrap_or_default().max(next);
         self.write(START_EPOCH_KEY, &start_epoch)?;
         Ok(start_epoch)
@@ -105,7 +104,7 @@ pub(super) fn decode_value<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> io::
 }
 
 /// Converts a sled error into a readable one; sled prints OS errors in `Debug` format.
-fn open_error(directory: &Path, error: sled::Error) -> io::Error {
+fn describe_open_error(directory: &Path, error: sled::Error) -> io::Error {
     let directory = directory.display();
     match error {
         sled::Error::Io(error) if error.to_string().contains("could not acquire lock") => {

@@ -146,7 +146,7 @@ impl RaftLayerMetrics {
         &self.registry
     }
 
-    pub fn peer(&self, id: u64) -> PeerMetrics {
+    pub fn peer_metrics(&self, id: u64) -> PeerMetrics {
         let to = format!("{id:x}");
         PeerMetrics {
             round_trip: self.round_trip.with_label_values(&[&to]),

@@ -77,7 +77,7 @@ pub enum NodeError {
 }
 
 impl RaftNode {
-    /// Starts openraft from `storage`. Called by [`RaftNode::start`].
+    /// Creates the node from `storage` and starts openraft. [`RaftNode::start`] adds the background tasks.
     pub(super) async fn open(
         storage: Storage,
         settings: &RaftSettings,
@@ -177,8 +177,8 @@ impl RaftNode {
         }
     }
 
-    /// Returns whether to keep several requests in flight at once. This is done if some voter has a long round-trip
-    /// time. It is never done without a leader, because the extra requests would only have to be retried.
+    /// Returns whether to keep several requests in flight at once. This requires a voter with a long round-trip time.
+    /// It also requires a healthy leader, because the extra requests would otherwise have to be retried.
     pub fn should_pipeline(&self) -> bool {
         self.timeouts().round_trip >= MIN_RTT_FOR_PIPELINING && self.healthy_leader().is_some()
     }
@@ -284,7 +284,7 @@ impl RaftNode {
             match self.call_leader(|| PeerRequest::ReadIndex, deadline).await {
                 Ok(PeerResponse::ReadIndex(index)) => break index,
                 Err(NodeError::Unreached(error)) => {
-                    tracing::debug!(%error, "cannot reach the leader for a read index")
+                    tracing::debug!(%error, "cannot reach the leader for a read index; retrying")
                 }
                 Ok(other) => tracing::debug!(response = ?other, "leader returned no read index; retrying"),
                 Err(error) => return Err(error),
@@ -483,9 +483,9 @@ fn adjust_response_after_retry(sent_before: bool, answer: PeerResponse) -> PeerR
     }
 }
 
-/// Builds the result for a request that could not be sent to the current leader. Normally this is an `Unreached` error.
-/// If the request was already sent to a previous leader (`was_sent`), it may have taken effect, so the result is
-/// `Failed` (outcome unknown).
+/// Returns the result of a request that could not be sent to the current leader: normally an `Unreached` error. If
+/// `was_sent` is set, a previous leader received the request and may have applied it. The result is then `Failed`,
+/// which means that the outcome is unknown.
 fn leader_unreachable_result(was_sent: bool, error: io::Error) -> Result<PeerResponse, NodeError> {
     if was_sent {
         return Ok(PeerResponse::Failed(format!("the leader cannot be reached: {error}")));

@@ -57,8 +57,8 @@ fn parse_admission_id(certificate: &Certificate) -> Option<AdmissionId> {
 }
 
 impl RevocationState {
-    /// Returns whether the local CA list is outdated, because it does not yet include the CA that signed this node's
-    /// certificate `own`.
+    /// Returns whether the local list of trusted CAs lacks the issuer of `own`, this node's certificate. That shows
+    /// that the list is outdated.
     fn is_missing_own_ca(&self, own: &Certificate) -> bool {
         // A revoked node does not take part in a CA rotation. Its CA is then missing from the list because the CA was
         // removed, not because the list is outdated.
@@ -99,8 +99,8 @@ impl CertificateRevocations {
         }
     }
 
-    /// Waits until `is_ca_list_outdated` must be updated because this node has a new certificate from a different CA.
-    /// The certificate file is reread only after new log entries have been applied.
+    /// Waits until this node's certificate is replaced in a way that changes `is_ca_list_outdated`. The certificate
+    /// file is reread only after new log entries have been applied.
     async fn wait_for_own_issuer_change(
         &self,
         state: &StateMachine,
@@ -143,15 +143,15 @@ impl CertificateRevocations {
 
     /// Waits until `certificate` is revoked. Waits forever if `certificate` is `None` or was issued by an external CA.
     pub async fn wait_until_revoked(&self, certificate: Option<&Certificate>) {
-        self.wait_until(certificate, RevocationState::is_revoked).await;
+        self.wait_until_certificate_matches(certificate, RevocationState::is_revoked).await;
     }
 
     /// Waits until the cluster stops trusting the CA that signed `certificate`.
     pub async fn wait_until_ca_removed(&self, certificate: Option<&Certificate>) {
-        self.wait_until(certificate, RevocationState::is_from_removed_ca).await;
+        self.wait_until_certificate_matches(certificate, RevocationState::is_from_removed_ca).await;
     }
 
-    async fn wait_until(
+    async fn wait_until_certificate_matches(
         &self,
         certificate: Option<&Certificate>,
         predicate: impl Fn(&RevocationState, &Certificate) -> bool,

@@ -19,8 +19,7 @@ openraft::declare_raft_types!(
         LeaderId = leader_id_std::LeaderId<u64, u64>,
 );
 
-/// The part of a log id that identifies the leader which created the entry. It is just the term, because a term has at
-/// most one leader.
+/// Openraft's leader id within a log id. Here it is just the Raft term, because a term has at most one leader.
 pub type CommittedLeader = <leader_id_std::LeaderId<u64, u64> as openraft::vote::RaftLeaderId>::Committed;
 pub type RaftLogId = LogId<CommittedLeader>;
 pub type RaftVote = Vote<leader_id_std::LeaderId<u64, u64>>;

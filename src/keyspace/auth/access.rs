@@ -1,6 +1,6 @@
 //! Checks a principal's access to a key against the patterns of its roles.
 
-use super::{AuthState, GUEST, ROOT};
+use super::{AuthState, GUEST_ROLE, ROOT};
 use crate::keyspace::OperationCount;
 
 /// Identity of a client after authentication.
@@ -28,7 +28,7 @@ impl AuthState {
     /// Each role lookup is counted in `lookups`, for etcd-compatible read statistics.
     pub fn allows(&self, principal: Principal, access: KeyAccess, lookups: &mut OperationCount) -> bool {
         match principal {
-            Principal::Guest => self.role_allows(GUEST, KeyAccess { recursive: false, ..access }, lookups),
+            Principal::Guest => self.role_allows(GUEST_ROLE, KeyAccess { recursive: false, ..access }, lookups),
             Principal::User(name) => {
                 let Some((name, user)) = self.user(name.as_bytes()) else { return false };
                 user.roles(name).any(|role| self.role_allows(role, access, lookups))
@@ -54,7 +54,7 @@ impl AuthState {
 
 /// Prefix of Muster's own keys. Only permission patterns with this prefix may use `/*/` as a wildcard for one path
 /// component; etcd has no such wildcard.
-const MUSTER_PREFIX: &str = "/muster/";
+const MUSTER_KEY_PREFIX: &str = "/muster/";
 
 /// Returns whether a permission pattern allows the requested access.
 ///
@@ -66,7 +66,7 @@ fn pattern_matches(pattern: &str, KeyAccess { path, recursive, write }: KeyAcces
     match pattern.strip_suffix('*') {
         Some(prefix) => {
             let allows_directory_itself =
-                !write || !prefix.ends_with('/') || !prefix.starts_with(MUSTER_PREFIX);
+                !write || !prefix.ends_with('/') || !prefix.starts_with(MUSTER_KEY_PREFIX);
             strip_pattern(prefix, path).is_some_and(|rest| allows_directory_itself || has_component(rest))
         }
         None => {
@@ -82,7 +82,7 @@ fn has_component(rest: &[u8]) -> bool {
 
 /// Returns the rest of `path` after the prefix that matches `pattern`, or `None` if no prefix matches.
 fn strip_pattern<'a>(mut pattern: &str, mut path: &'a [u8]) -> Option<&'a [u8]> {
-    let is_muster_pattern = pattern.starts_with(MUSTER_PREFIX);
+    let is_muster_pattern = pattern.starts_with(MUSTER_KEY_PREFIX);
     while let Some(slash) = pattern.find("/*/").filter(|_| is_muster_pattern) {
         path = path.strip_prefix(&pattern.as_bytes()[..=slash])?;
         let name = path.iter().position(|byte| *byte == b'/').filter(|length| *length > 0)?;

@@ -27,7 +27,7 @@ use super::OperationCounters;
 pub const ROOT: &str = "root";
 
 /// Role of anonymous clients.
-pub const GUEST: &str = "guest";
+pub const GUEST_ROLE: &str = "guest";
 
 /// Name prefixes of the users and roles that Muster creates for machines and store nodes.
 const MACHINE_NAME_PREFIXES: [&str; 2] = ["machine:", "store:"];
@@ -95,10 +95,10 @@ impl AuthState {
         self.enabled
     }
 
-    /// Returns whether the auth state has been initialized, which happens on the first attempt to write a user or role.
+    /// Returns whether any command has tried to write a user or role yet.
     ///
-    /// The etcd-compatible statistics depend on this. Before initialization, etcd's "auth enabled" key does not exist,
-    /// so each lookup of it counts as a failed read.
+    /// Only then does etcd create its "auth enabled" key. Until then, the etcd-compatible statistics count each lookup
+    /// of that key as a failed read.
     pub fn is_initialized(&self) -> bool {
         self.initialized
     }
@@ -140,7 +140,7 @@ impl AuthState {
         let mut merged = current.clone();
         let users = self.users.iter().filter(|(name, _)| !is_machine(name));
         merged.users.extend(users.map(|(name, user)| (name.clone(), user.clone())));
-        let is_preserved = |name: &str| is_machine(name) || (name == GUEST && current.enabled);
+        let is_preserved = |name: &str| is_machine(name) || (name == GUEST_ROLE && current.enabled);
         let roles = self.roles.iter().filter(|(name, _)| !is_preserved(name));
         merged.roles.extend(roles.map(|(name, role)| (name.clone(), role.clone())));
         merged.initialized |= self.initialized;
@@ -227,10 +227,10 @@ impl AuthExecutor<'_> {
         if !has_root {
             return Err(AuthError::NoRootUser);
         }
-        let has_guest = self.auth.roles.contains_key(GUEST);
+        let has_guest = self.auth.roles.contains_key(GUEST_ROLE);
         self.counters.gets.count(has_guest);
         if !has_guest {
-            self.create_role(GUEST, &StoredRole::with_full_access())?;
+            self.create_role(GUEST_ROLE, &StoredRole::with_full_access())?;
         }
         self.set_enabled(true)
     }

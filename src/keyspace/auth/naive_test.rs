@@ -193,10 +193,10 @@ impl AuthModel {
             }
             AuthCommand::Enable => {
                 let possible = !self.enabled && self.users.contains_key(ROOT);
-                if possible && !self.roles.contains_key(GUEST) {
+                if possible && !self.roles.contains_key(GUEST_ROLE) {
                     self.initialize();
                     self.index += 1;
-                    self.roles.insert(GUEST.into(), [vec!["/*".into()], vec!["/*".into()]]);
+                    self.roles.insert(GUEST_ROLE.into(), [vec!["/*".into()], vec!["/*".into()]]);
                 }
                 self.enabled |= possible;
                 possible
@@ -239,7 +239,7 @@ impl AuthModel {
     /// Straightforward implementation of the access check.
     fn allows(&self, user_name: Option<&str>, path: &str, recursive: bool, write: bool) -> bool {
         let roles = match user_name {
-            None => vec![GUEST.to_string()],
+            None => vec![GUEST_ROLE.to_string()],
             Some(name) => match self.users.get(name) {
                 Some((_, roles)) => Self::with_root(name, roles.as_ref()),
                 None => return false,

@@ -6,28 +6,28 @@ fn hash(text: &str) -> Option<PasswordHash> {
     Some(PasswordHash::new(text))
 }
 
-fn texts(list: &[&str]) -> Vec<String> {
+fn to_strings(list: &[&str]) -> Vec<String> {
     list.iter().map(|text| text.to_string()).collect()
 }
 
-fn user(name: &str, roles: &[&str]) -> AuthCommand {
+fn create_user(name: &str, roles: &[&str]) -> AuthCommand {
     let name = name.to_string();
     if roles.is_empty() {
         AuthCommand::PutUser { name, hash: hash("h"), roles: None }
     } else {
-        AuthCommand::CreateUser { name, hash: hash("h"), roles: texts(roles) }
+        AuthCommand::CreateUser { name, hash: hash("h"), roles: to_strings(roles) }
     }
 }
 
 fn update_user(name: &str, grant: &[&str], revoke: &[&str]) -> AuthCommand {
-    AuthCommand::UpdateUser { name: name.into(), hash: None, grant: texts(grant), revoke: texts(revoke) }
+    AuthCommand::UpdateUser { name: name.into(), hash: None, grant: to_strings(grant), revoke: to_strings(revoke) }
 }
 
 fn permissions_for(read: &[&str], write: &[&str]) -> Permissions {
-    Permissions { read: Some(texts(read)), write: Some(texts(write)) }
+    Permissions { read: Some(to_strings(read)), write: Some(to_strings(write)) }
 }
 
-fn role(name: &str, read: &[&str], write: &[&str]) -> AuthCommand {
+fn create_role(name: &str, read: &[&str], write: &[&str]) -> AuthCommand {
     let role = StoredRole { permissions: permissions_for(read, write), ..StoredRole::default() };
     AuthCommand::CreateRole { name: name.into(), role }
 }
@@ -76,13 +76,13 @@ impl Fixture {
 }
 
 #[test]
-fn each_change_consumes_one_index_and_initialization_four() {
+fn auth_change_advances_the_index_by_one_and_initialization_by_four() {
     let mut f = Fixture::new();
-    f.apply_all([user("a", &[])]);
+    f.apply_all([create_user("a", &[])]);
     assert_eq!(f.0.index(), 5);
-    f.apply_all([role("r", &[], &[])]);
+    f.apply_all([create_role("r", &[], &[])]);
     assert_eq!(f.0.index(), 6);
-    f.apply_err(user("b", &["x"]).clone_without_password());
+    f.apply_err(create_user("b", &["x"]).clone_without_password());
     f.apply_err(delete_user("nobody"));
     assert_eq!(f.0.index(), 6);
     f.apply_all([delete_user("a")]);
@@ -101,7 +101,7 @@ fn rejected_delete_initializes_the_auth_state() {
 }
 
 #[test]
-fn failed_preconditions_consume_no_index() {
+fn failed_preconditions_do_not_advance_the_index() {
     let mut f = Fixture::new();
     assert_eq!(f.apply_err(update_user("a", &["r"], &[])), AuthError::NoUser { name: "a".into() });
     let grant = Some(permissions_for(&["/a"], &[]));
@@ -115,7 +115,7 @@ fn failed_preconditions_consume_no_index() {
 #[test]
 fn enabling_makes_the_guest_role_when_it_is_missing() {
     let mut f = Fixture::new();
-    f.apply_all([user("root", &[]), AuthCommand::Enable]);
+    f.apply_all([create_user("root", &[]), AuthCommand::Enable]);
     assert_eq!(f.0.index(), 7);
     assert!(f.0.auth().is_enabled());
     assert_eq!(f.0.auth().role_names(), ["guest", "root"]);
@@ -129,7 +129,7 @@ fn enabling_makes_the_guest_role_when_it_is_missing() {
 #[test]
 fn root_user_always_has_the_root_role() {
     let mut f = Fixture::new();
-    f.apply_all([user("root", &["a"])]);
+    f.apply_all([create_user("root", &["a"])]);
     assert_eq!(f.roles("root"), ["a", "root"]);
     f.apply_all([update_user("root", &[], &["root"]), update_user("root", &[], &["root"])]);
     assert_eq!(f.roles("root"), ["a", "root"]);
@@ -140,7 +140,7 @@ fn root_user_always_has_the_root_role() {
 #[test]
 fn duplicate_grant_or_revoke_is_rejected() {
     let mut f = Fixture::new();
-    f.apply_all([user("a", &["y", "x", "x"])]);
+    f.apply_all([create_user("a", &["y", "x", "x"])]);
     assert_eq!(f.roles("a"), ["y", "x", "x"]);
     f.apply_all([update_user("a", &["b"], &["y"])]);
     assert_eq!(f.roles("a"), ["b", "x"]);
@@ -156,7 +156,7 @@ fn empty_update_of_a_user_without_roles_succeeds_once() {
     let mut f = Fixture::new();
     let nothing = || AuthCommand::PutUser { name: "a".into(), hash: None, roles: None };
     assert_eq!(f.apply_err(nothing()), AuthError::EmptyPassword { name: "a".into() });
-    f.apply_all([user("a", &[]), nothing()]);
+    f.apply_all([create_user("a", &[]), nothing()]);
     assert_eq!(f.apply_err(nothing()), AuthError::UserUnchanged);
     let other = AuthCommand::PutUser { name: "a".into(), hash: hash("other"), roles: None };
     assert_eq!(
@@ -169,7 +169,7 @@ fn empty_update_of_a_user_without_roles_succeeds_once() {
 #[test]
 fn role_update_sorts_permissions_and_rejects_duplicates() {
     let mut f = Fixture::new();
-    f.apply_all([role("r", &["/b", "/a"], &[])]);
+    f.apply_all([create_role("r", &["/b", "/a"], &[])]);
     let update = |grant, revoke| AuthCommand::UpdateRole { name: "r".into(), grant, revoke };
     let duplicate = f.apply_err(update(Some(permissions_for(&["/a"], &[])), None));
     assert_eq!(duplicate, AuthError::ReadGranted { pattern: "/a".into() });
@@ -178,7 +178,7 @@ fn role_update_sorts_permissions_and_rejects_duplicates() {
     assert_eq!(f.apply_err(update(None, Some(permissions_for(&["/none"], &[])))), AuthError::RoleUnchanged);
     f.apply_all([update(Some(permissions_for(&[], &["/w"])), Some(permissions_for(&["/a"], &[])))]);
     assert_eq!(f.0.auth().role(b"r").unwrap().permissions, permissions_for(&["/b"], &["/w"]));
-    for command in [role("root", &[], &[]), AuthCommand::DeleteRole { name: "root".into() }] {
+    for command in [create_role("root", &[], &[]), AuthCommand::DeleteRole { name: "root".into() }] {
         assert_eq!(f.apply_err(command), AuthError::RootRole);
     }
 }
@@ -186,7 +186,7 @@ fn role_update_sorts_permissions_and_rejects_duplicates() {
 #[test]
 fn patterns_match_by_prefix_or_exactly() {
     let mut f = Fixture::new();
-    f.apply_all([role("r", &["/x/*", "/exact", ""], &["/w*"]), user("a", &["missing", "r"])]);
+    f.apply_all([create_role("r", &["/x/*", "/exact", ""], &["/w*"]), create_user("a", &["missing", "r"])]);
     let a = Principal::User("a");
     assert!(f.allows(a, "/x/y", false, false) && f.allows(a, "/x/y/z", true, false));
     assert!(!f.allows(a, "/x", false, false), "the prefix ends in a slash");
@@ -202,7 +202,7 @@ fn patterns_match_by_prefix_or_exactly() {
 fn inner_wildcard_applies_only_below_muster() {
     let mut f = Fixture::new();
     let own = ["/muster/heartbeats/*/m1", "/muster/reboot/*/requests/*"];
-    f.apply_all([role("r", &own, &["/app/*/m1"]), user("a", &["r"])]);
+    f.apply_all([create_role("r", &own, &["/app/*/m1"]), create_user("a", &["r"])]);
     let reads = |path: &str, recursive: bool| f.allows(Principal::User("a"), path, recursive, false);
     assert!(reads("/muster/heartbeats/web/m1", false) && reads("/muster/heartbeats/*/m1", false));
     for other in ["web/m2", "web/m10", "web/m1/x", "web/m1/", "m1", "/m1", "a/b/m1", ""] {
@@ -219,7 +219,7 @@ fn inner_wildcard_applies_only_below_muster() {
 fn write_permission_below_a_muster_directory_cannot_replace_it() {
     let mut f = Fixture::new();
     let all = ["/muster/schedule/*", "/app/*"];
-    f.apply_all([role("r", &all, &all), user("a", &["r"])]);
+    f.apply_all([create_role("r", &all, &all), create_user("a", &["r"])]);
     let may = |path: &str, write: bool| f.allows(Principal::User("a"), path, false, write);
     for directory in ["/muster/schedule/", "/muster/schedule//", "/muster/schedule/./"] {
         assert!(!may(directory, true) && may(directory, false), "{directory}");
@@ -232,7 +232,7 @@ fn write_permission_below_a_muster_directory_cannot_replace_it() {
 fn guest_role_applies_only_to_guests() {
     let mut f = Fixture::new();
     assert!(!f.allows(Principal::Guest, "/a", false, false), "there is no such role yet");
-    f.apply_all([role("guest", &["/a"], &[]), user("a", &[])]);
+    f.apply_all([create_role("guest", &["/a"], &[]), create_user("a", &[])]);
     assert!(f.allows(Principal::Guest, "/a", true, false), "to a guest a star makes no difference");
     assert!(!f.allows(Principal::User("a"), "/a", false, false));
     assert!(!f.allows(Principal::User("nobody"), "/a", false, false));
@@ -241,7 +241,7 @@ fn guest_role_applies_only_to_guests() {
 #[test]
 fn hidden_names_are_left_out_of_lists() {
     let mut f = Fixture::new();
-    f.apply_all([user("_u", &[]), user("b", &[]), user("a", &[]), role("_r", &[], &[]), role("z", &[], &[])]);
+    f.apply_all([create_user("_u", &[]), create_user("b", &[]), create_user("a", &[]), create_role("_r", &[], &[]), create_role("z", &[], &[])]);
     assert_eq!(f.0.auth().users().map(|(name, _)| name).collect::<Vec<_>>(), ["a", "b"]);
     assert_eq!(f.0.auth().role_names(), ["root", "z"]);
     assert!(f.0.auth().user(b"_u").is_some() && f.0.auth().role(b"_r").is_some());
@@ -250,13 +250,13 @@ fn hidden_names_are_left_out_of_lists() {
 
 #[test]
 fn hashes_do_not_show_in_logs() {
-    assert!(!format!("{:?}", user("a", &["r"])).contains("\"h\""));
+    assert!(!format!("{:?}", create_user("a", &["r"])).contains("\"h\""));
 }
 
 #[test]
 fn snapshot_restores_the_auth_state() {
     let mut f = Fixture::new();
-    f.apply_all([user("root", &[]), role("r", &["/a"], &[]), user("a", &["r"]), AuthCommand::Enable]);
+    f.apply_all([create_user("root", &[]), create_role("r", &["/a"], &[]), create_user("a", &["r"]), AuthCommand::Enable]);
     let mut restored = Keyspace::new(1000);
     f.0.snapshot().records().for_each(|record| restored.load_record(record).unwrap());
     assert_eq!(restored.auth(), f.0.auth());
@@ -283,7 +283,7 @@ fn record_size_limit_rejects_growth_but_allows_shrinking() {
         grant: Some(Permissions { read: Some(patterns(from)), write: None }),
         revoke: None,
     };
-    fixture.apply_all([role("large", &[], &[]), user("one", &["a"])]);
+    fixture.apply_all([create_role("large", &[], &[]), create_user("one", &["a"])]);
     let granted = (0..).take_while(|round| fixture.apply(grant(round * 1000)).is_ok()).count();
     assert_eq!(granted, MAX_AUTH_BYTES / 1_013_000);
     // The size estimate is an upper bound on the encoded size.
@@ -297,7 +297,7 @@ fn record_size_limit_rejects_growth_but_allows_shrinking() {
     let index = fixture.0.index();
     let large = "y".repeat(1_000_000);
     for refused in
-        [grant(50_000), user(&large, &["a"]), role(&large, &[], &[]), update_user("one", &[&large], &[])]
+        [grant(50_000), create_user(&large, &["a"]), create_role(&large, &[], &[]), update_user("one", &[&large], &[])]
     {
         assert_eq!(fixture.apply(refused), Err(AuthError::TooLarge));
     }
@@ -309,5 +309,5 @@ fn record_size_limit_rejects_growth_but_allows_shrinking() {
     };
     let password =
         AuthCommand::UpdateUser { name: "one".into(), hash: hash("i"), grant: vec![], revoke: vec![] };
-    fixture.apply_all([user("two", &["a"]), password, delete_user("two"), revoke, user(&large, &["a"])]);
+    fixture.apply_all([create_user("two", &["a"]), password, delete_user("two"), revoke, create_user(&large, &["a"])]);
 }

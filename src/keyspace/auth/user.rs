@@ -59,7 +59,8 @@ impl AuthExecutor<'_> {
         Ok(AuthChange::User { name: name.into(), roles, created: false })
     }
 
-    /// Creates the user or updates an existing one, as etcd does for a request without roles.
+    /// Creates a user, or changes the password of an existing one. etcd does this for a PUT request that lists no
+    /// roles.
     pub(super) fn put_user(
         &mut self,
         name: &str,

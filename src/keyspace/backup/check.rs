@@ -7,9 +7,9 @@ use crate::keyspace::{Key, KeyspaceRecord, NodeKind, TreeNode};
 /// Exclusive upper bound on the store index in a backup, so that incrementing it cannot overflow.
 const STORE_INDEX_LIMIT: u64 = 1 << 62;
 
-/// Exclusive upper bound on the store index of a backup that is restored. Half of the valid index range stays free for
-/// writes after the restore.
-pub const RESTORED_INDEX_LIMIT: u64 = STORE_INDEX_LIMIT / 2;
+/// A backup can be restored only if its store index is below this value. The limit leaves half of all valid indexes for
+/// later writes.
+pub const RESTORABLE_STORE_INDEX_LIMIT: u64 = STORE_INDEX_LIMIT / 2;
 
 /// Validates the sequence of records in a backup. The header record must come first, keys must be sorted with parents
 /// before children, and there may be at most one auth record.
@@ -57,15 +57,15 @@ impl BackupValidator {
         self.counts
     }
 
-    /// Returns `None` if the backup has no v3 data.
+    /// Returns the backup's v3 revision, key count and lease count; `None` if it has no v3 data.
     pub fn v3_counts(&self) -> Option<V3Counts> {
         self.v3.counts()
     }
 
-    /// Fails if the backup's index has reached [`RESTORED_INDEX_LIMIT`].
+    /// Fails if the backup's index has reached [`RESTORABLE_STORE_INDEX_LIMIT`].
     pub fn check_restore_index_limit(&self) -> Result<(), InvalidRecordError> {
         match self.index() {
-            Some(index) if index >= RESTORED_INDEX_LIMIT => {
+            Some(index) if index >= RESTORABLE_STORE_INDEX_LIMIT => {
                 Err(InvalidRecordError("the store index is too large to allow further writes"))
             }
             _ => Ok(()),

@@ -44,7 +44,8 @@ enum Format1Record {
         members: BTreeMap<u64, WithLengthPrefix<Format1Member>>,
     },
     Node(WithLengthPrefix<Format1Node>),
-    /// Unused variant that keeps the serialized index of the following `Auth` variant correct.
+    /// Placeholder that never occurs in a backup. It exists so that `Auth` gets the variant index that it has in the
+    /// file.
     Event,
     Auth {
         used: bool,

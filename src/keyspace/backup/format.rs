@@ -34,13 +34,14 @@ pub const MAX_FRAME_BYTES: usize = 16 << 20;
 /// Size of the record count and the SHA-256 at the end of the file.
 const TRAILER_BYTES: usize = 8 + 32;
 
-/// `etcdctl` expects a snapshot file to be a multiple of this size, plus a trailing checksum.
-const SNAPSHOT_BLOCK_BYTES: u64 = 512;
+/// `etcdctl` requires the size of a snapshot file, without its trailing checksum, to be a multiple of this value.
+const ETCDCTL_SNAPSHOT_ALIGNMENT_BYTES: u64 = 512;
 
-/// Returns the suffix to append to a backup so that `etcdctl snapshot save` accepts it: zero padding to a multiple of
-/// 512 bytes, then a SHA-256 of the backup and padding. `hash` and `length` are the backup's running hash and size.
+/// Returns the bytes to append to a backup so that `etcdctl snapshot save` accepts it. They are zero padding to a
+/// multiple of 512 bytes, then a SHA-256 of the padded backup. `hash` has consumed the backup, which is `length` bytes
+/// long.
 pub fn snapshot_suffix(hash: Sha256, length: u64) -> Vec<u8> {
-    let mut suffix = vec![0; (length.next_multiple_of(SNAPSHOT_BLOCK_BYTES) - length) as usize];
+    let mut suffix = vec![0; (length.next_multiple_of(ETCDCTL_SNAPSHOT_ALIGNMENT_BYTES) - length) as usize];
     let sum = hash.chain_update(&suffix).finalize();
     suffix.extend_from_slice(&sum);
     suffix
@@ -70,7 +71,7 @@ pub struct BackupSummary {
     /// Store index at backup time.
     pub index: u64,
     pub counts: KeyCounts,
-    /// `None` if the cluster never used the v3 API.
+    /// Revision, key count and lease count of the v3 keyspace; `None` if the cluster never used the v3 API.
     pub v3: Option<V3Counts>,
     /// File size.
     pub bytes: u64,
@@ -116,8 +117,8 @@ impl BackupError {
     }
 }
 
-/// Returns the SHA-256 of `before` followed by `chunk`. `before` is the result for the previous chunk, so the last
-/// result covers all chunks of a backup.
+/// Extends a running checksum by one chunk of a backup: returns the SHA-256 of the previous checksum `before`, followed
+/// by `chunk`.
 pub fn chain_checksum(before: &Digest, chunk: &[u8]) -> Digest {
     Sha256::new().chain_update(before).chain_update(chunk).finalize().into()
 }
@@ -378,8 +379,8 @@ impl BackupReader {
         Ok(())
     }
 
-    /// Returns the padding and checksum that follow the trailer if the backup was saved with v3's `Snapshot` call. No
-    /// other trailing bytes are valid.
+    /// Returns the only bytes that may follow the backup's trailer: the padding and checksum that the v3 `Snapshot`
+    /// call appends for `etcdctl`.
     fn snapshot_suffix(&self) -> Vec<u8> {
         snapshot_suffix(self.hash.clone(), self.bytes - self.buffer.len() as u64)
     }

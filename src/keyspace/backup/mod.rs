@@ -10,7 +10,7 @@ mod restore;
 mod step;
 
 #[cfg(any(test, fuzzing))]
-pub use check::RESTORED_INDEX_LIMIT;
+pub use check::RESTORABLE_STORE_INDEX_LIMIT;
 pub use check::{BackupValidator, InvalidRecordError, KeyCounts};
 pub use deferred_drop::DeferredDrops;
 pub use format::{

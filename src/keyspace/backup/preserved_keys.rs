@@ -20,9 +20,9 @@ const CA_RECORD_KEY: &[u8] = b"/muster/certificates/authority";
 const TOKENS_DIR: &[u8] = b"/muster/tokens";
 
 impl Keyspace {
-    /// Carries the live access control state over into the `restored` keyspace, if the cluster has its own CA. Copies
-    /// the certificate records, merges users and roles, and removes the backup's join tokens. `backup_clock` is the
-    /// cluster time at which the backup was taken.
+    /// Keeps a restore from rolling back access control, if the cluster has its own CA. Copies the live certificate
+    /// records into `restored`, merges in the live users and roles, and removes the backup's join tokens.
+    /// `backup_clock` is the cluster time at which the backup was taken.
     pub(super) fn preserve_access_state(&self, restored: &mut Self, backup_clock: i64) {
         if self.tree.get(CA_RECORD_KEY).is_none() {
             return;

@@ -66,8 +66,9 @@ impl StagedRestore {
 }
 
 impl Keyspace {
-    /// Builds a new cluster's initial keyspace from a backup. `fill` receives a callback and must call it with every
-    /// chunk of the backup. `version` is the backup's data format version and becomes the cluster version.
+    /// Builds a new cluster's initial keyspace from a backup. `version` is the backup's data format version and becomes
+    /// the cluster version. `fill` supplies the data: it must pass each chunk of the backup to the function that it is
+    /// given.
     ///
     /// The TTLs of the restored keys are paused until the first log entry is applied.
     pub fn from_backup<E: From<BackupError>>(
@@ -88,7 +89,7 @@ impl Keyspace {
             .clock()
             .ok_or(BackupError::Damaged { what: "it contains no records".into() })?;
         let mut keyspace = Self::new(history);
-        keyspace.replace_contents(*staging.keyspace);
+        keyspace.replace_keys_and_auth(*staging.keyspace);
         keyspace.now.clock = backup_clock;
         keyspace.backup_clock = Some(backup_clock);
         keyspace.version = version;
@@ -181,15 +182,15 @@ impl Keyspace {
             }));
         };
         self.preserve_access_state(&mut staging.keyspace, backup_clock);
-        self.replace_contents(*staging.keyspace);
+        self.replace_keys_and_auth(*staging.keyspace);
         self.last_restore = Some(CompletedRestore { id, index: self.index });
-        self.rebase_ttls(backup_clock);
+        self.resume_ttls_after_restore(backup_clock);
         Ok(())
     }
 
     /// Replaces all keys, users and roles with those of `other`. The new store index is one more than the higher of the
     /// two keyspaces' indexes. The event history is cleared, so that watchers must read the keys again.
-    fn replace_contents(&mut self, other: Self) {
+    fn replace_keys_and_auth(&mut self, other: Self) {
         self.index = self.index.max(other.index) + 1;
         let tree = mem::replace(&mut self.tree, other.tree);
         self.overwritten_bytes.count_tree(&tree);
@@ -199,9 +200,9 @@ impl Keyspace {
         self.deferred_drops.push_tree(tree, deadlines, self.history.clear(self.index));
     }
 
-    /// Restarts all TTLs after a restore. `base` is the cluster time at which the backup was taken. A key that had ten
-    /// seconds left at that time now expires in ten seconds.
-    pub(in crate::keyspace) fn rebase_ttls(&mut self, base: i64) {
+    /// Recomputes all expiry times after a restore, so that each key has the remaining TTL that it had in the backup.
+    /// `base` is the cluster time at which the backup was taken.
+    pub(in crate::keyspace) fn resume_ttls_after_restore(&mut self, base: i64) {
         self.v3.shift_lease_deadlines(self.now.clock.saturating_sub(base));
         for key in self.deadlines.take() {
             let Some(node) = self.tree.get(key.as_bytes()) else { continue };
@@ -220,11 +221,11 @@ impl Keyspace {
         }
     }
 
-    /// Updates the backup restore state after the cluster clock has advanced. Discards an unfinished restore that has
-    /// timed out. If this keyspace was just built from a backup, also resumes the paused TTLs of its keys.
+    /// Discards an unfinished backup restore if it has timed out. In a keyspace that was just built from a backup, also
+    /// starts the TTL countdown of the restored keys. Call this after the cluster clock has advanced.
     pub(in crate::keyspace) fn advance_restore_timers(&mut self) {
         if let Some(base) = self.backup_clock.take() {
-            self.rebase_ttls(base);
+            self.resume_ttls_after_restore(base);
         }
         let now = self.now.clock;
         let abandoned = self.staged_restore.take_if(|staging| staging.deadline() <= now);

@@ -40,7 +40,7 @@ impl MemberAttributeMap {
 
     /// Sets the dummy field that upgrade tests use to simulate a newer Muster version.
     #[cfg(debug_assertions)]
-    pub(in crate::keyspace) fn set_remark(&mut self, id: u64, text: &str) {
+    pub(in crate::keyspace) fn set_upgrade_test_field(&mut self, id: u64, text: &str) {
         if let Some(attributes) = self.0.get_mut(&id) {
             attributes.remark = Some(text.into());
         }

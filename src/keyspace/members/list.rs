@@ -93,7 +93,7 @@ impl MemberList {
     }
 
     /// Returns the random id that was chosen when the cluster was bootstrapped, or 0 if it is not recorded yet.
-    pub fn incarnation(&self) -> u64 {
+    pub fn bootstrap_id(&self) -> u64 {
         self.incarnation
     }
 
@@ -305,7 +305,7 @@ mod tests {
     fn member_is_bound_to_one_data_directory() {
         let mut list = two_members();
         list.record_bootstrap(77, &BTreeMap::from([(1, 11)]));
-        assert_eq!((list.incarnation(), list.data_dir_ids()), (77, BTreeMap::from([(1, 11)])));
+        assert_eq!((list.bootstrap_id(), list.data_dir_ids()), (77, BTreeMap::from([(1, 11)])));
         list.register_data_dir(2, 22, 5).unwrap();
         list.register_data_dir(2, 22, 9).unwrap();
         list.register_data_dir(2, 22, 7).unwrap();
@@ -331,7 +331,7 @@ mod tests {
         list.remove_all_except(1, &urls(1));
         list.record_bootstrap(78, &BTreeMap::from([(1, 11)]));
         assert_eq!(list.get(1).map(|entry| (entry.folder, entry.run)), Some((11, 0)));
-        assert_eq!(list.incarnation(), 78);
+        assert_eq!(list.bootstrap_id(), 78);
     }
 
     #[test]

@@ -13,8 +13,8 @@ static DIRECTORY_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new)
 /// directory's path and the first bytes of the last path component.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SiblingSortKey {
-    /// Hash of the parent directory's path. Collisions are ignored: with a million directories, their probability is
-    /// below one in ten million.
+    /// Hash of the parent directory's path. Equal hashes are assumed to mean the same directory. Even with a million
+    /// directories, the chance of any collision is below one in ten million.
     directory_hash: u64,
     /// First eight bytes of the last path component, zero-padded and read as a big-endian integer.
     name_prefix: u64,

@@ -5,8 +5,8 @@ use super::key_range::KeyRange;
 use super::list::{ListItem, SharedList, Totals};
 use crate::proto::{Event, EventType, KeyValue};
 
-/// Bytes that each put adds to the size of the history, besides the value that it replaced. The new value is not
-/// included, because it is counted with the current keys.
+/// Fixed cost of a put when the size of the history is computed. The replaced value is counted in addition. The new
+/// value is not, because it counts toward the current keys.
 const PUT_OVERHEAD_BYTES: u64 = 32;
 
 #[derive(Clone, Debug)]
@@ -19,8 +19,8 @@ pub(super) enum Change {
         revision: i64,
         previous: KeyEntry,
     },
-    /// Deletion of many keys, sorted by key. A snapshot stores it as one `Delete` per key, so both forms must behave
-    /// alike.
+    /// Deletion of many keys at once; `previous` holds them in key order. It must behave exactly like one `Delete` per
+    /// key, because snapshots store it in that form.
     DeleteMany {
         revision: i64,
         previous: Box<SharedList<KeyEntry>>,

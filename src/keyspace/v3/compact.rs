@@ -12,10 +12,10 @@ use crate::proto::V3Error;
 /// members must compact at the same log entry.
 pub const MAX_HISTORY_BYTES: u64 = 128 << 20;
 
-/// Automatic compaction shrinks the history to 1/64 below its limit, so that it does not run after every write.
+/// Automatic compaction frees an extra 1/64 of the history's size limit, so that it does not run after every write.
 const COMPACTION_HEADROOM_DIVISOR: u64 = 64;
 
-/// Compaction at revision N keeps the events of N itself for watchers, but only if there are at most this many.
+/// Compacting at revision N keeps the watch events of revision N, unless their number exceeds this limit.
 pub(super) const MAX_EVENTS_AT_COMPACT_REVISION: usize = 1024;
 
 impl V3State {
@@ -30,8 +30,8 @@ impl V3State {
         Ok(())
     }
 
-    /// Compacts the oldest revisions if the history is too large. The revision that straddles the size limit is kept
-    /// whole, so that watchers have time to receive even a very large delete.
+    /// Drops the oldest revisions if the history exceeds its size limit. A revision that is only partly over the limit
+    /// is kept, so that watchers have time to receive even a very large delete.
     pub(super) fn trim_history(&mut self) {
         let (history, limit) = (&self.current.history, self.max_history_bytes);
         let Some(excess) = history.totals().bytes.checked_sub(limit) else { return };
@@ -42,9 +42,9 @@ impl V3State {
         }
     }
 
-    /// Makes `revision` the oldest readable revision. The changes made at `revision` are kept without their previous
-    /// values. If a key changed several times at `revision`, only its last change is kept: loading a snapshot could not
-    /// replay the others without the previous values.
+    /// Makes `revision` the oldest readable revision. The changes made at `revision` are kept, but lose their previous
+    /// values. Only the last such change of each key is kept, because loading a snapshot would need the previous values
+    /// to replay several changes of one key.
     fn drop_history_before(&mut self, revision: i64) {
         let view = &mut self.current;
         let (start, end) = (view.history_position(revision), view.history_position(revision + 1));

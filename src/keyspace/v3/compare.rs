@@ -15,7 +15,7 @@ pub(super) fn choose_branch<'a>(
     (succeeded, branch.iter().filter_map(|operation| operation.request.as_ref()))
 }
 
-/// Counts the keys in the ranges that the conditions of `txn` compare. Ignores nested transactions.
+/// Returns how many keys the conditions of `txn` examine. Conditions of nested transactions are not counted.
 pub(super) fn compared_keys(keys: &SharedList<KeyEntry>, txn: &TxnRequest) -> usize {
     let count = |compare: &Compare| match compare.range_end.is_empty() {
         true => 1,

@@ -29,7 +29,7 @@ pub enum V3ImportError {
 }
 
 impl V3Import {
-    /// Starts an import of a store that was compacted at `compact_revision`; 0 or -1 if it never was.
+    /// Starts importing an etcd store. `compact_revision` is that store's compact revision, or 0 or -1 if it has none.
     pub fn new(compact_revision: i64) -> Self {
         let mut state = V3State::default();
         if compact_revision > 0 {
@@ -38,7 +38,8 @@ impl V3Import {
         Self { state, last_revision: 1 }
     }
 
-    /// Adds the next revision of a key, in the order of `mod_revision`. A `version` of 0 means that the key was deleted.
+    /// Adds one revision of a key. Calls must come in ascending order of `mod_revision`. A `version` of 0 marks a
+    /// deletion.
     pub fn add_key_value(&mut self, key_value: &KeyValue) -> Result<(), V3ImportError> {
         let &KeyValue { ref key, ref value, create_revision, mod_revision, version, lease } = key_value;
         if mod_revision < self.last_revision {

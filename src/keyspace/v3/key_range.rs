@@ -26,8 +26,8 @@ impl<'a> KeyRange<'a> {
         }
     }
 
-    /// Returns the positions of the selected keys in `keys`, which is sorted by key. If there are none, the empty range
-    /// begins where `self.key` would be inserted.
+    /// Returns the positions of this range's keys in the sorted list `keys`. If no key matches, the result is empty and
+    /// starts where `self.key` would be inserted.
     pub(super) fn positions(self, keys: &SharedList<KeyEntry>) -> Range<usize> {
         let start = keys.partition_point(|entry| entry.key() < self.key);
         let end = match self.range_end {

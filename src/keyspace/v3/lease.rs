@@ -121,7 +121,7 @@ impl LeaseTable {
         }
     }
 
-    /// Detaches an entry that was passed to [`Self::attach`].
+    /// Removes `entry` from the keys of its lease. Does nothing if the entry has no lease.
     pub(super) fn detach(&mut self, entry: &KeyEntry) {
         if let Some(position) = self.position_of(entry) {
             self.attached.remove(position..position + 1);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 const MAX_ENTRIES_PER_NODE: usize = 32;
 
-/// Sums over the items of a list.
+/// Item count, size and leased-key count of a list, or of a part of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Totals {
     pub items: usize,
@@ -42,7 +42,7 @@ impl Sub for Totals {
 }
 
 pub(super) trait ListItem: Clone {
-    /// Returns what this item adds to the list's totals. The `items` field must be 1.
+    /// Returns the size and leased-key count of this one item. The list sums them. `Totals::items` must be 1.
     fn totals(&self) -> Totals;
 }
 
@@ -50,7 +50,7 @@ pub(super) trait ListItem: Clone {
 #[derive(Clone, Debug)]
 pub(super) struct SharedList<T>(Option<Subtree<T>>);
 
-/// A non-empty node with the cached data that a search needs.
+/// A non-empty node of the list's tree. Its first item and its totals are cached to speed up searches.
 #[derive(Clone, Debug)]
 struct Subtree<T> {
     first: T,
@@ -135,7 +135,7 @@ impl<T: ListItem> SharedList<T> {
         leaves.flatten().take(positions.len())
     }
 
-    /// Returns the items from `position` to the end of their leaf.
+    /// Finds the tree leaf that holds `position`, and returns the leaf's items from that position on.
     fn leaf_from(&self, mut position: usize) -> &[T] {
         let Some(mut subtree) = self.0.as_ref().filter(|root| position < root.totals.items) else {
             return &[];
@@ -168,7 +168,8 @@ impl<T: ListItem> SharedList<T> {
         self.0.as_mut().map(|root| root.replace(position, item))
     }
 
-    /// Removes the items at `positions`. Freeing them takes linear time, unless a clone still holds them.
+    /// Removes the items at `positions`. Takes linear time if the items must be freed, which is the case unless a clone
+    /// of the list shares them.
     pub fn remove(&mut self, positions: Range<usize>) {
         let Some(root) = self.0.as_mut().filter(|_| !positions.is_empty()) else { return };
         if positions.len() == root.totals.items {
@@ -200,8 +201,8 @@ impl<T: ListItem> FromIterator<T> for SharedList<T> {
     }
 }
 
-/// Returns the index of the child that holds `position`, and makes `position` relative to that child. The position after
-/// the last item belongs to the last child.
+/// Returns the index of the child that holds the item at `position`. Changes `position` to count from the start of that
+/// child. For a position past the end, returns the last child.
 fn locate<T>(children: &[Subtree<T>], position: &mut usize) -> usize {
     let mut index = 0;
     while index + 1 < children.len() && *position >= children[index].totals.items {
@@ -211,9 +212,10 @@ fn locate<T>(children: &[Subtree<T>], position: &mut usize) -> usize {
     index
 }
 
-/// Inserts `item` into a node's vector. If the vector is full, splits it and returns the right part. If `is_append` is
-/// set, the left part stays full instead of half full. That halves the memory of lists that grow at the end, such as
-/// the history.
+/// Inserts `item` into a tree node's vector. A full vector is split first, and the right part is returned.
+///
+/// The split is normally in the middle. With `is_append`, it is at the end, so that the left part stays full. This
+/// halves the memory use of lists that only grow at the end.
 fn insert_or_split<I>(items: &mut Vec<I>, index: usize, item: I, is_append: bool) -> Option<Vec<I>> {
     if items.len() < MAX_ENTRIES_PER_NODE {
         if items.len() == items.capacity() {

@@ -62,13 +62,15 @@ pub type V3Result = Result<V3Response, V3Error>;
 pub struct V3State {
     current: V3View,
     leases: LeaseTable,
-    /// Most recent lease id that the store chose because a grant request had none; 0 if there was no such request.
+    /// Most recent automatically assigned lease id; 0 if there is none. An id is assigned if a grant request specifies
+    /// none.
     last_lease_id: i64,
     /// Pairs of member id and [`AlarmType`].
     alarms: BTreeSet<(u64, i32)>,
     max_history_bytes: u64,
     auth: Arc<V3AuthState>,
-    /// Copies of the keys and history from just before each compaction. They move into the next [`V3Announcement`].
+    /// For each recent compaction, the keys and history as they were just before it. Kept until the next
+    /// [`V3Announcement`] hands them to the watchers.
     before_compactions: Vec<V3View>,
 }
 
@@ -78,9 +80,8 @@ pub struct V3Announcement {
     pub revision: i64,
     pub compact_revision: i64,
     pub auth: Arc<V3AuthState>,
-    /// One view for each compaction since the last announcement, taken just before that compaction. Watchers read from
-    /// these views the events that they would otherwise miss. Dropping these views frees the compacted history, which
-    /// must not happen on Raft's thread.
+    /// For each compaction since the last announcement, the keys and history as they were just before it. Watchers read
+    /// the compacted events from here. Do not drop these views on Raft's thread, because freeing the history is slow.
     pub before_compactions: Vec<V3View>,
 }
 
@@ -199,7 +200,7 @@ impl V3State {
             V3Request::LeaseKeepAlive(renewal) => {
                 V3Response::LeaseKeepAlive(self.renew_lease(renewal.id, now.clock))
             }
-            V3Request::Alarm(alarm) => V3Response::Alarm(self.change_alarms(alarm)?),
+            V3Request::Alarm(alarm) => V3Response::Alarm(self.apply_alarm_request(alarm)?),
             V3Request::Auth(change) => {
                 let mut auth = V3AuthState::clone(&self.auth);
                 auth.apply(change)?;
@@ -211,7 +212,7 @@ impl V3State {
         Ok(response)
     }
 
-    /// Fails if `command` is not allowed in the current state.
+    /// Fails if the sender of `command` lacks permission, or if a raised alarm forbids the command.
     pub(super) fn check_command(&self, command: &V3Command, is_v2_auth_enabled: bool) -> Result<(), V3Error> {
         self.auth.rights(&command.user, is_v2_auth_enabled).check_request(&command.request, &self.leases)?;
         self.check_alarms(&command.request)
@@ -247,8 +248,8 @@ impl V3State {
         Ok(LeaseGrantResponse { header: header(self.revision()), id, ttl, error: String::new() })
     }
 
-    /// Returns an unused, positive id. Ids rise with the entry's wall time, so a cluster that was restored from a backup
-    /// does not hand out an id that a client still holds.
+    /// Returns an unused, positive lease id. Ids are derived from `wall`, the log entry's wall time. A cluster that was
+    /// restored from a backup therefore does not reuse ids that were assigned after the backup.
     fn pick_lease_id(&mut self, wall: i64) -> i64 {
         let mut id = self.last_lease_id.max(wall);
         loop {
@@ -268,7 +269,7 @@ impl V3State {
         LeaseKeepAliveResponse { header: header(self.revision()), id, ttl: ttl.unwrap_or(0) }
     }
 
-    fn change_alarms(&mut self, request: &AlarmRequest) -> Result<AlarmResponse, V3Error> {
+    fn apply_alarm_request(&mut self, request: &AlarmRequest) -> Result<AlarmResponse, V3Error> {
         let invalid = |text: String| Err(V3Error::Other(Code::InvalidArgument, text));
         let (Ok(action), Ok(kind)) =
             (AlarmAction::try_from(request.action), AlarmType::try_from(request.alarm))

@@ -30,13 +30,13 @@ pub enum V3Record {
         last_lease_id: i64,
         alarms: Vec<(u64, i32)>,
     },
-    /// `deadline` is in nanoseconds on the cluster clock.
+    /// A lease. Its `deadline` is in nanoseconds on the cluster clock.
     Lease {
         id: i64,
         granted_ttl: i64,
         deadline: i64,
     },
-    /// A key and value that were written before the oldest change in the history.
+    /// A key with the value that it had before the history begins. Later `Put` and `Delete` records may change it.
     Key(KeyEntry),
     Put {
         entry: KeyEntry,
@@ -57,10 +57,10 @@ pub struct V3Counts {
     pub leases: u64,
 }
 
-/// Checks the order and the ranges of v3 records, and counts them. It keeps no keys.
+/// Checks that the v3 records of a backup are in order and that their numbers are valid. Also counts keys and leases.
 #[derive(Clone, Debug, Default)]
 pub struct V3RecordValidator {
-    /// `None` until the `Head` record has been read.
+    /// Revision, keys and leases seen so far; `None` until the `Head` record has been read.
     counts: Option<V3Counts>,
     last_change_revision: i64,
 }
@@ -127,8 +127,8 @@ impl V3State {
             || *self.auth != V3AuthState::default()
     }
 
-    /// Returns the v3 state as records, or no records unless it [was ever written](Self::was_ever_written). If
-    /// `is_backup` is set, the token signing key is omitted.
+    /// Returns the v3 state as snapshot records. A state that was never written yields no records. If `is_backup` is
+    /// set, the token signing key is omitted.
     pub(in crate::keyspace) fn records(&self, is_backup: bool) -> impl Iterator<Item = V3Record> {
         let head = self.was_ever_written().then(|| V3Record::Head {
             revision: self.revision(),
@@ -189,7 +189,7 @@ impl V3State {
         Ok(())
     }
 
-    /// Removes a key without recording the change.
+    /// Removes a key without adding a change to the history. Returns the removed entry.
     pub(super) fn remove_entry(&mut self, key: &[u8]) -> Option<KeyEntry> {
         let positions = KeyRange::new(key, &[]).positions(&self.current.keys);
         let previous = self.current.keys.range(positions.clone()).next()?.clone();
@@ -203,11 +203,12 @@ impl V3State {
         self.store_entry(positions, entry)
     }
 
-    /// Replaces this state with one from a backup. Returns the discarded states for the caller to free.
+    /// Replaces the live state with `restored`, which comes from a backup. Returns both old values for the caller to
+    /// free.
     ///
-    /// If any key was ever written to this state, clients may have seen its revisions, so those must not be reused. The
-    /// revision is then set above those of both states. The history is dropped too, which makes every watcher read the
-    /// keys again.
+    /// If the live state ever held a key, clients may have seen its revisions, which must not be reused. In that case
+    /// the new revision is higher than both the live and the restored one. The history is then dropped too, so that
+    /// every watcher reads the keys again.
     pub(in crate::keyspace) fn replace_with_restored(&mut self, restored: Self) -> [Self; 2] {
         let mut next = restored.clone();
         if self.revision() > 1 {
@@ -219,7 +220,8 @@ impl V3State {
         [std::mem::replace(self, next), restored]
     }
 
-    /// Moves the deadlines of all leases by `nanos`, so that a restored lease has the time left that it had in the backup.
+    /// Adds `nanos` to every lease deadline. A restore uses this to give each lease the remaining TTL that it had in
+    /// the backup.
     pub(in crate::keyspace) fn shift_lease_deadlines(&mut self, nanos: i64) {
         self.leases.shift_deadlines(nanos);
     }

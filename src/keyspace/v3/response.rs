@@ -28,11 +28,11 @@ pub enum V3Response {
     Unfinished(UnfinishedResponse),
 }
 
-/// An incomplete response, with the data needed to fill in its large parts later.
+/// A response without its large key lists, plus the data from which those lists are built later.
 #[derive(Clone, Debug)]
 pub struct UnfinishedResponse(Arc<(V3Response, Vec<MissingPart>)>);
 
-/// Keys that were left out of a response, to be filled in later outside Raft's thread.
+/// A key list that was left out of a response because it is too large to build on Raft's thread.
 #[derive(Debug)]
 pub(super) struct MissingPart {
     /// Position of the operation that returns these keys, as one index per level of transaction nesting. Empty if the
@@ -73,7 +73,8 @@ impl V3Response {
         check_txn_result_keys(keys.sum())
     }
 
-    /// Returns the complete response. For `Unfinished` this takes time in proportion to the keys that it returns.
+    /// Builds the key lists that an `Unfinished` response lacks, which takes time proportional to their length. Returns
+    /// any other response unchanged.
     pub fn finish(self) -> Self {
         match self {
             Self::Unfinished(unfinished) => unfinished.finish(),

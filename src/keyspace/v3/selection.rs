@@ -25,7 +25,8 @@ pub struct RangeSelection {
 }
 
 impl RangeSelection {
-    /// Applies the options of `request` to the keys in its range, which are at `positions` in `entries`.
+    /// Filters, sorts and limits keys as `request` asks. `positions` locates the keys of the requested range in
+    /// `entries`.
     pub(super) fn new(
         mut entries: SharedList<KeyEntry>,
         mut positions: Range<usize>,

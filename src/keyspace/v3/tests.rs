@@ -9,24 +9,24 @@ use crate::format::{self, VERSION_0_2, record};
 use crate::keyspace::{BackupValidator, Command, Keyspace, KeyspaceRecord, batch};
 use crate::proto::*;
 
-fn at(seconds: i64) -> LogTimestamp {
+fn timestamp_at(seconds: i64) -> LogTimestamp {
     LogTimestamp { clock: seconds * NANOS_PER_SECOND, wall: 0 }
 }
 
-/// Applies `request` after a round trip through the log's encoding.
-fn apply_unfinished(keyspace: &mut Keyspace, request: V3Request, seconds: i64) -> V3Result {
+/// Encodes `request` as for the Raft log, decodes it and applies it. A large response is returned as `Unfinished`.
+fn apply_without_finishing_response(keyspace: &mut Keyspace, request: V3Request, seconds: i64) -> V3Result {
     let command = Command::V3(Box::new(V3Command { request, user: V3Principal::Unrestricted }));
     let commands = batch::decode(&batch::encode(&[command], VERSION_0_2).unwrap()).unwrap();
-    let applied = keyspace.apply(&commands[0], at(seconds), &mut Vec::new()).unwrap();
+    let applied = keyspace.apply(&commands[0], timestamp_at(seconds), &mut Vec::new()).unwrap();
     keyspace.take_v3_announcement();
     *applied.v3.unwrap()
 }
 
 pub(super) fn apply(keyspace: &mut Keyspace, request: V3Request, seconds: i64) -> V3Result {
-    apply_unfinished(keyspace, request, seconds).map(V3Response::finish)
+    apply_without_finishing_response(keyspace, request, seconds).map(V3Response::finish)
 }
 
-/// Returns a copy of `keyspace` that went through an encoded snapshot. Also checks what its backup would count.
+/// Saves `keyspace` to an encoded snapshot and loads it again. Also asserts that a backup would hold all its v3 keys.
 pub(super) fn reload(keyspace: &Keyspace) -> Keyspace {
     let (mut loaded, mut validator, snapshot) =
         (Keyspace::new(1), BackupValidator::default(), keyspace.snapshot());
@@ -72,7 +72,7 @@ fn all_keys() -> RangeRequest {
     RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() }
 }
 
-fn with_keys(count: usize) -> Keyspace {
+fn keyspace_with_keys(count: usize) -> Keyspace {
     let mut keyspace = Keyspace::new(1);
     (0..count).for_each(|n| put(&mut keyspace, &format!("k{n:05}"), "value"));
     keyspace
@@ -117,7 +117,7 @@ proptest! {
 }
 
 #[test]
-fn unused_state_writes_no_record() {
+fn snapshot_has_no_v3_records_if_no_v3_key_was_written() {
     let mut keyspace = Keyspace::new(1);
     apply(&mut keyspace, V3Request::DeleteRange(delete_request("a", "")), 0).unwrap();
     apply(&mut keyspace, V3Request::Put(put_request("a", "", 7)), 0).unwrap_err();
@@ -150,12 +150,12 @@ fn transactions_are_validated_as_in_etcd() {
 }
 
 #[test]
-fn large_results_are_left_unfinished_and_see_the_state_at_their_operation() {
-    let mut keyspace = with_keys(2000);
+fn large_results_are_built_later_and_ignore_later_writes() {
+    let mut keyspace = keyspace_with_keys(2000);
     let before = keyspace.v3().current().range(&all_keys()).unwrap().kvs;
     let delete = TxnOperation::Txn(txn([TxnOperation::DeleteRange(delete_request("k", "l"))]));
     let request = V3Request::Txn(txn([TxnOperation::Range(all_keys()), delete]));
-    let response = apply_unfinished(&mut keyspace, request, 0).unwrap();
+    let response = apply_without_finishing_response(&mut keyspace, request, 0).unwrap();
     assert!(matches!(response, V3Response::Unfinished(_)));
     put(&mut keyspace, "k", "later");
     let V3Response::Txn(response) = response.finish() else { panic!("not a transaction") };
@@ -167,18 +167,18 @@ fn large_results_are_left_unfinished_and_see_the_state_at_their_operation() {
 
 #[test]
 fn transaction_whose_ranges_return_too_many_keys_gets_no_result() {
-    let mut keyspace = with_keys(4000);
+    let mut keyspace = keyspace_with_keys(4000);
     let allowed = super::view::MAX_TXN_RESULT_KEYS / 4000;
     for (ranges, is_allowed) in [(allowed, true), (allowed + 1, false)] {
         let request = V3Request::Txn(txn((0..ranges).map(|_| TxnOperation::Range(all_keys()))));
-        let response = apply_unfinished(&mut keyspace, request, 0).unwrap();
+        let response = apply_without_finishing_response(&mut keyspace, request, 0).unwrap();
         assert_eq!(response.check_result_size().is_ok(), is_allowed);
     }
 }
 
 #[test]
 fn pieces_of_a_range_add_up_to_the_range() {
-    let view = with_keys(500).v3().view();
+    let view = keyspace_with_keys(500).v3().view();
     let pieces: Vec<_> = view.select(&all_keys()).unwrap().into_pieces(4096).collect();
     assert!(pieces.len() > 10);
     assert_eq!(pieces.concat(), view.range(&all_keys()).unwrap().kvs);
@@ -186,7 +186,7 @@ fn pieces_of_a_range_add_up_to_the_range() {
 
 #[test]
 fn conditions_over_too_many_keys_are_refused() {
-    let mut keyspace = with_keys(1000);
+    let mut keyspace = keyspace_with_keys(1000);
     let compare = Compare { key: "k".into(), range_end: "l".into(), ..Compare::default() };
     let request =
         |count| V3Request::Txn(TxnRequest { compare: vec![compare.clone(); count], ..TxnRequest::default() });
@@ -196,9 +196,9 @@ fn conditions_over_too_many_keys_are_refused() {
 }
 
 #[test]
-fn compaction_frees_deleted_keys_and_never_hides_missing_events() {
+fn compaction_frees_deleted_keys_and_reports_dropped_events() {
     for (count, has_events) in [(1024, true), (1025, false)] {
-        let mut keyspace = with_keys(count);
+        let mut keyspace = keyspace_with_keys(count);
         apply(&mut keyspace, V3Request::DeleteRange(delete_request("k", "l")), 0).unwrap();
         let size = keyspace.v3().size_bytes();
         compact(&mut keyspace);
@@ -218,7 +218,7 @@ fn revision_that_puts_and_deletes_one_key_survives_compaction_and_snapshots() {
     let write = || TxnOperation::Put(put_request("k00000", "new", 0));
     let delete = || TxnOperation::DeleteRange(delete_request("k", "\0"));
     for operations in [vec![write(), delete()], vec![delete(), write()], vec![delete(), write(), delete()]] {
-        let (mut keyspace, request) = (with_keys(1), txn(operations));
+        let (mut keyspace, request) = (keyspace_with_keys(1), txn(operations));
         let old = keyspace.v3().current().get(b"k00000");
         validate_txn(&request, 128).unwrap();
         apply(&mut keyspace, V3Request::Txn(request.clone()), 0).unwrap();
@@ -236,8 +236,8 @@ fn revision_that_puts_and_deletes_one_key_survives_compaction_and_snapshots() {
 }
 
 #[test]
-fn history_is_bounded_alike_with_and_without_snapshots() {
-    let mut steady = with_keys(100);
+fn loading_a_snapshot_does_not_change_automatic_compaction() {
+    let mut steady = keyspace_with_keys(100);
     steady.v3.max_history_bytes = 20_000;
     let mut reloaded = reload(&steady);
     for n in 0..600 {
@@ -259,7 +259,7 @@ fn history_is_bounded_alike_with_and_without_snapshots() {
 
 #[test]
 fn hash_of_a_revision_ignores_later_writes() {
-    let (mut keyspace, mut other) = (with_keys(3), with_keys(3));
+    let (mut keyspace, mut other) = (keyspace_with_keys(3), keyspace_with_keys(3));
     put(&mut keyspace, "k00001", "one");
     put(&mut other, "k00001", "two");
     let hash = keyspace.v3().current().hash(0);
@@ -271,7 +271,7 @@ fn hash_of_a_revision_ignores_later_writes() {
 
 #[test]
 fn no_space_alarm_refuses_only_requests_that_add_data() {
-    let mut keyspace = with_keys(2);
+    let mut keyspace = keyspace_with_keys(2);
     let alarm = |action: AlarmAction| {
         V3Request::Alarm(AlarmRequest {
             action: action.into(),
@@ -315,16 +315,16 @@ fn restored_lease_has_the_time_that_was_left() {
     let mut source = Keyspace::new(1);
     apply(&mut source, V3Request::LeaseGrant(LeaseGrantRequest { ttl: 30, id: 1 }), 100).unwrap();
     apply(&mut source, V3Request::Put(put_request("a", "", 1)), 100).unwrap();
-    let mut restored = restore(source.snapshot().backup_records(at(110).clock)).unwrap();
-    for (seconds, keys, next_expiry) in [(500, 1, Some(at(520).clock)), (520, 0, None)] {
-        restored.apply(&Command::Expire, at(seconds), &mut Vec::new()).unwrap();
+    let mut restored = restore(source.snapshot().backup_records(timestamp_at(110).clock)).unwrap();
+    for (seconds, keys, next_expiry) in [(500, 1, Some(timestamp_at(520).clock)), (520, 0, None)] {
+        restored.apply(&Command::Expire, timestamp_at(seconds), &mut Vec::new()).unwrap();
         assert_eq!((restored.v3().current().key_count(), restored.next_expiry()), (keys, next_expiry));
     }
 }
 
 #[test]
-fn restore_over_used_state_moves_the_revision_on_and_ends_watches() {
-    let (mut live, backup) = (with_keys(5).v3, with_keys(2).v3);
+fn restore_over_existing_keys_raises_the_revision_and_ends_watches() {
+    let (mut live, backup) = (keyspace_with_keys(5).v3, keyspace_with_keys(2).v3);
     live.replace_with_restored(backup);
     assert_eq!((live.revision(), live.current().key_count()), (7, 2));
     assert_eq!(live.current().events(ALL_KEYS, 7, 1), Err(EventsCompacted { compact_revision: 8 }));
@@ -332,7 +332,7 @@ fn restore_over_used_state_moves_the_revision_on_and_ends_watches() {
 
 #[test]
 fn damaged_records_are_rejected() {
-    let records: Vec<_> = with_keys(2).snapshot().backup_records(0).collect();
+    let records: Vec<_> = keyspace_with_keys(2).snapshot().backup_records(0).collect();
     let delete = KeyspaceRecord::V3(V3Record::Delete { revision: 3, key: "missing".into() });
     for order in [&[0, 2][..], &[0, 1, 1], &[0, 1, 3, 2], &[0, 1, 2, 4]] {
         assert!(

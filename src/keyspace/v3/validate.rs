@@ -50,7 +50,8 @@ fn validate_put(put: &PutRequest) -> Result<(), V3Error> {
     Ok(())
 }
 
-/// Checks each operation. The operations of enclosing transactions count toward a nested transaction's `max_ops`.
+/// Validates the operations of `txn`. At most `max_ops` are allowed. A nested transaction gets only the part of that
+/// limit that its parent has not used.
 fn validate_operations(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), V3Error> {
     let count = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     let left = max_ops.checked_sub(count).ok_or(V3Error::TooManyOps)?;
@@ -90,8 +91,8 @@ impl<'a> BranchWrites<'a> {
     }
 }
 
-/// Fails if `branch` may put a key twice, or both put and delete it. The two branches of a nested transaction exclude each
-/// other, so they may write the same key.
+/// Returns the keys that `branch` may put or delete. Fails if a key could be put twice, or be both put and deleted. The
+/// success and failure branches of a nested transaction may write the same key, because only one of them runs.
 fn collect_writes(branch: &[RequestOp]) -> Result<BranchWrites<'_>, V3Error> {
     let operations = || branch.iter().filter_map(|operation| operation.request.as_ref());
     let (mut writes, mut own_puts) = (BranchWrites::default(), BTreeSet::new());

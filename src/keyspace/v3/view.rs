@@ -20,10 +20,10 @@ use crate::proto::{
 pub(super) const MAX_SMALL_READ_KEYS: usize = 256;
 
 /// Number of history items after which [`V3View::events`] returns, even if none of them matched.
-const MAX_SCANNED_CHANGES: usize = 16_384;
+const MAX_SCANNED_CHANGES_PER_PAGE: usize = 16_384;
 
-/// Limit on the total number of keys that the ranges of one transaction return. The result is built in memory, at about
-/// 128 bytes per key, and overlapping ranges can return a key many times.
+/// Maximum total number of keys that the range requests of one transaction may return. The result needs about 128 bytes
+/// of memory per key, and overlapping ranges can return the same key many times.
 pub(super) const MAX_TXN_RESULT_KEYS: usize = 4_000_000;
 
 pub(super) const ALL_KEYS: KeyRange<'static> = KeyRange { key: &[], range_end: &[0] };
@@ -48,8 +48,8 @@ pub struct EventPage {
 }
 
 impl EventPage {
-    /// Builds a page. If one transaction both put and deleted a key, the delete event's previous value is the value
-    /// from before the transaction, as in etcd.
+    /// Builds a page from `events`. If one transaction put a key and then deleted it, the delete event is changed to
+    /// report the value from before the transaction, as in etcd.
     fn new(mut events: Vec<Event>, next_revision: i64) -> Self {
         let revision_of = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
         for revision in events.chunk_by_mut(|a, b| revision_of(a) == revision_of(b)) {
@@ -120,7 +120,7 @@ impl V3View {
         self.keys.get(self.keys.partition_point(|entry| entry.key() < key)).filter(|entry| entry.key() == key)
     }
 
-    /// Whether [`Self::range`] answers `request` in microseconds, so that it may run under the state lock.
+    /// Whether `request` is cheap enough for [`Self::range`] to run under the state machine's lock.
     pub fn is_small_range(&self, request: &RangeRequest) -> bool {
         let is_limited = (1..=MAX_SMALL_READ_KEYS as i64).contains(&request.limit);
         (request.revision <= 0 || request.revision >= self.revision)
@@ -141,19 +141,21 @@ impl V3View {
             )
     }
 
+    /// Runs a range request.
+    ///
     /// # Errors
     /// `Compacted` or `FutureRevision`.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, V3Error> {
         Ok(self.select(request)?.to_response())
     }
 
-    /// Like [`Self::range`], but the result can be turned into messages piece by piece.
+    /// Selects the keys of a range request without building the response, so that a large result can be sent in pieces.
     pub fn select(&self, request: &RangeRequest) -> Result<RangeSelection, V3Error> {
         self.check_revision(request.revision)?;
         Ok(self.select_checked(request))
     }
 
-    /// Selects the keys of a request whose revision has passed [`Self::check_revision`].
+    /// Selects the keys of a range request. The caller must have checked its revision with [`Self::check_revision`].
     pub(super) fn select_checked(&self, request: &RangeRequest) -> RangeSelection {
         let range = KeyRange::new(&request.key, &request.range_end);
         let keys = self.keys_at(range, request.revision);
@@ -170,8 +172,8 @@ impl V3View {
         }
     }
 
-    /// Checks the revision of a range inside a transaction. As in etcd, and unlike outside a transaction, even a
-    /// negative revision is rejected if it is below the compact revision.
+    /// Checks that a range request inside a transaction can read `revision`. As in etcd, a negative revision fails with
+    /// `Compacted` if it is below the compact revision. Outside a transaction it would mean the current revision.
     pub(super) fn check_revision_in_txn(&self, revision: i64) -> Result<(), V3Error> {
         if revision < self.compact_revision.min(0) {
             return Err(V3Error::Compacted);
@@ -179,7 +181,8 @@ impl V3View {
         self.check_revision(revision)
     }
 
-    /// Returns a list in which the keys in `range` are as they were at `revision`.
+    /// Returns a copy of the key list with the keys in `range` rolled back to `revision`. Other keys keep their current
+    /// values.
     fn keys_at(&self, range: KeyRange<'_>, revision: i64) -> SharedList<KeyEntry> {
         let is_single = range.range_end.is_empty();
         let is_unchanged =
@@ -267,7 +270,7 @@ impl V3View {
         let (mut events, mut bytes, mut last_revision) = (Vec::new(), 0, 0);
         for (scanned, change) in self.changes_from(from).enumerate() {
             let revision = change.revision();
-            let is_full = bytes >= max_bytes.max(1) as u64 || scanned >= MAX_SCANNED_CHANGES;
+            let is_full = bytes >= max_bytes.max(1) as u64 || scanned >= MAX_SCANNED_CHANGES_PER_PAGE;
             if is_full && revision != last_revision {
                 return Ok(EventPage::new(events, revision));
             }
@@ -280,8 +283,9 @@ impl V3View {
         Ok(EventPage::new(events, from.max(self.revision + 1)))
     }
 
-    /// Returns a checksum of the keys at `revision` (0 for the current one) and of the history up to it. Members with the
-    /// same compact revision return the same checksum. It reads all keys, so it must not run under the state lock.
+    /// Returns a checksum of the keys and history as of `revision`; 0 means the current revision. Members with the same
+    /// compact revision return the same checksum. This reads all keys, so do not call it under the state machine's
+    /// lock.
     pub fn hash(&self, revision: i64) -> Result<u32, V3Error> {
         self.check_revision(revision)?;
         let revision = if revision > 0 { revision } else { self.revision };

@@ -43,7 +43,7 @@ impl TxnPlan<'_> {
     }
 }
 
-/// State of one request while it runs.
+/// State of one v3 write request while it is being applied.
 struct WriteContext {
     /// Revision that all changes of the request get.
     revision: i64,
@@ -52,7 +52,7 @@ struct WriteContext {
 }
 
 impl WriteContext {
-    fn defer(&mut self, source: PartSource) {
+    fn defer_key_list(&mut self, source: PartSource) {
         self.missing_parts.push(MissingPart { path: self.path.clone(), source });
     }
 }
@@ -132,7 +132,7 @@ impl V3State {
                     TxnResult::Range(self.current.select_checked(range).to_response())
                 }
                 TxnStep::Operation(TxnOperation::Range(range)) => {
-                    context.defer(PartSource::Range(Box::new(self.view()), range.clone()));
+                    context.defer_key_list(PartSource::Range(Box::new(self.view()), range.clone()));
                     TxnResult::Range(RangeResponse::default())
                 }
                 TxnStep::Operation(TxnOperation::Txn(_)) => {
@@ -187,7 +187,7 @@ impl V3State {
         if request.prev_kv && count <= MAX_SMALL_READ_KEYS {
             prev_kvs = deleted.iter().map(KeyEntry::to_key_value).collect();
         } else if request.prev_kv {
-            context.defer(PartSource::Deleted(deleted));
+            context.defer_key_list(PartSource::Deleted(deleted));
         }
         DeleteRangeResponse { header: header(self.revision()), deleted: count as i64, prev_kvs }
     }

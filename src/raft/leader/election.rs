@@ -118,8 +118,8 @@ async fn campaign(node: &RaftNode) -> Result<(), Fatal<TypeConfig>> {
 /// Ends openraft's leader lease on this follower, so that the follower can vote or start an election. The lease would
 /// otherwise last as long as the RPC timeout.
 ///
-/// Openraft has no call that just ends the lease, but every leadership transfer ends it. This function therefore tells
-/// the local openraft that the leader is transferring leadership to itself. That has no other effect.
+/// Openraft has no call for this, but it ends the lease on any leadership transfer. So this function feeds openraft a
+/// fake transfer from the current leader to that same leader, which has no other effect.
 async fn end_openraft_lease(node: &RaftNode) -> Result<(), Fatal<TypeConfig>> {
     let vote = node.vote();
     let leader = vote.leader_id.voted_for;

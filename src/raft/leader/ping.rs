@@ -28,7 +28,7 @@ enum LinkState {
     TooSlow,
     /// The member's host rejects or closes the connection.
     Refused,
-    /// No reply arrives.
+    /// The ping timed out, or the member's host is unreachable.
     Silent,
 }
 
@@ -39,7 +39,7 @@ impl RaftNode {
         self.peers.round_trips().ping_result(id)
     }
 
-    /// Repeats the ping for each of `members` whose latest ping failed, because the member may have started since then.
+    /// Pings those of `members` whose latest ping failed. They may have started in the meantime.
     pub async fn retry_failed_pings(&self, members: &BTreeSet<u64>) {
         let mut failed = self.members();
         failed.retain(|id, _| {

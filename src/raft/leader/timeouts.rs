@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Number of failed elections after which the random part of the election timeout stops doubling.
 const MAX_BACKOFF_DOUBLINGS: u32 = 5;
 
-/// The inputs from which every timeout between members is derived.
+/// Computes the timeouts between members from the configured election timeout and the measured round-trip time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTimeouts {
     /// The `election_timeout` setting.

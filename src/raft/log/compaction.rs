@@ -17,7 +17,7 @@ use crate::raft::state::snapshot::SnapshotSizes;
 /// Poll interval while the log is nearly full.
 const NEARLY_FULL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-const MIN_PURGE_ENTRIES: u64 = 256;
+const MIN_ENTRIES_PER_PURGE: u64 = 256;
 
 /// Compacts the log until Raft stops.
 pub async fn run(
@@ -40,9 +40,9 @@ pub async fn run(
             () = tokio::time::sleep(NEARLY_FULL_POLL_INTERVAL), if is_urgent => {}
         }
         snapshot_index = raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
-        let purge_limit = purge_limit(&raft, &holds, snapshot_index);
+        let purge_limit = max_purgeable_index(&raft, &holds, snapshot_index);
         let upto = snapshot_index.saturating_sub(settings.entries_kept_after_snapshot()).min(purge_limit);
-        let is_purge_due = upto + 1 >= log.last_purged_id().map_or(0, |id| id.index + 1) + MIN_PURGE_ENTRIES;
+        let is_purge_due = upto + 1 >= log.last_purged_id().map_or(0, |id| id.index + 1) + MIN_ENTRIES_PER_PURGE;
         if is_purge_due && raft.trigger().purge_log(upto).await.is_err() {
             return;
         }
@@ -56,7 +56,7 @@ pub async fn run(
         let sizes = match state.snapshot_dir().sizes() {
             Ok(sizes) => sizes,
             Err(error) => {
-                tracing::warn!(%error, "cannot read the snapshot directory; the disk budget is not enforced");
+                tracing::warn!(%error, "cannot read the snapshot directory; the Raft log may outgrow its disk limit");
                 continue;
             }
         };
@@ -89,7 +89,7 @@ async fn wait_for_snapshot(raft: &Raft, snapshot_index: u64) {
     }
 }
 
-fn purge_limit(raft: &Raft, holds: &LogRetentionHolds, snapshot_index: u64) -> u64 {
+fn max_purgeable_index(raft: &Raft, holds: &LogRetentionHolds, snapshot_index: u64) -> u64 {
     let replication = raft.metrics().borrow_watched().replication.clone().unwrap_or_default();
     let matched = replication.into_iter().map(|(member, id)| (member, id.map_or(0, |id| id.index)));
     holds.max_purgeable_index(snapshot_index, &matched.collect(), Instant::now())

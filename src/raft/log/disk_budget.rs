@@ -4,8 +4,7 @@
 //! replaces the other, and three while an older one is being sent to a slow member. The log gets the rest. Event history
 //! in a snapshot is limited to a fraction of the base, so frequently overwritten keys cannot inflate it.
 
-/// Fixed part of the disk space allowed for the log and snapshots. The rest of the allowance grows with the amount of
-/// stored data.
+/// Fixed part of the disk space that the log and snapshots may use. An amount proportional to the stored data is added.
 const BASE_DISK_BUDGET_BYTES: u64 = 512 << 20;
 
 /// Approximate snapshot bytes per key, excluding its name and value.
@@ -13,7 +12,7 @@ const KEY_OVERHEAD_BYTES: u64 = 16;
 
 /// Minimum number of log entries between two snapshots. It does not apply if disk space is short or `snapshot_count` is
 /// set.
-const MIN_SNAPSHOT_ENTRIES: u64 = 10_000;
+const MIN_ENTRIES_BETWEEN_SNAPSHOTS: u64 = 10_000;
 
 /// A new snapshot is taken once the log has grown by this multiple of the snapshot size. A higher ratio causes fewer
 /// disk writes, but leaves more log to replay after a restart.
@@ -58,7 +57,7 @@ impl DiskUsage {
         // Estimate the size of the next snapshot. `live_data` excludes the event history, so use the size of the
         // previous snapshot if that is larger.
         let snapshot_bytes = self.live_data.max(self.newest_snapshot);
-        entries >= MIN_SNAPSHOT_ENTRIES && self.unsnapshotted_log >= LOG_TO_SNAPSHOT_RATIO * snapshot_bytes
+        entries >= MIN_ENTRIES_BETWEEN_SNAPSHOTS && self.unsnapshotted_log >= LOG_TO_SNAPSHOT_RATIO * snapshot_bytes
     }
 }
 

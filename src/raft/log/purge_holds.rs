@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// leader stops retaining log entries for it.
 const CATCH_UP_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Log positions that must not be purged because members are catching up from a snapshot. Clones share the list.
+/// Tracks which log entries must be kept for members that are catching up from a snapshot. Clones share the list.
 #[derive(Clone, Debug, Default)]
 pub struct LogRetentionHolds(Arc<Mutex<Vec<LogRetentionHold>>>);
 
@@ -22,8 +22,8 @@ struct LogRetentionHold {
     last_progress_at: Option<Instant>,
 }
 
-/// Guard that keeps the log entries after a snapshot from being purged while the snapshot is sent. If the transfer
-/// fails, dropping the guard releases the entries.
+/// Prevents purging of the log entries that a member will need after installing a snapshot. If the snapshot transfer
+/// fails, dropping the guard allows the purge again.
 #[derive(Debug)]
 pub struct LogRetentionGuard {
     holds: LogRetentionHolds,

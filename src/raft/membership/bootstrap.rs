@@ -52,7 +52,7 @@ const PROBE_INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration::fr
 
 const FAST_PROBE_COUNT: u32 = 100;
 
-const REPEAT_LOG_INTERVAL: Duration = Duration::from_secs(30);
+const LOG_THROTTLE_INTERVAL: Duration = Duration::from_secs(30);
 
 const MAX_QUEUED_PROBE_RESULTS: usize = 64;
 
@@ -63,7 +63,7 @@ pub struct BootstrapConfig {
     pub identity: MemberIdentity,
     /// Peer URLs that this node advertises.
     pub peer_urls: Vec<String>,
-    /// Members to probe. In a bootstrap they become the initial members.
+    /// Members that this node contacts at startup. If a new cluster is bootstrapped, they are its initial members.
     pub members: BTreeMap<u64, Peer>,
     pub may_bootstrap: bool,
     /// Whether a bootstrap requires all initial members instead of a majority.
@@ -139,7 +139,7 @@ pub async fn join_or_bootstrap(
         batch_id,
         majority_since: None,
         cluster_seen_since: None,
-        log_throttle: LogThrottle::with_interval(REPEAT_LOG_INTERVAL),
+        log_throttle: LogThrottle::with_interval(LOG_THROTTLE_INTERVAL),
     };
     let result = driver.run_until_joined(storage).await;
     // Stop accepting now, so the peer server gets every later connection.

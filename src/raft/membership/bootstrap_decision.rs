@@ -40,10 +40,9 @@ pub enum BootstrapState {
     Founded {
         /// Random id chosen when the cluster was bootstrapped.
         incarnation: u64,
-        /// Result of checking the probing node's member id and data directory id against the cluster's member list.
+        /// Status of the node that sent the probe, according to the cluster's member list.
         you: DataDirStatus,
-        /// Tells the probing node its member id, which is looked up by its peer URLs. `None` if no member has those
-        /// URLs.
+        /// Member id that is registered for the peer URLs of the node that sent the probe; `None` if there is none.
         seat: Option<u64>,
     },
 }
@@ -102,8 +101,8 @@ pub struct BootstrapInputs<'a> {
     pub requires_all_members: bool,
     pub accepted_proposal: Option<&'a BootstrapProposal>,
     pub probes: &'a BTreeMap<u64, PeerProbeResult>,
-    /// Nodes that recently connected to this node but are not initial members. Maps each caller's member id to the
-    /// member id that the caller expected this node to have.
+    /// Nodes that recently connected but are not initial members. The key is the connecting node's member id. The value
+    /// is the member id that it was trying to reach.
     pub unlisted_peers: &'a BTreeMap<u64, u64>,
     pub phase: BootstrapWaitPhase,
     /// Whether this node has given up waiting for its id to appear in an existing cluster's member list.
@@ -114,10 +113,10 @@ pub struct BootstrapInputs<'a> {
 pub enum BootstrapStep {
     /// Join the existing cluster. If a member id is given, the node first replaces its own id with it.
     JoinCluster(Option<u64>),
-    /// Switch to this cluster id and member id, then probe the peers again. The ids come from an existing cluster that
-    /// has a member with this node's peer URLs.
+    /// Switch to this cluster id and member id, then probe the peers again. An existing cluster has reported these ids
+    /// for this node's peer URLs.
     ///
-    /// The configured ids can be outdated if the cluster has grown or was restored from a backup.
+    /// They can differ from the configured ids if the cluster has grown or was restored from a backup.
     AdoptIdentity {
         cluster: u64,
         member: u64,
@@ -154,8 +153,8 @@ pub enum BootstrapWaitReason {
     /// The node is the only initial member. Before it bootstraps, it waits to see whether members of an existing cluster
     /// connect to it.
     SingleNodeDelay,
-    /// The node waits for an initial member to respond, so that it can join the existing cluster. It knows that a
-    /// cluster exists because other members have connected to it. Holds the ids of those members.
+    /// The members with these ids have connected to this node, so the cluster already exists. The node waits for an
+    /// initial member to respond, and then joins through that member.
     UnlistedPeersConnected(BTreeSet<u64>),
 }
 
@@ -192,9 +191,8 @@ impl<'a> BootstrapInputs<'a> {
         }
     }
 
-    /// Returns the competing bootstrap proposals that this node could accept, keyed by the proposer's member id. A
-    /// proposal is acceptable if it lists this node's data directory. The proposal with id `own_bootstrap_id` is left
-    /// out.
+    /// Returns the peers' bootstrap proposals that include this node's data directory, keyed by the proposer's member
+    /// id. Omits the proposal with id `own_bootstrap_id`.
     fn competing_proposals(&self, own_bootstrap_id: u64) -> BTreeMap<u64, &'a BootstrapProposal> {
         let proposals = self.peer_states().filter_map(|(_, state)| match state {
             BootstrapState::Bound { charter: proposal, .. } => Some(proposal),
@@ -211,8 +209,8 @@ impl<'a> BootstrapInputs<'a> {
 
 /// Decides the next step if a peer already belongs to a running cluster.
 ///
-/// Peers may disagree about this node's membership, because some lag behind. A membership goes through these stages:
-/// unknown, data directory registered, removed, added again. The latest stage that any peer reports wins.
+/// A lagging peer may report an outdated membership status for this node, so the most advanced status wins. The order
+/// is: unknown, data directory registered, removed, added again.
 fn step_for_existing_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
     let reports = || {
         inputs.peer_states().filter_map(|(_, state)| match state {
@@ -271,12 +269,11 @@ fn step_for_foreign_cluster(inputs: &BootstrapInputs<'_>) -> Option<BootstrapSte
     Some(BootstrapStep::Wait(BootstrapWaitReason::MemberListMismatch(reports().map(|(id, ..)| id).collect())))
 }
 
-/// Decides the next step if members that are not in the initial member list have connected to this node. That proves
+/// Decides the next step if this node was contacted by a member that is not an initial member. Such a contact proves
 /// that the cluster already exists.
 ///
-/// If this node is the only initial member, it must have created that cluster. Its empty data directory then means that
-/// it has lost its data, so it refuses to start. Otherwise it waits to join through another initial member, because it
-/// knows no other addresses.
+/// If this node is the only initial member, it must have created the cluster and then lost its data. It refuses to
+/// start. Otherwise it waits to join through another initial member.
 fn step_for_unlisted_peers(inputs: &BootstrapInputs<'_>) -> Option<BootstrapStep> {
     if !inputs.may_bootstrap || inputs.unlisted_peers.is_empty() {
         return None;

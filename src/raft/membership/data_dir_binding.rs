@@ -13,11 +13,11 @@ const DATA_DIR_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(7);
 impl RaftNode {
     /// Whether this node has applied the log entry that records the cluster's bootstrap.
     pub(in crate::raft) fn is_bootstrapped(&self) -> bool {
-        self.state().read().keyspace.member_list().incarnation() == self.join_record.bootstrap_id
+        self.state().read().keyspace.member_list().bootstrap_id() == self.join_record.bootstrap_id
     }
 
-    /// Answers a starting node that asks whether the cluster is bootstrapped and knows that node. The arguments identify
-    /// the asking node.
+    /// Answers a bootstrap probe from a starting node. The answer says whether the cluster is bootstrapped, and whether
+    /// the starting node is a member. The arguments identify the starting node.
     pub(in crate::raft) fn bootstrap_state(
         &self,
         member: u64,
@@ -27,7 +27,7 @@ impl RaftNode {
         let replica = self.state().read();
         let roster = replica.keyspace.member_list();
         let incarnation = self.join_record.bootstrap_id;
-        if roster.incarnation() == incarnation {
+        if roster.bootstrap_id() == incarnation {
             let seat = roster
                 .members()
                 .iter()
@@ -82,7 +82,7 @@ impl RaftNode {
         let roster = replica.keyspace.member_list();
         match data_dir_status(roster, member, folder) {
             DataDirStatus::Same => PeerResponse::Entered(BootstrapInfo {
-                incarnation: roster.incarnation(),
+                incarnation: roster.bootstrap_id(),
                 folders: roster.data_dir_ids(),
             }),
             // The command was skipped as a duplicate, because an abandoned attempt had used the same batch id. The

@@ -35,7 +35,8 @@ pub async fn query(
     query_with_timeout(dialer, peer_urls, request, RESPONSE_TIMEOUT).await
 }
 
-/// Like [`query`], but for requests that commit a log entry. Waits up to [`PROPOSAL_TIMEOUT`].
+/// Sends a request that commits a log entry. Tries each of `peer_urls` in turn, with [`PROPOSAL_TIMEOUT`] as the
+/// timeout.
 pub async fn send_write_request(
     dialer: &Dialer,
     peer_urls: &[String],
@@ -51,7 +52,7 @@ async fn query_with_timeout(
     timeout: Duration,
 ) -> Result<PeerResponse, PeerQueryError> {
     let mut last_error = PeerQueryError::Unreachable("the member has no address".into());
-    let versions = ClusterVersion::unknown();
+    let versions = ClusterVersion::before_join();
     for address in peer_urls.iter().filter_map(|url| PeerAddress::from_url(url)) {
         let to_error = |error: io::Error| PeerQueryError::Unreachable(format!("{address}: {error}"));
         let stream = match tokio::time::timeout(CONNECT_TIMEOUT, dialer.connect(&address)).await {
@@ -89,7 +90,7 @@ pub async fn fetch_peer_identity(dialer: &Dialer, peer_urls: &[String]) -> Optio
             continue;
         };
         let opened =
-            PeerConnection::open(stream, &HandshakeRequest::anonymous(), &ClusterVersion::unknown(), None)
+            PeerConnection::open(stream, &HandshakeRequest::anonymous(), &ClusterVersion::before_join(), None)
                 .await;
         if let Ok((_, identity)) = opened {
             return Some(identity);

@@ -9,7 +9,7 @@ use crate::raft::types::Peer;
 #[derive(Clone, Debug)]
 pub struct MembershipView<'a> {
     pub leader_id: u64,
-    /// Desired members.
+    /// The member list from the keyspace, which the Raft membership should match.
     pub member_list: &'a MemberList,
     /// Current voters; during joint consensus, those of both configurations.
     pub voters: BTreeSet<u64>,

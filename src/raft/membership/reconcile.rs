@@ -28,8 +28,8 @@ enum MembershipChangeFailure {
     TimedOut,
 }
 
-/// Estimate of the number of log entries in flight to the most distant member. It equals the number of entries that the
-/// leader appends during two round trips.
+/// Estimate of how many log entries are in transit to the member with the highest latency. It is the number of entries
+/// that the leader appends during two round trips.
 struct InFlightEntryEstimate {
     entries: u64,
     sampled_index: u64,

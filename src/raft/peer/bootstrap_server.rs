@@ -27,15 +27,15 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Time for which a member's connection attempt is remembered.
 const RECENT_PEER_TTL: Duration = Duration::from_secs(10);
 
-/// Maximum number of recently connected members to remember during bootstrap. Their connections show that a cluster
-/// already exists. Their ids are not verified; a forged id can at worst block the bootstrap.
+/// Maximum number of connecting members to remember during bootstrap. A connection from a member shows that the cluster
+/// already exists. The member ids are not verified, because a forged id can at worst block the bootstrap.
 const MAX_RECENT_PEERS: usize = 64;
 
 pub struct BootstrapServer {
     identity: PeerIdentity,
     state: Mutex<BootstrapState>,
-    /// Members that recently tried to connect. Maps each caller's member id to `(id that the caller expected this node
-    /// to have, time of the attempt)`.
+    /// Recent connection attempts, keyed by the connecting member's id. Each value holds the member id that the caller
+    /// was trying to reach, and the time of the attempt.
     recent_peers: Mutex<BTreeMap<u64, (u64, Instant)>>,
     connections: PeerConnections,
 }
@@ -54,8 +54,8 @@ impl BootstrapServer {
         *self.state.lock().expect("bootstrap state lock poisoned") = state;
     }
 
-    /// Returns the members of this cluster that recently tried to connect. Maps each caller's member id to the member id
-    /// that the caller expected this node to have.
+    /// Returns the members of this cluster that recently tried to connect. The key is the connecting member's id. The
+    /// value is the member id that it was trying to reach.
     pub fn recently_connected_peers(&self) -> BTreeMap<u64, u64> {
         let mut callers = self.recent_peers.lock().expect("recent callers lock poisoned");
         callers.retain(|_, (_, at)| at.elapsed() < RECENT_PEER_TTL);
@@ -145,7 +145,7 @@ impl BootstrapServer {
                 )?)
                 .await;
         }
-        let version = match handshake::negotiate_version(&hello, &ClusterVersion::unknown()) {
+        let version = match handshake::negotiate_version(&hello, &ClusterVersion::before_join()) {
             Ok(version) => version,
             Err(handshake::HandshakeError { why: reason, needed }) => {
                 return sink
@@ -211,7 +211,7 @@ mod tests {
         let call = async |card: PeerIdentity, to: u64| {
             let hello = HandshakeRequest::new(card, to);
             let channel =
-                PeerChannel::with_handshake(hello, vec![address.clone()], ClusterVersion::unknown());
+                PeerChannel::with_handshake(hello, vec![address.clone()], ClusterVersion::before_join());
             assert!(channel.call(&PeerRequest::Belong, TEST_TIMEOUT).await.is_err());
         };
         call(PeerIdentity { cluster: 9, ..test_identity(2, 5) }, 1).await;

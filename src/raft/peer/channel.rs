@@ -103,8 +103,8 @@ impl PeerChannel {
         )
     }
 
-    /// Creates a channel to `host:port` addresses. It sends the given handshake request and does not verify the peer's
-    /// identity.
+    /// Creates a test channel that connects to the `host:port` pairs in `addresses` and sends `handshake_request`. It
+    /// does not verify the peer's identity.
     #[cfg(test)]
     pub fn with_handshake(
         handshake_request: HandshakeRequest,
@@ -383,8 +383,8 @@ impl PeerConnection {
         self.0.pending.lock().expect("open requests lock poisoned").closed
     }
 
-    /// Sends extra pings while request number `last_sent` awaits its reply, so that TCP detects a lost packet sooner.
-    /// [`PACKET_LOSS_PROBE_DELAYS`] sets the timing. A ping is skipped if another request was sent in the meantime.
+    /// Sends extra pings while a request awaits its reply, so that TCP detects a lost packet sooner. `last_sent` is the
+    /// number of that request. A ping is skipped if another request has been sent since the previous one.
     async fn probe_for_packet_loss(&self, mut last_sent: u64) -> Infallible {
         for delay in PACKET_LOSS_PROBE_DELAYS {
             tokio::time::sleep(delay).await;

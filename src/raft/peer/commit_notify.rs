@@ -18,8 +18,8 @@ use crate::raft::types::TypeConfig;
 
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
 
-/// Maximum time that the leader delays a commit index update, in the hope of sending it together with the next log
-/// entries. The time counts from when entries were last sent.
+/// Maximum time after sending log entries during which the leader holds back a commit index update. If more entries
+/// follow within this time, they carry the update, which saves a message.
 const MAX_COMMIT_NOTIFY_DELAY: Duration = Duration::from_millis(5);
 
 /// Period after a follower's linearizable read during which the leader does not delay commit index updates. Such reads
@@ -87,8 +87,8 @@ struct CommitCoalescer<S> {
     max_delay: Duration,
     /// Time when entries were last sent.
     last_sent_at: Option<Instant>,
-    /// Whether a commit index update may be delayed until the next entries are sent. This requires that entries are
-    /// being sent in quick succession, and that no client of the follower is waiting for the latest entries.
+    /// Whether a commit index update may wait for the next entries. This is true if entries are being sent in quick
+    /// succession and the follower did not propose the latest ones. A proposer needs the update to answer its clients.
     may_delay_commit_update: bool,
 }
 

@@ -24,7 +24,7 @@ pub fn hello(input: &[u8]) {
     assert_eq!(check_preface(preface).is_ok(), preface == PREFACE);
     let (mut codec, mut frames) = (handshake_codec(), BytesMut::from(frames));
     let (me, versions) =
-        (PeerIdentity { cluster: 1, member: 2, ..PeerIdentity::default() }, ClusterVersion::unknown());
+        (PeerIdentity { cluster: 1, member: 2, ..PeerIdentity::default() }, ClusterVersion::before_join());
     while let Ok(Some(frame)) = codec.decode(&mut frames) {
         assert!(frame.len() <= MAX_HANDSHAKE_FRAME_BYTES);
         if let Some(hello) = check_round_trip::<HandshakeRequest>(&frame) {

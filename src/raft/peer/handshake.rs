@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn highest_common_version_is_negotiated() {
-        let versions = ClusterVersion::unknown();
+        let versions = ClusterVersion::before_join();
         let hello = HandshakeRequest::new(PeerIdentity { member: 2, ..PeerIdentity::default() }, 3)
             .with_cluster_version(&versions);
         assert_eq!(negotiate_version(&hello, &versions), Ok(max_supported_version()));
@@ -214,7 +214,7 @@ mod tests {
         )
         .unwrap_err();
         assert!(refused.why.contains("needs Muster 9.9 or later"), "{refused}");
-        let caller = ClusterVersion::unknown();
+        let caller = ClusterVersion::before_join();
         let HandshakeError { why: reason, needed } = refused.clone();
         assert_eq!(check_response(HandshakeResponse::Refused { why: reason, needed }, &caller), Err(refused));
         assert_eq!(caller.required_upgrade_version(), Some(NEXT));
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn only_a_newer_cluster_version_marks_this_node_unsupported() {
-        let versions = ClusterVersion::unknown();
+        let versions = ClusterVersion::before_join();
         let hello = HandshakeRequest {
             min_version: NEXT,
             max_version: NEXT,

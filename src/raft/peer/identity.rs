@@ -18,8 +18,8 @@ pub struct PeerIdentity {
     pub folder: u64,
     /// Number that increases each time the member starts.
     pub run: u64,
-    /// Value of the start counter `run` when the member previously started from this data directory; 0 on the first
-    /// start. Peers use it to detect an outdated copy of the directory.
+    /// Start epoch (`run`) of the member's previous start from this data directory; 0 on the first start. If a peer has
+    /// seen a start between the two, the directory is an outdated copy.
     pub previous: u64,
 }
 crate::format::extendable!(PeerIdentity);
@@ -31,7 +31,7 @@ pub enum RejectionReason {
     Removed,
     #[error("it belongs to another cluster")]
     OtherCluster,
-    /// The address belongs to a different member. Holds the expected member id.
+    /// The peer URL led to a different member than expected. Holds the expected member id.
     #[error("expected member {0:x} at the peer URL, but a different member responded")]
     OtherMember(u64),
     /// The two members belong to clusters that were bootstrapped separately. Holds the random bootstrap id of the
@@ -41,8 +41,8 @@ pub enum RejectionReason {
     /// The cluster has registered a different data directory for this member.
     #[error("its data directory is not the one registered with the cluster")]
     OtherFolder,
-    /// The member runs from an outdated copy of its data directory. Each start saves a higher counter (the start epoch)
-    /// in that directory, and a peer has seen an epoch that the copy lacks. Holds that epoch.
+    /// The member runs from an outdated copy of its data directory: a peer knows of a start of this member that the
+    /// directory does not record. Holds the start epoch (the start counter) of that start.
     #[error("its data directory is an older copy, with no record of a later start (epoch {0:x})")]
     OlderCopy(u64),
     #[error("it has lost acknowledged log entries, so its data directory is stale")]
@@ -76,8 +76,8 @@ crate::format::extendable!(PeerRejection);
 pub struct KnownPeer {
     /// Id of the data directory registered for the peer; `None` if there is none yet.
     pub data_dir_id: Option<u64>,
-    /// The peer's latest known start epoch, as `[seen in a handshake, recorded in the Raft log]`. The epoch is a number
-    /// that increases each time the peer starts.
+    /// The peer's latest start epoch according to two sources: handshakes with this member, then the Raft log. The
+    /// epoch is a number that increases each time the peer starts.
     pub start_epochs: [u64; 2],
     pub has_lost_entries: bool,
 }

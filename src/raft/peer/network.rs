@@ -176,11 +176,11 @@ impl AppendStatistics {
 
     /// Records the match index from a follower's AppendEntries response, and detects lost log entries.
     ///
-    /// Fails if the follower reports a conflict at entry `prev` although it has acknowledged that entry. Openraft would
-    /// stall on such a response.
+    /// Fails if the follower has acknowledged entry `prev` but now reports it as missing, because openraft would stall
+    /// on such a response. Either messages were reordered, or the follower lost data.
     ///
-    /// The cause is either reordered messages or data loss. If the acknowledgement arrived before this request was sent
-    /// (`was_acknowledged`), reordering is ruled out, and the follower is marked as having lost data.
+    /// `was_acknowledged` means that the acknowledgement arrived before this request was sent. That rules out
+    /// reordering, so the follower is then marked as having lost data.
     fn check_response(
         &self,
         answer: AppendEntriesResponse<TypeConfig>,
@@ -222,7 +222,7 @@ impl AppendStatistics {
 impl PeerNetwork {
     fn build_client(&self, target: u64, node: &Peer, class: TrafficClass) -> PeerClient {
         let statistics = self.0.statistics.clone();
-        let metrics = statistics.metrics().peer(target);
+        let metrics = statistics.metrics().peer_metrics(target);
         let append_statistics =
             AppendStatistics { target, statistics, metrics, registry: self.0.registry.clone() };
         let (channel, control_channel) =
@@ -346,8 +346,8 @@ impl PeerClient {
         PeerRequest::Append { clock: self.peers.0.state.clock().reading(), entries }
     }
 
-    /// Resends a heartbeat at every heartbeat interval until the connection breaks. Openraft waits for each reply before
-    /// its next heartbeat, so a distant follower would otherwise get too few heartbeats.
+    /// Sends `heartbeat` once per heartbeat interval until the connection breaks. Openraft itself sends a heartbeat
+    /// only after the previous one was answered, which is too slow for a follower with high latency.
     async fn repeat_heartbeat(
         &self,
         connection: &PeerConnection,
@@ -361,11 +361,10 @@ impl PeerClient {
         }
     }
 
-    /// Waits until compaction wants to purge entry `index`, and then returns an error that aborts the entry's
-    /// replication.
+    /// Waits until log compaction wants to purge entry `index`. Returns an error with which to abort replicating it.
     ///
-    /// Openraft never purges entries while it replicates them, so a slow follower would otherwise block compaction. The
-    /// follower gets a snapshot instead.
+    /// Openraft never purges entries that are being replicated. Without the abort, a slow follower would block
+    /// compaction. After the abort, the follower gets a snapshot.
     async fn wait_for_purge(&self, index: u64) -> io::Error {
         if self.peers.0.first_kept_index.clone().wait_for(|kept| *kept > index).await.is_err() {
             std::future::pending::<()>().await;

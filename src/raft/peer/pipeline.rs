@@ -13,8 +13,8 @@ const MAX_IN_FLIGHT_BYTES: usize = 8 << 20;
 /// Keeps several requests in flight and yields their replies in order. While `is_enabled` returns false, only one
 /// request is in flight at a time.
 ///
-/// Each item of `requests` stands for a request that was just sent: its size in bytes and a future for its reply. Only
-/// the oldest future is polled, so a request's timeout starts after all earlier requests have completed.
+/// Polling `requests` sends the next request, and yields its size in bytes and a future for its reply. Only the oldest
+/// reply future is polled, so a request's timeout starts after all earlier requests have completed.
 pub fn pipeline_requests<F: Future>(
     requests: impl Stream<Item = (usize, F)>,
     is_enabled: impl Fn() -> bool,

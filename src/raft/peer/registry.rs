@@ -98,7 +98,7 @@ impl PeerRegistry {
             let write = move |start_epochs: &BTreeMap<u64, u64>| store.write(START_EPOCHS_KEY, start_epochs);
             if let Err(error) = save_start_epoch(&mut start_epochs, other, write).await {
                 // Without the saved epoch, a stale copy of the peer's data could go undetected.
-                tracing::warn!(%error, "cannot save a peer's start epoch to disk; refusing the peer's connection");
+                tracing::warn!(%error, "cannot record a peer's restart on disk; refusing the peer's connection");
                 return Err(RejectionReason::Blank);
             }
         }
@@ -121,8 +121,8 @@ impl PeerRegistry {
 
     /// Records that peer `peer_id` accepts this member, which clears an earlier rejection by that peer.
     ///
-    /// An `OtherMember` rejection is kept. It means that this node listens at another member's address, and that can
-    /// still be true when this node's outgoing connections succeed.
+    /// An `OtherMember` rejection is not cleared. It reports that this node listens at another member's address, which
+    /// a successful outgoing connection does not disprove.
     pub fn record_acceptance(&self, peer_id: u64) {
         let mut rejections = lock(&self.recent_rejections);
         if rejections
@@ -203,8 +203,8 @@ impl PeerRegistry {
     }
 }
 
-/// Records that peer `other` has restarted. Calls `write` to save the peer's new `start_epoch` to disk, and updates the
-/// in-memory map `start_epochs` only if that succeeds.
+/// Saves the new start epoch of the restarted peer `other`. `write` stores the updated map on disk. The in-memory map
+/// `start_epochs` changes only if that succeeds.
 async fn save_start_epoch(
     start_epochs: &mut BTreeMap<u64, u64>,
     other: &PeerIdentity,

@@ -408,8 +408,8 @@ async fn handle_request(node: &RaftNode, order: &AppendOrderLock, request: PeerR
     }
 }
 
-/// Verifies a received snapshot and installs it, which moves the file to its final name. If the snapshot is corrupt,
-/// outdated or from a deposed leader, the file is deleted when `part` is dropped.
+/// Verifies the received snapshot `part` and installs it. A snapshot that is corrupt, outdated or from a deposed leader
+/// is not installed, and dropping `part` then deletes its file.
 async fn install_snapshot(node: &RaftNode, vote: RaftVote, part: &PartialSnapshot) -> PeerResponse {
     let file = part.path().to_path_buf();
     // Verify the checksums before installing. Openraft stops this node if an installation fails, and a corrupt file from

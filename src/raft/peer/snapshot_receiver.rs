@@ -47,10 +47,9 @@ impl IncomingTransfers {
         Ok(PartialSnapshot { transfers: self.clone(), member, number, path: path.to_path_buf() })
     }
 
-    /// Marks the snapshot transfer from `member` as complete. A new transfer from the same member deletes the file of an
-    /// incomplete transfer, but not of a complete one. Returns `false` if a newer transfer has already replaced this
-    /// one.
-    fn complete(&self, member: u64, number: u64) -> bool {
+    /// Marks transfer `number` from `member` as complete, so that the member's next transfer does not delete the file.
+    /// Returns `false` if a newer transfer has already replaced this one.
+    fn mark_complete(&self, member: u64, number: u64) -> bool {
         let mut open = self.0.lock().expect("transfers lock poisoned");
         let known = open.by_sender.get(&member).is_some_and(|(known, _)| *known == number);
         if known {
@@ -96,7 +95,7 @@ impl Drop for PartialSnapshot {
 fn remove_in_background(path: PathBuf) {
     background::run_detached(move || match std::fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%error, file = %path.display(), "cannot delete an unused incoming snapshot");
+            tracing::warn!(%error, file = %path.display(), "cannot delete the file of a discarded snapshot transfer");
         }
         _ => {}
     });
@@ -173,7 +172,7 @@ impl SnapshotReceiver {
             return Err(io::Error::other("the snapshot is not complete"));
         }
         file.sync_all().await?;
-        if !self.transfers.complete(self.member, part.number) {
+        if !self.transfers.mark_complete(self.member, part.number) {
             return Err(io::Error::other("the sender started a newer snapshot transfer"));
         }
         Ok(part)

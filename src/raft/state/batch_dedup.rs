@@ -6,11 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::types::BatchId;
 
-/// Maximum number of out-of-order batches to track for one node. A batch is out of order if it was applied before an
-/// earlier batch from the same node.
+/// Maximum number of a node's batches that may be applied while an earlier batch from that node is still missing.
 ///
-/// Beyond this limit, the missing earlier batch is abandoned and will never be applied. Its clients have already been
-/// told that the outcome is unknown.
+/// Beyond this limit, the missing batch is abandoned and will never be applied. Its clients have already been told that
+/// the outcome is unknown.
 const MAX_OUT_OF_ORDER_BATCHES: usize = 1024;
 
 /// Records which command batches from each node have been applied, so that a resent batch is not applied twice.

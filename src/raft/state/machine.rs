@@ -58,8 +58,8 @@ pub struct AppliedBatch {
     pub changes: Vec<AppliedChange>,
     /// The new users and roles, if the batch changed them.
     pub auth: Option<Arc<AuthState>>,
-    /// Position in `changes` at which this batch restored a backup; `None` if it restored none. The changes before this
-    /// position precede the restore. The restore itself does not appear in `changes`.
+    /// Number of items in `changes` that happened before this batch restored a backup; `None` if it restored no backup.
+    /// The restore itself does not appear in `changes`.
     pub changes_before_restore: Option<usize>,
     pub v3: V3Announcement,
 }
@@ -98,8 +98,8 @@ struct StateMachineInner {
 pub struct SnapshotFile(pub PathBuf);
 
 impl StateMachine {
-    /// Loads the newest snapshot in `snapshot_dir`, or an empty state, and deletes older snapshots. `history` limits the event
-    /// history.
+    /// Loads the newest snapshot in `snapshot_dir` and deletes older ones. Starts with an empty state if there is no
+    /// snapshot.
     pub fn open(
         snapshot_dir: SnapshotDir,
         history: HistoryLimits,

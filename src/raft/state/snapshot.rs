@@ -54,8 +54,8 @@ pub fn write(path: &Path, header: &SnapshotHeader, contents: &KeyspaceSnapshot) 
 /// Writes the next frame of a snapshot. Returns `false` when none is left.
 pub type WriteNextFrameFn<'a> = dyn FnMut() -> io::Result<bool> + Send + 'a;
 
-/// Like [`write()`], but lets the caller choose the thread and pace. `pace` receives a function that writes one frame,
-/// and must call that function until it returns `false`.
+/// Writes a snapshot to `path` atomically and durably, one frame at a time. The callback `pace` decides on which thread
+/// and how fast: it must call the function that it is given until that returns `false`.
 pub fn write_frame_by_frame(
     path: &Path,
     header: &SnapshotHeader,

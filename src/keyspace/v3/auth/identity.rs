@@ -30,7 +30,7 @@ pub struct Account {
     pub source: UserSource,
     pub name: String,
     pub hash: Option<PasswordHash>,
-    /// Always 0 for a v2 user.
+    /// Auth revision at which the user was created or its password last changed. Always 0 for a v2 user.
     pub password_revision: u64,
 }
 
@@ -38,7 +38,7 @@ pub struct Account {
 pub enum ClientIdentity {
     #[default]
     Anonymous,
-    /// Common name of a client certificate. It stands for the user of that name in both APIs.
+    /// A client that authenticated with a certificate. Holds the common name, which is the user name in both APIs.
     Certificate(String),
     /// A user who authenticated with a password or token.
     Account(Account),
@@ -69,7 +69,8 @@ impl AuthStates {
         Some(Account { source, name: name.into(), hash, password_revision })
     }
 
-    /// Returns the v2 user and then the v3 user called `name`, if they exist. A login tries them in this order.
+    /// Returns the v2 and v3 accounts called `name`, if they exist. The v2 account comes first, as a login tries it
+    /// first.
     pub fn accounts(&self, name: &str) -> impl Iterator<Item = Account> {
         [UserSource::V2, UserSource::V3].map(|source| self.account(source, name)).into_iter().flatten()
     }
@@ -113,8 +114,8 @@ impl AuthStates {
         self.v3.rights(principal, self.v2.is_enabled())
     }
 
-    /// Requires permission for operations that affect both keyspaces, such as backups and member changes. v2's root
-    /// role has that permission while v2 auth is enabled; otherwise v3's root role has it.
+    /// Fails unless `principal` may run cluster-wide operations, such as backups and member changes. If v2 auth is
+    /// enabled, they require the v2 root role. Otherwise they require the v3 root role.
     pub fn require_cluster_admin(&self, principal: &V3Principal) -> Result<(), V3Error> {
         match principal {
             V3Principal::User(_) if self.v2.is_enabled() => Err(V3Error::PermissionDenied),

@@ -48,7 +48,7 @@ impl V3Rights<'_> {
         }
     }
 
-    /// Requires that the user exists. It need not have any role.
+    /// Fails if the client is anonymous or unknown. Any existing user passes, even one without roles.
     pub fn require_user(self) -> Result<(), V3Error> {
         match self {
             Self::All | Self::Roles(..) => Ok(()),
@@ -71,7 +71,8 @@ impl V3Rights<'_> {
         if is_allowed { Ok(()) } else { Err(V3Error::PermissionDenied) }
     }
 
-    /// Checks a write. Using, renewing or revoking a lease needs the right to write all its keys.
+    /// Checks that the client may make the write `request`. To use, renew or revoke a lease, the client needs write
+    /// access to all keys of that lease.
     pub fn check_request(self, request: &V3Request, leases: &LeaseTable) -> Result<(), V3Error> {
         match request {
             V3Request::Put(put) => self.check_put(put, leases),
@@ -84,7 +85,8 @@ impl V3Rights<'_> {
         }
     }
 
-    /// Checks the compares and both branches, nested transactions included, whichever branch would run.
+    /// Checks the client's permissions for the conditions and all operations of `txn`, including nested transactions.
+    /// Both branches are checked, although only one will run.
     pub fn check_txn(self, txn: &TxnRequest, leases: &LeaseTable) -> Result<(), V3Error> {
         if self.is_root() {
             return Ok(());

@@ -50,7 +50,7 @@ impl RangeEnd {
 struct MergedRanges(Vec<(Blob, RangeEnd)>);
 
 impl MergedRanges {
-    /// Merges `permissions`, which must be sorted by key.
+    /// Merges the key ranges of `permissions`, which must be sorted by key.
     fn new<'a>(permissions: impl Iterator<Item = &'a V3Permission>) -> Self {
         let mut merged: Vec<(Blob, RangeEnd)> = Vec::new();
         for V3Permission { key, range_end, .. } in permissions {
@@ -117,8 +117,9 @@ impl V3Role {
     }
 }
 
-/// Returns whether `roles` together allow `access` to every key of a sorted set. `first_key_from` returns the set's first
-/// key at or after its argument. The cost depends on the number of permissions, not of keys.
+/// Returns whether `roles` together allow `access` to every key in a set, such as the keys of a lease.
+/// `first_key_from(k)` must return the smallest key in the set that is at least `k`. The running time depends on the
+/// number of permissions, not on the size of the set.
 pub(super) fn covers_keys<'a, 'k>(
     roles: impl Iterator<Item = &'a V3Role> + Clone,
     access: RangeAccess,
@@ -135,8 +136,8 @@ pub(super) fn covers_keys<'a, 'k>(
     true
 }
 
-/// Returns whether `roles` together allow `access` to every key of a range. If the range is empty, only `key` is
-/// checked.
+/// Returns whether `roles` together allow `access` to every key from `key` to `range_end`. Access to `key` itself is
+/// required even if that range is empty.
 pub(super) fn covers<'a>(
     roles: impl Iterator<Item = &'a V3Role> + Clone,
     access: RangeAccess,

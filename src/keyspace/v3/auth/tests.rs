@@ -1,7 +1,6 @@
 use proptest::prelude::*;
 
 use super::RangeAccess::{Read, Write};
-use super::V3AuthCommand as C;
 use super::*;
 use crate::clock::LogTimestamp;
 use crate::keyspace::auth::AuthCommand;
@@ -11,33 +10,33 @@ use crate::proto::{
     Compare, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnOperation, TxnRequest,
 };
 
-fn user(name: &str) -> C {
-    C::AddUser { name: name.into(), hash: Some(PasswordHash::new("v3")) }
+fn add_user(name: &str) -> V3AuthCommand {
+    V3AuthCommand::AddUser { name: name.into(), hash: Some(PasswordHash::new("v3")) }
 }
 
-fn grant_role(user: &str, role: &str) -> C {
-    C::GrantRole { user: user.into(), role: role.into() }
+fn grant_role(user: &str, role: &str) -> V3AuthCommand {
+    V3AuthCommand::GrantRole { user: user.into(), role: role.into() }
 }
 
-fn permit(role: &str, key: &[u8], range_end: &[u8], read: bool, write: bool) -> C {
+fn grant_permission(role: &str, key: &[u8], range_end: &[u8], read: bool, write: bool) -> V3AuthCommand {
     let permission = V3Permission { key: key.into(), range_end: range_end.into(), read, write };
-    C::GrantPermission { role: role.into(), permission }
+    V3AuthCommand::GrantPermission { role: role.into(), permission }
 }
 
-/// Enables auth with the users `root` and `ann`, who has the empty roles `a` and `b`.
-fn setup() -> Vec<C> {
+/// Returns commands that create the users `root` and `ann` and enable auth. `ann` gets the empty roles `a` and `b`.
+fn enable_auth_commands() -> Vec<V3AuthCommand> {
     let roles =
-        ["a", "b"].into_iter().flat_map(|role| [C::AddRole { name: role.into() }, grant_role("ann", role)]);
-    [user("root"), grant_role("root", "root"), user("ann"), C::Enable].into_iter().chain(roles).collect()
+        ["a", "b"].into_iter().flat_map(|role| [V3AuthCommand::AddRole { name: role.into() }, grant_role("ann", role)]);
+    [add_user("root"), grant_role("root", "root"), add_user("ann"), V3AuthCommand::Enable].into_iter().chain(roles).collect()
 }
 
-fn enabled_state() -> V3AuthState {
+fn state_with_auth_enabled() -> V3AuthState {
     let mut state = V3AuthState::default();
-    setup().iter().for_each(|command| state.apply(command).unwrap());
+    enable_auth_commands().iter().for_each(|command| state.apply(command).unwrap());
     state
 }
 
-fn ann() -> V3Principal {
+fn ann_principal() -> V3Principal {
     V3Principal::User("ann".into())
 }
 
@@ -54,33 +53,33 @@ fn put(key: &'static str, lease: i64, prev_kv: bool) -> PutRequest {
 #[test]
 fn refused_commands_change_nothing() {
     let mut state = V3AuthState::default();
-    assert_eq!(state.apply(&C::Enable), Err(V3Error::RootUserMissing));
-    state.apply(&user("root")).unwrap();
-    assert_eq!(state.apply(&C::Enable), Err(V3Error::RootRoleMissing));
-    let mut state = enabled_state();
-    let revoke = |user: &str, role: &str| C::RevokeRole { user: user.into(), role: role.into() };
+    assert_eq!(state.apply(&V3AuthCommand::Enable), Err(V3Error::RootUserMissing));
+    state.apply(&add_user("root")).unwrap();
+    assert_eq!(state.apply(&V3AuthCommand::Enable), Err(V3Error::RootRoleMissing));
+    let mut state = state_with_auth_enabled();
+    let revoke = |user: &str, role: &str| V3AuthCommand::RevokeRole { user: user.into(), role: role.into() };
     for (command, error) in [
-        (user(""), V3Error::UserEmpty),
-        (user("ann"), V3Error::UserExists),
-        (C::DeleteUser { name: "root".into() }, V3Error::InvalidAuthManagement),
-        (C::DeleteRole { name: "root".into() }, V3Error::InvalidAuthManagement),
+        (add_user(""), V3Error::UserEmpty),
+        (add_user("ann"), V3Error::UserExists),
+        (V3AuthCommand::DeleteUser { name: "root".into() }, V3Error::InvalidAuthManagement),
+        (V3AuthCommand::DeleteRole { name: "root".into() }, V3Error::InvalidAuthManagement),
         (revoke("root", "root"), V3Error::InvalidAuthManagement),
         (revoke("root", "a"), V3Error::RoleNotGranted),
         (grant_role("bob", "a"), V3Error::UserNotFound),
         (grant_role("ann", "c"), V3Error::RoleNotFound),
         (
-            C::RevokePermission { role: "a".into(), key: "k".into(), range_end: "".into() },
+            V3AuthCommand::RevokePermission { role: "a".into(), key: "k".into(), range_end: "".into() },
             V3Error::PermissionNotGranted,
         ),
     ] {
         assert_eq!(state.apply(&command), Err(error));
     }
-    assert_eq!(state.apply(&user(&"x".repeat(MAX_AUTH_BYTES))).unwrap_err().code(), Code::ResourceExhausted);
-    assert_eq!(state, enabled_state());
+    assert_eq!(state.apply(&add_user(&"x".repeat(MAX_AUTH_BYTES))).unwrap_err().code(), Code::ResourceExhausted);
+    assert_eq!(state, state_with_auth_enabled());
 }
 
 proptest! {
-    /// Keys consist of the bytes 0 to 2, so the keys of up to three bytes stand for all others.
+    /// Range bounds use only the byte values 0 to 2, so it is enough to check all keys of up to three such bytes.
     #[test]
     fn merged_ranges_match_a_check_of_every_key(
         grants in prop::collection::vec((any::<bool>(), short_key(), short_key(), any::<bool>()), 0..8),
@@ -92,9 +91,9 @@ proptest! {
             [0] => key >= start,
             _ => start <= key && key < end,
         };
-        let mut state = enabled_state();
+        let mut state = state_with_auth_enabled();
         for (is_first_role, start, end, write) in &grants {
-            state.apply(&permit(if *is_first_role { "a" } else { "b" }, start, end, true, *write)).unwrap();
+            state.apply(&grant_permission(if *is_first_role { "a" } else { "b" }, start, end, true, *write)).unwrap();
         }
         let state: V3AuthState = crate::format::decode(&crate::format::encode(&[state]).unwrap())
             .map(|[state]: [V3AuthState; 1]| state)
@@ -104,7 +103,7 @@ proptest! {
         let all_keys = (0..27u8).flat_map(|n| (0..=3).map(move |length| [n / 9, n / 3 % 3, n % 3][..length].to_vec()));
         let in_range: Vec<_> = all_keys.filter(|k| contains(&key, &range_end, k)).collect();
         let expected = is_writable(&key) && in_range.iter().all(|key| is_writable(key));
-        prop_assert_eq!(state.rights(&ann(), false).check_range(Write, &key, &range_end).is_ok(), expected);
+        prop_assert_eq!(state.rights(&ann_principal(), false).check_range(Write, &key, &range_end).is_ok(), expected);
     }
 }
 
@@ -115,11 +114,11 @@ fn short_key() -> impl Strategy<Value = Vec<u8>> {
 #[test]
 fn writes_are_checked_when_they_are_applied() {
     let mut keyspace = Keyspace::new(10);
-    let rights = [permit("a", b"w", b"x", false, true), permit("b", b"r", b"", true, true)];
+    let rights = [grant_permission("a", b"w", b"x", false, true), grant_permission("b", b"r", b"", true, true)];
     let leases = [1, 2].map(|id| V3Request::LeaseGrant(LeaseGrantRequest { id, ttl: 60 }));
     let keys = [put("r", 1, false), put("secret", 1, false), put("w1", 1, false), put("w2", 2, false)];
     for request in
-        setup().into_iter().chain(rights).map(V3Request::Auth).chain(leases).chain(keys.map(V3Request::Put))
+        enable_auth_commands().into_iter().chain(rights).map(V3Request::Auth).chain(leases).chain(keys.map(V3Request::Put))
     {
         apply(&mut keyspace, V3Principal::Unrestricted, request).unwrap();
     }
@@ -146,16 +145,16 @@ fn writes_are_checked_when_they_are_applied() {
         ),
         (V3Request::LeaseRevoke(LeaseRevokeRequest { id: 1 }), false),
         (V3Request::LeaseRevoke(LeaseRevokeRequest { id: 2 }), true),
-        (V3Request::Auth(C::Disable), false),
+        (V3Request::Auth(V3AuthCommand::Disable), false),
     ] {
         assert_eq!(apply(&mut keyspace, V3Principal::Anonymous, request.clone()), Err(V3Error::UserEmpty));
         let expected = if is_allowed { Ok(()) } else { Err(V3Error::PermissionDenied) };
-        assert_eq!(apply(&mut keyspace, ann(), request.clone()), expected, "{request:?}");
+        assert_eq!(apply(&mut keyspace, ann_principal(), request.clone()), expected, "{request:?}");
     }
 }
 
 #[test]
-fn v2_auth_closes_v3_and_only_its_root_administers_the_cluster() {
+fn v2_auth_also_protects_v3_and_only_v2_root_is_cluster_admin() {
     let mut keyspace = Keyspace::new(10);
     let states =
         |keyspace: &Keyspace| AuthStates { v2: keyspace.auth().clone(), v3: keyspace.v3().auth().clone() };
@@ -168,7 +167,7 @@ fn v2_auth_closes_v3_and_only_its_root_administers_the_cluster() {
             .unwrap()
             .unwrap();
     };
-    for command in [user("root"), grant_role("root", "root")] {
+    for command in [add_user("root"), grant_role("root", "root")] {
         apply(&mut keyspace, V3Principal::Anonymous, V3Request::Auth(command)).unwrap();
     }
     change_v2(
@@ -178,7 +177,7 @@ fn v2_auth_closes_v3_and_only_its_root_administers_the_cluster() {
     assert_eq!(states(&keyspace).account(UserSource::V2, "root"), None);
     change_v2(&mut keyspace, AuthCommand::Enable);
     assert_eq!(
-        apply(&mut keyspace, ann(), V3Request::Put(put("k", 0, false))),
+        apply(&mut keyspace, ann_principal(), V3Request::Put(put("k", 0, false))),
         Err(V3Error::PermissionDenied)
     );
 

@@ -101,7 +101,7 @@ impl FlushThread {
                 self.mark_durable(&jobs);
             }
             let notify = |job: WriteJob| {
-                (job.on_durable)(failed.as_ref().map_or(Ok(()), |error| Err(write_error(error))))
+                (job.on_durable)(failed.as_ref().map_or(Ok(()), |error| Err(to_log_write_error(error))))
             };
             let (purges, others): (Vec<_>, Vec<_>) =
                 jobs.into_iter().partition(|job| !job.purged_segments.is_empty());
@@ -209,7 +209,7 @@ fn job_bytes(job: &WriteJob) -> usize {
     job.writes.iter().map(|write| write.bytes.len()).sum()
 }
 
-fn write_error(error: &io::Error) -> io::Error {
+fn to_log_write_error(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("cannot write the log: {error}"))
 }
 

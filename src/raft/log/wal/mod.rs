@@ -463,8 +463,8 @@ impl<'a> PendingRecords<'a> {
         self.encode_record(RecordKind::SegmentStart, next_entry, &payload);
     }
 
-    /// Queues the records for the flush thread. `next_entry` is the log index that follows the last entry among the
-    /// records, or 0 if they contain no entries.
+    /// Queues the records for the flush thread. `next_entry` is the index of the last log entry in these records plus
+    /// one, or 0 if they contain no log entry.
     fn send(self, next_entry: u64, on_durable: DurableCallback) -> io::Result<()> {
         let Self { state, writes, purged_segments, .. } = self;
         let job = WriteJob {

@@ -72,7 +72,7 @@ pub struct RecoveredLog {
     pub orphan_segments: Vec<u64>,
     /// Segments whose entries are all purged.
     pub obsolete: Vec<u64>,
-    /// Log index at the start of the oldest segment that recovery has read.
+    /// Index of the first log entry that the oldest replayed segment can hold.
     replay_start_index: u64,
     purged_upto: Option<u64>,
 }
@@ -83,8 +83,7 @@ fn corruption_error(path: &Path, message: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-/// Builds the error for a log that has lost flushed records. `watermark` supplies the number of the last record that was
-/// flushed.
+/// Builds the error for a log that ends before the last flushed record, as recorded in `watermark`.
 pub fn truncated_log_error(fs: &dyn Filesystem, log: &RecoveredLog, watermark: &FlushWatermark) -> io::Error {
     let newest = log.segments.back().map_or_else(|| LOG_DIR.to_string(), |s| file_name(s.number));
     let newest = fs.path(&newest);
@@ -125,8 +124,8 @@ pub fn list_segments(fs: &dyn Filesystem) -> io::Result<SegmentListing> {
 }
 
 struct RecoveryError {
-    /// Position of the failed segment in the list of log segments. Recovery retries from the following segment, because
-    /// the failed one may hold only purged entries.
+    /// Position of the unreadable segment in the list of segments. Recovery is retried without that segment and all
+    /// older ones, which succeeds if their entries were all purged.
     position: usize,
     error: io::Error,
 }
@@ -140,7 +139,7 @@ pub fn recover(fs: &dyn Filesystem, numbers: &[u64]) -> io::Result<RecoveredLog>
     let mut start = 0;
     while start < numbers.len() {
         match replay_segments(fs, &numbers[start..]) {
-            Ok(mut log) if start == 0 || log.is_prefix_purged() => {
+            Ok(mut log) if start == 0 || log.are_earlier_entries_purged() => {
                 log.obsolete = numbers[..start].to_vec();
                 log.mark_obsolete_segments();
                 return Ok(log);
@@ -250,9 +249,9 @@ impl RecoveredLog {
         }
     }
 
-    /// Returns whether all entries that precede the recovered segments were purged. If so, older segment files are not
+    /// Returns whether every entry before the oldest replayed segment was purged. If so, older segment files are not
     /// needed.
-    fn is_prefix_purged(&self) -> bool {
+    fn are_earlier_entries_purged(&self) -> bool {
         self.purged_upto.is_some_and(|upto| upto + 1 >= self.replay_start_index)
     }
 

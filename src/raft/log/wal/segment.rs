@@ -27,7 +27,7 @@ const BLOCK_BYTES: usize = 4096;
 /// using sectors instead of 4 KiB blocks writes less data.
 const SECTOR_BYTES: usize = 512;
 
-const ZERO_CHUNK_BYTES: usize = 1 << 20;
+const ZERO_FILL_CHUNK_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub struct SegmentSizes {
@@ -49,7 +49,7 @@ struct DirectWriter {
     file: SharedLogFile,
     /// Contents of the last, partially written block.
     block: Vec<u8>,
-    /// File offset of `block`.
+    /// Offset of the last, partially written block in the segment file.
     block_offset: u64,
     /// Whether writes may be aligned to [`SECTOR_BYTES`] instead of whole blocks. It becomes `false` once the device
     /// rejects such a write.
@@ -157,7 +157,7 @@ impl SegmentPreallocator {
 
     /// Returns the name of a zero-filled file of `size` bytes. Uses the preallocated file if it has that size, and
     /// creates a new file otherwise.
-    fn take_file(&mut self, size: u64) -> io::Result<String> {
+    fn take_or_create_zeroed_file(&mut self, size: u64) -> io::Result<String> {
         match self.pending.take_if(|_| size == self.sizes.segment).map(JoinHandle::join) {
             Some(Ok(Ok(name))) => Ok(name),
             // Create the file now, even if preallocation failed: that failure may have been temporary.
@@ -179,10 +179,10 @@ fn create_zeroed_temp_file(fs: &dyn Filesystem, size: u64) -> io::Result<String>
 
 fn write_zeroed_file(fs: &dyn Filesystem, name: &str, size: u64) -> io::Result<()> {
     let file = fs.create(name)?;
-    let zeros = vec![0; ZERO_CHUNK_BYTES];
+    let zeros = vec![0; ZERO_FILL_CHUNK_BYTES];
     let mut offset = 0;
     while offset < size {
-        let length = usize::try_from(size - offset).unwrap_or(ZERO_CHUNK_BYTES).min(ZERO_CHUNK_BYTES);
+        let length = usize::try_from(size - offset).unwrap_or(ZERO_FILL_CHUNK_BYTES).min(ZERO_FILL_CHUNK_BYTES);
         file.write_all_at(&zeros[..length], offset)?;
         // Sync each chunk, so that log flushes do not queue behind one large sync.
         file.sync_data()?;
@@ -199,7 +199,7 @@ pub fn create(
     size: u64,
     bytes: &[u8],
 ) -> io::Result<()> {
-    let temp_name = preallocator.take_file(size)?;
+    let temp_name = preallocator.take_or_create_zeroed_file(size)?;
     let file = preallocator.filesystem.open(&temp_name)?;
     file.write_all_at(bytes, 0)?;
     file.sync_all()?;
@@ -307,13 +307,13 @@ mod tests {
         let mut spare = new_preallocator(directory.path());
         spare.start_preallocation().unwrap();
         spare.start_preallocation().unwrap();
-        let path = directory.path().join(spare.take_file(SIZE).unwrap());
+        let path = directory.path().join(spare.take_or_create_zeroed_file(SIZE).unwrap());
         assert_eq!(std::fs::read(&path).unwrap(), vec![0; SIZE as usize]);
         assert_eq!(std::fs::read_dir(directory.path().join(LOG_DIR)).unwrap().count(), 1);
         std::fs::remove_file(&path).unwrap();
         // A request for another size does not use the preallocated file.
         spare.start_preallocation().unwrap();
-        let other = spare.take_file(SIZE + 4096).unwrap();
+        let other = spare.take_or_create_zeroed_file(SIZE + 4096).unwrap();
         assert_eq!(std::fs::metadata(directory.path().join(other)).unwrap().len(), SIZE + 4096);
         assert!(spare.pending.is_some());
     }

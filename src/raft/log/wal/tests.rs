@@ -39,7 +39,7 @@ impl Fixture {
 
     fn append(&self, indexes: impl Iterator<Item = u64>) {
         for index in indexes {
-            self.write_durably(|wal, completion| wal.append(vec![(index, entry(index))], completion));
+            self.write_durably(|wal, completion| wal.append(vec![(index, entry_payload(index))], completion));
         }
     }
 
@@ -55,13 +55,13 @@ impl Fixture {
         let directory = TempDir::new().unwrap();
         FlushWatermark::open(&OsFilesystem::new(directory.path()), true).unwrap();
         std::fs::create_dir(directory.path().join("log")).unwrap();
-        for file in self.files() {
+        for file in self.segment_paths() {
             std::fs::copy(&file, directory.path().join("log").join(file.file_name().unwrap())).unwrap();
         }
         Self { directory, wal: None }
     }
 
-    fn files(&self) -> Vec<PathBuf> {
+    fn segment_paths(&self) -> Vec<PathBuf> {
         let mut files: Vec<_> = std::fs::read_dir(self.directory.path().join("log"))
             .unwrap()
             .map(|entry| entry.unwrap().path())
@@ -72,14 +72,14 @@ impl Fixture {
 
     /// Whether the log contains exactly the expected entries `from..until`.
     fn contains_exactly(&self, from: u64, until: u64) -> bool {
-        let wanted: Vec<_> = (from..until).map(entry).collect();
+        let wanted: Vec<_> = (from..until).map(entry_payload).collect();
         self.wal().index_range() == (from, until)
             && self.wal().read(from, until, usize::MAX).is_ok_and(|entries| entries == wanted)
     }
 }
 
 /// Returns a unique payload of varying length for entry `index`.
-fn entry(index: u64) -> Vec<u8> {
+fn entry_payload(index: u64) -> Vec<u8> {
     let length = usize::try_from(index * 37 % 400).unwrap();
     let mut bytes = format!("entry {index} ").into_bytes();
     bytes.resize(bytes.len() + length, b'a' + u8::try_from(index % 26).unwrap());
@@ -90,7 +90,7 @@ fn entry(index: u64) -> Vec<u8> {
 fn entries_in_several_segments_survive_reopening() {
     let mut log = Fixture::new();
     log.append(0..100);
-    assert!(log.files().len() > 3);
+    assert!(log.segment_paths().len() > 3);
     assert!(log.contains_exactly(0, 100));
     log.reopen().unwrap();
     assert!(log.contains_exactly(0, 100));
@@ -104,10 +104,10 @@ fn entry_larger_than_a_segment_survives_reopening() {
     let mut log = Fixture::new();
     let large = vec![b'x'; 100_000];
     log.write_durably(|wal, completion| {
-        wal.append(vec![(0, entry(0)), (1, large.clone()), (2, entry(2))], completion)
+        wal.append(vec![(0, entry_payload(0)), (1, large.clone()), (2, entry_payload(2))], completion)
     });
     log.reopen().unwrap();
-    assert_eq!(log.wal().read(0, 3, usize::MAX).unwrap(), [entry(0), large, entry(2)]);
+    assert_eq!(log.wal().read(0, 3, usize::MAX).unwrap(), [entry_payload(0), large, entry_payload(2)]);
 }
 
 #[test]
@@ -127,12 +127,12 @@ fn truncated_entries_do_not_come_back() {
 fn purge_deletes_segments_and_persists_the_purge_point() {
     let mut log = Fixture::new();
     log.append(0..100);
-    let before = log.files().len();
+    let before = log.segment_paths().len();
     log.write_durably(|wal, completion| wal.purge(80, b"id of 80".to_vec(), completion));
     assert!(log.contains_exactly(81, 100));
     assert_eq!(log.reopen().unwrap().last_purged_id.unwrap(), b"id of 80");
     assert!(log.contains_exactly(81, 100));
-    assert!(log.files().len() < before / 2, "{} of {before} files are left", log.files().len());
+    assert!(log.segment_paths().len() < before / 2, "{} of {before} files are left", log.segment_paths().len());
     log.write_durably(|wal, completion| wal.purge(500, b"id of 500".to_vec(), completion));
     log.reopen().unwrap();
     assert_eq!(log.wal().index_range(), (501, 501));
@@ -191,8 +191,8 @@ fn unused_new_segment_is_not_corruption() {
 
 #[test]
 fn missing_or_truncated_segment_is_detected() {
-    let reference = with_entries();
-    for (place, path) in reference.files().iter().enumerate() {
+    let reference = log_with_entries();
+    for (place, path) in reference.segment_paths().iter().enumerate() {
         for length in [None, Some(0), Some(100), Some(TEST_SEGMENT_BYTES - 1)] {
             let mut log = reference.copy();
             let path = log.directory.path().join("log").join(path.file_name().unwrap());
@@ -214,7 +214,7 @@ fn missing_or_truncated_segment_is_detected() {
     }
 }
 
-fn with_entries() -> Fixture {
+fn log_with_entries() -> Fixture {
     let log = Fixture::new();
     // Append in several steps, so that later records prove that earlier ones were durable.
     log.append(0..30);
