@@ -54,7 +54,7 @@ pub async fn set_watchdog_enabled(systemd: &Systemd, enabled: bool) {
         },
     };
     if let Err(error) = result {
-        tracing::error!(error = %format_error_chain(&error), service = %unit, "cannot start or stop the service for agent.machine_watchdog");
+        tracing::error!(error = %format_error_chain(&error), service = %unit, "cannot start or stop the watchdog service; the setting agent.machine_watchdog is not applied");
         return;
     }
     if enabled {

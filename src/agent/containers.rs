@@ -32,7 +32,7 @@ pub(super) async fn convert_quadlet(
 /// cannot run podman, and only systemd can provide the container's credentials. If `cancel` fires, stops the pull and
 /// returns `Ok`.
 ///
-/// The pull failed. The error is the message to publish in the unit's state.
+/// If the pull fails, returns the error message to publish in the unit's state.
 pub(super) async fn pull_images(
     systemd: &Systemd,
     files: &AgentFiles,
@@ -64,7 +64,7 @@ pub(super) async fn pull_images(
         }
         match result.map_err(|error| format_error_chain(&error))? {
             JobResult::Done => Ok(()),
-            _ => Err(pull_error(&String::from_utf8_lossy(&output)).unwrap_or_else(|| {
+            _ => Err(parse_pull_error(&String::from_utf8_lossy(&output)).unwrap_or_else(|| {
                 let minutes = PULL_TIMEOUT.as_secs() / 60;
                 format!(
                     "podman did not start, or was stopped (the limit is {minutes} minutes); see `muster unit logs {name}`"
@@ -91,7 +91,7 @@ async fn remove_pull_service(
 }
 
 /// Returns the error message at the end of podman's output, as one line.
-fn pull_error(output: &str) -> Option<String> {
+fn parse_pull_error(output: &str) -> Option<String> {
     let lines: Vec<&str> = output.lines().collect();
     let first = lines.iter().rposition(|line| line.starts_with("Error: "))?;
     let words: Vec<&str> = lines[first..].iter().flat_map(|line| line.split_whitespace()).skip(1).collect();
@@ -106,7 +106,7 @@ mod tests {
     fn pull_error_is_the_final_message_on_one_line() {
         let output =
             "Trying to pull a...\nlevel=warning msg=\"Failed. Error: x\"\nError: 2 errors:\n\t* a\n\t* b\n";
-        assert_eq!(pull_error(output).as_deref(), Some("2 errors: * a * b"));
-        assert_eq!(pull_error("Copying blob 1f\n"), None);
+        assert_eq!(parse_pull_error(output).as_deref(), Some("2 errors: * a * b"));
+        assert_eq!(parse_pull_error("Copying blob 1f\n"), None);
     }
 }

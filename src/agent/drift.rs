@@ -24,7 +24,7 @@ pub(super) fn detect_drift(
     let fragment = &status.fragment_path;
     if !fragment.is_empty() && !files.fragment_paths(unit).contains(fragment) {
         drift.push(format!("unit file overridden by {fragment}"));
-    } else if files.is_edited(unit, hash) {
+    } else if files.is_unit_file_modified(unit, hash) {
         drift.push(format!("{} was edited", files.unit_path(unit).display()));
     }
     let hidden = files.find_local_unit_files(unit, directories).into_iter().filter(|file| file != fragment);

@@ -304,7 +304,7 @@ impl RunExecution {
             if error.is_not_found() || error.is_compare_failed() {
                 return;
             }
-            tracing::debug!(run = %self.run, %error, "cannot mark the run as not started on this machine; retrying");
+            tracing::debug!(run = %self.run, %error, "cannot delete the execution record of an unstarted `muster run` command; retrying");
             backoff.wait().await;
         }
     }

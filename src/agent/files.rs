@@ -20,12 +20,12 @@ use super::steps::UnitRequest;
 /// File name of the drop-in that the agent adds to every unit.
 pub(super) const DROP_IN_FILE_NAME: &str = "50-muster.conf";
 /// Prefix of the first line of the agent's drop-in. The generation number of the unit's placement follows it.
-const GENERATION_PREFIX: &str = "# placement generation ";
+const GENERATION_LINE_PREFIX: &str = "# placement generation ";
 /// Prefix of the second line of the agent's drop-in. The hash of the unit file follows it.
-const HASH_PREFIX: &str = "# text ";
+const HASH_LINE_PREFIX: &str = "# text ";
 /// Prefix of the third line of the agent's drop-in. The stop timeout in seconds follows it. Only `OnPartition=stop`
 /// units have this line.
-const STOP_TIMEOUT_PREFIX: &str = "# stops within ";
+const STOP_TIMEOUT_LINE_PREFIX: &str = "# stops within ";
 
 #[derive(Debug, thiserror::Error)]
 #[error("{what} {}", path.display())]
@@ -82,7 +82,7 @@ struct QuadletOrigin {
 pub struct AgentFiles {
     units_dir: PathBuf,
     completed_requests_dir: PathBuf,
-    run_history_dir: PathBuf,
+    health_history_dir: PathBuf,
     /// Directory for each container's [`QuadletOrigin`] and the output of image pulls. It is created when first needed.
     quadlets_dir: PathBuf,
     systemd_dir: PathBuf,
@@ -93,17 +93,17 @@ pub struct AgentFiles {
 impl AgentFiles {
     /// Creates the agent's directories under `run_dir`. Drop-ins are written under `systemd_dir`.
     pub fn open(run_dir: &Path, systemd_dir: &Path) -> Result<Self, AgentFileError> {
-        let [units_dir, completed_requests_dir, run_history_dir] =
+        let [units_dir, completed_requests_dir, health_history_dir] =
             ["units", "acted", "beats"].map(|name| run_dir.join(name));
         let files = Self {
             units_dir,
             completed_requests_dir,
-            run_history_dir,
+            health_history_dir,
             quadlets_dir: run_dir.join("quadlets"),
             systemd_dir: systemd_dir.into(),
             environment: String::new(),
         };
-        for path in [&files.units_dir, &files.completed_requests_dir, &files.run_history_dir] {
+        for path in [&files.units_dir, &files.completed_requests_dir, &files.health_history_dir] {
             std::fs::create_dir_all(path).map_err(file_error("cannot create", path))?;
         }
         Ok(files)
@@ -132,10 +132,10 @@ impl AgentFiles {
             let text = String::from_utf8_lossy(&bytes);
             let drop_in = std::fs::read_to_string(self.drop_in_path(&unit)).ok();
             let line = |number, prefix| drop_in.as_ref()?.lines().nth(number)?.strip_prefix(prefix);
-            let generation = line(0, GENERATION_PREFIX).and_then(|generation| generation.parse().ok());
+            let generation = line(0, GENERATION_LINE_PREFIX).and_then(|generation| generation.parse().ok());
             // Prefer the recorded hash, because the file may have been edited locally.
-            let hash = line(1, HASH_PREFIX).map_or_else(|| unitfile::hash(&text), Into::into);
-            let stop_within = line(2, STOP_TIMEOUT_PREFIX).and_then(|seconds| seconds.parse().ok());
+            let hash = line(1, HASH_LINE_PREFIX).map_or_else(|| unitfile::hash(&text), Into::into);
+            let stop_within = line(2, STOP_TIMEOUT_LINE_PREFIX).and_then(|seconds| seconds.parse().ok());
             let completed = std::fs::read_to_string(self.completed_request_path(&unit)).ok();
             let completed = completed.and_then(|text| serde_json::from_str(&text).ok());
             found.insert(unit, ManagedUnit { hash, generation, completed, stop_within });
@@ -174,8 +174,9 @@ impl AgentFiles {
         [self.systemd_dir.join(unit.as_str()), self.unit_path(unit)].map(|path| path.display().to_string())
     }
 
-    /// Returns whether the unit file differs from what the agent installed for the stored text with this `hash`.
-    pub fn is_edited(&self, unit: &UnitName, hash: &str) -> bool {
+    /// Returns whether the installed unit file was modified after the agent wrote it. `hash` is the hash of the unit's
+    /// text in the store.
+    pub fn is_unit_file_modified(&self, unit: &UnitName, hash: &str) -> bool {
         let origin = self.read_quadlet_origin(unit);
         let hash = origin.as_ref().map_or(hash, |origin| &origin.service_hash);
         std::fs::read_to_string(self.unit_path(unit)).is_ok_and(|text| unitfile::hash(&text) != hash)
@@ -205,7 +206,7 @@ impl AgentFiles {
     }
 
     /// Replaces a unit file with `service`, which was generated from the Quadlet text `source`.
-    pub fn write_container(
+    pub fn write_quadlet_service(
         &self,
         unit: &UnitName,
         source: &str,
@@ -256,9 +257,9 @@ impl AgentFiles {
             "swap" => Some("Swap"),
             _ => None,
         };
-        let mut text = format!("{GENERATION_PREFIX}{generation}\n{HASH_PREFIX}{hash}\n");
+        let mut text = format!("{GENERATION_LINE_PREFIX}{generation}\n{HASH_LINE_PREFIX}{hash}\n");
         if let Some(seconds) = stop_within {
-            text.push_str(&format!("{STOP_TIMEOUT_PREFIX}{seconds}\n"));
+            text.push_str(&format!("{STOP_TIMEOUT_LINE_PREFIX}{seconds}\n"));
         }
         if let Some(section) = section {
             text.push_str(&format!("[{section}]\nEnvironment=MUSTER_GENERATION={generation}\n"));
@@ -296,13 +297,13 @@ impl AgentFiles {
         remove_if_exists(&self.completed_request_path(unit))
     }
 
-    /// Returns the unit's saved heartbeat history, or an empty string.
-    pub fn read_run_history(&self, unit: &UnitName) -> String {
-        std::fs::read_to_string(self.run_history_dir.join(unit.as_str())).unwrap_or_default()
+    /// Returns the unit's serialized health history, or an empty string if none has been saved.
+    pub fn read_health_history(&self, unit: &UnitName) -> String {
+        std::fs::read_to_string(self.health_history_dir.join(unit.as_str())).unwrap_or_default()
     }
 
-    pub fn write_run_history(&self, unit: &UnitName, text: &str) -> Result<(), AgentFileError> {
-        write_atomically(&self.run_history_dir.join(unit.as_str()), text)
+    pub fn write_health_history(&self, unit: &UnitName, text: &str) -> Result<(), AgentFileError> {
+        write_atomically(&self.health_history_dir.join(unit.as_str()), text)
     }
 
     /// Removes all files of a unit.
@@ -316,7 +317,7 @@ impl AgentFiles {
         for path in [
             &drop_in,
             &self.completed_request_path(unit),
-            &self.run_history_dir.join(unit.as_str()),
+            &self.health_history_dir.join(unit.as_str()),
             &self.quadlets_dir.join(unit.as_str()),
             &self.unit_path(unit),
         ] {
@@ -407,8 +408,8 @@ mod tests {
         let completed =
             CompletedRequest { request: ticket, problem: "p".into(), failed: true, refused: false };
         files.write_completed_request(&unit, &completed).unwrap();
-        files.write_run_history(&unit, "well").unwrap();
-        assert_eq!(files.read_run_history(&unit), "well");
+        files.write_health_history(&unit, "well").unwrap();
+        assert_eq!(files.read_health_history(&unit), "well");
         let whole = ManagedUnit {
             generation: Some(42),
             completed: Some(completed),
@@ -418,7 +419,7 @@ mod tests {
         assert_eq!(files.scan_units().unwrap(), BTreeMap::from([(unit.clone(), whole)]));
         // A local edit does not change the recorded hash.
         std::fs::write(files.unit_path(&unit), "edited").unwrap();
-        assert!(files.scan_units().unwrap()[&unit].hash == half.hash && files.is_edited(&unit, &half.hash));
+        assert!(files.scan_units().unwrap()[&unit].hash == half.hash && files.is_unit_file_modified(&unit, &half.hash));
         let drop_in = std::fs::read_to_string(systemd.join("a@1.service.d/50-muster.conf")).unwrap();
         let expected = "[Service]\nEnvironment=MUSTER_GENERATION=42\n\
             Environment=MUSTER_MACHINE=m1 MUSTER_ENDPOINTS=https://10.0.0.1:2379,https://m2:2379\n";
@@ -428,7 +429,7 @@ mod tests {
         files.remove_unit(&unit).unwrap();
         assert!(std::fs::symlink_metadata(systemd.join("a@1.service")).is_err());
         assert!(files.scan_units().unwrap().is_empty() && !systemd.join("a@1.service.d").exists());
-        assert_eq!(files.read_run_history(&unit), "");
+        assert_eq!(files.read_health_history(&unit), "");
         files.remove_unit(&unit).unwrap();
     }
 
@@ -437,13 +438,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let files = AgentFiles::open(directory.path(), directory.path()).unwrap();
         let unit: UnitName = "a.service".parse().unwrap();
-        let is_edited = |source: &str| files.is_edited(&unit, &unitfile::hash(source));
-        files.write_container(&unit, "quadlet", "service").unwrap();
-        assert!(files.read_source(&unit).unwrap() == "quadlet" && !is_edited("quadlet"));
+        let is_unit_file_modified = |source: &str| files.is_unit_file_modified(&unit, &unitfile::hash(source));
+        files.write_quadlet_service(&unit, "quadlet", "service").unwrap();
+        assert!(files.read_source(&unit).unwrap() == "quadlet" && !is_unit_file_modified("quadlet"));
         std::fs::write(files.unit_path(&unit), "edited").unwrap();
-        assert!(files.read_source(&unit).unwrap() == "quadlet" && is_edited("quadlet"));
+        assert!(files.read_source(&unit).unwrap() == "quadlet" && is_unit_file_modified("quadlet"));
         files.write_unit(&unit, "ordinary").unwrap();
-        assert!(files.read_source(&unit).unwrap() == "ordinary" && !is_edited("ordinary"));
+        assert!(files.read_source(&unit).unwrap() == "ordinary" && !is_unit_file_modified("ordinary"));
     }
 
     #[test]

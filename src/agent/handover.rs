@@ -53,7 +53,7 @@ impl PendingMoves {
                         .await
                         .is_err()
                     {
-                        tracing::error!(unit = %name, "the task that waits for a moved unit to start elsewhere panicked; restarting the task");
+                        tracing::error!(unit = %name, "panic while waiting for a moved unit to start on its new machine; waiting again");
                         tokio::time::sleep(RETRY_DELAY).await;
                     }
                     (name, wait)

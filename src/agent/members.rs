@@ -45,9 +45,8 @@ pub async fn track_members(client: Client, configured: Vec<Url>, stop: Cancellat
 
 /// Writes the client URLs of `members` to this machine's configuration file, and returns whether the file changed.
 ///
-/// The file is written only if it belongs to the agent's cluster, meaning that it lists one of that cluster's endpoints.
-/// Once this check passes, `is_own_config` stays true, because no endpoint would match after all members have been
-/// replaced.
+/// Leaves the file alone unless it lists an endpoint of the agent's cluster. `is_own_config` remembers a match across
+/// calls, so that the file is still updated after all of the listed members have been replaced.
 fn save_endpoints(
     directory: &EnrollmentDir,
     configured: &[Url],

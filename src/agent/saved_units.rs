@@ -49,18 +49,18 @@ pub fn load(directory: &Path, identity: &str) -> SavedUnits {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return empty,
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "cannot read the saved units; waiting for the store");
+            tracing::warn!(path = %path.display(), %error, "cannot read the saved list of running units; no unit starts until the store is reachable");
             return empty;
         }
     };
     match serde_json::from_str::<SavedUnits>(&text) {
         Ok(saved) if saved.machine == identity => saved,
         Ok(_) => {
-            tracing::warn!("ignoring the saved units: the disk comes from another machine");
+            tracing::warn!("ignoring the saved list of running units, because another machine wrote it");
             empty
         }
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "cannot parse the saved units; waiting for the store");
+            tracing::warn!(path = %path.display(), %error, "cannot parse the saved list of running units; no unit starts until the store is reachable");
             empty
         }
     }

@@ -71,8 +71,8 @@ pub struct ObservedUnit {
     pub recovery: Option<RecoveryAction>,
 }
 
-/// Action that the agent takes for a unit that has lost its heartbeat. The agent waits for the scheduler to request the
-/// action, which the scheduler does by raising the unit's placement generation.
+/// Recovery action for a unit that has lost its heartbeat. The agent runs the action only after the scheduler has
+/// requested it by increasing the unit's placement generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecoveryAction {
     Restart,
@@ -81,7 +81,8 @@ pub enum RecoveryAction {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UnitStep {
-    /// Fetch the unit file from the store. Convert a Quadlet, and pull its images if another version is running.
+    /// Fetch the unit file from the store. If it is a Quadlet, convert it to a service. If an older version of that
+    /// container is running, also pull the new images.
     Fetch {
         unit: UnitName,
         /// SHA-1 of the unit file.
@@ -183,13 +184,13 @@ pub fn plan_steps(
     if reload {
         files.push(UnitStep::Reload);
     }
-    files.extend(jobs.into_iter().filter(|job| !waits_for_socket(job, desired, observed)));
+    files.extend(jobs.into_iter().filter(|job| !must_wait_for_socket(job, desired, observed)));
     files
 }
 
-/// Returns whether `job` starts a service whose socket has a pending start. The service must wait, because systemd
-/// refuses to start a socket whose service is running.
-fn waits_for_socket(
+/// Returns whether `job` would start a service before the service's socket unit has started. Such a job must wait,
+/// because systemd refuses to start a socket once its service is running.
+fn must_wait_for_socket(
     job: &UnitStep,
     desired: &BTreeMap<UnitName, UnitAssignment>,
     observed: &BTreeMap<UnitName, ObservedUnit>,

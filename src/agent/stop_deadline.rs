@@ -70,8 +70,8 @@ pub async fn run(files: &AgentFiles) -> Result<(), AgentFileError> {
     }
 }
 
-/// Adds to `orphans` the `OnPartition=stop` units that still run although the service that held this machine's lease has
-/// exited. Returns false if systemd does not respond.
+/// Finds the `OnPartition=stop` units that are still running after this machine has lost its lease, and adds them to
+/// `orphans`. Returns false if systemd does not respond.
 async fn try_collect_units_to_stop(
     files: &AgentFiles,
     timeout: Duration,

@@ -14,10 +14,10 @@ use crate::model::trigger::is_trigger;
 use crate::model::unit::{AssignmentRecord, DesiredUnitState, PartitionPolicy, UnitJobType, UnitRecord};
 use crate::model::update::replaced_file_hash;
 
-use super::claims::{self, ResourceStartGate};
+use super::claims::{self, StartResourceCheck};
 use super::cluster::ClusterState;
 use super::constraints::{self, UnitConstraints, UnitsOnMachine};
-use super::jobs::job_assignment;
+use super::jobs::assignment_for_scheduled_job;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssignmentChange {
@@ -49,7 +49,7 @@ pub struct AssignmentChanges {
     pub waiting_for_stop: BTreeMap<UnitName, (MachineId, Option<Duration>)>,
 }
 
-/// Action to take on a unit's assignment to a machine after the unit has been moved or removed from that machine.
+/// What to do with an assignment that names a machine on which the unit should no longer run.
 enum StaleAssignmentAction {
     Write(AssignmentRecord),
     Delete,
@@ -71,7 +71,8 @@ pub fn plan_assignments(cluster: &ClusterState) -> AssignmentChanges {
     diff_assignments(cluster, &wanted, pairs)
 }
 
-/// Like [`plan_assignments`], but only for `units`. Returns `None` if other units may be affected.
+/// Returns the changes that bring the assignments of `units` up to date. Returns `None` if other units may be affected,
+/// so that [`plan_assignments`] is needed.
 pub fn plan_assignments_for_units<'a>(
     cluster: &'a ClusterState,
     units: impl Iterator<Item = &'a UnitName>,
@@ -123,7 +124,7 @@ fn diff_assignments(
         pairs.iter().for_each(|(id, unit)| by_unit.entry(unit).or_default().push(id));
         by_unit
     });
-    let gate = ResourceStartGate::new(cluster);
+    let gate = StartResourceCheck::new(cluster);
     let mut change = |(id, unit): (&MachineId, &UnitName)| {
         let before = cluster.assignments.get(id).and_then(|units| units.get(unit)).map(Option::as_ref);
         let mut evidence = Vec::new();
@@ -133,7 +134,7 @@ fn diff_assignments(
             Some(_) if before.flatten().is_some() && !cluster.machines.contains_key(id) => {
                 return None;
             }
-            Some(record) if gate.must_wait(id, unit, record) => return None,
+            Some(record) if gate.must_delay_start(id, unit, record) => return None,
             Some(record) => Some(match before.flatten() {
                 Some(before) => record.clone().with_previous_stop_time(before),
                 None => record.clone(),
@@ -181,7 +182,7 @@ fn diff_assignments(
 /// Whether a machine has stopped an `OnPartition=stop` unit.
 enum StopStatus {
     Stopped,
-    /// The unit has stopped if the store confirms this evidence.
+    /// The unit appears to have stopped, but a linearizable read of the store must first confirm the given evidence.
     StoppedIf(StopEvidence),
     /// The unit may still be running, for at most the given time. `None` means that no time limit is known, so the
     /// scheduler must wait.
@@ -267,7 +268,7 @@ fn assignment_for_placement(
 ) -> AssignmentRecord {
     let assigned = new_assignment(record, generation);
     if let Some(placement) = cluster.placements.get(unit).filter(|_| record.options.job.is_scheduled()) {
-        return job_assignment(placement, assigned);
+        return assignment_for_scheduled_job(placement, assigned);
     }
     // A finished unit stays loaded, and must not start again after a reboot.
     let desired = if cluster.is_finished(unit) { DesiredUnitState::Loaded } else { assigned.desired };
@@ -314,10 +315,10 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
     }
 }
 
-/// Returns whether a moving unit keeps running on its old machine until it has started on the new one.
+/// Returns whether a moving unit may keep running on its old machine until it has started on the new one.
 ///
-/// This requires `OnPartition=keep`. The unit must also have the desired state `launched`, or be a finished oneshot
-/// service that is running again, for example because its timer fired.
+/// Only `OnPartition=keep` units may. Such a unit qualifies if its desired state is `launched`. A finished oneshot
+/// service also qualifies while it runs again, for example because its timer fired.
 fn may_run_during_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
     let is_mid_run = |id: &MachineId| cluster.starting.contains(&(unit.clone(), id.clone()));
     let is_triggered =
@@ -329,7 +330,7 @@ fn may_run_during_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRec
 /// Returns whether `unit` must stay loaded on machine `id` so that a timer, path or socket unit can activate it. The
 /// scheduler does not know which unit a timer activates. It therefore checks whether `MachineOf=` links `unit` to any
 /// timer, path or socket unit that runs on the machine.
-fn is_needed_by_trigger(
+fn is_needed_for_activation(
     cluster: &ClusterState,
     id: &MachineId,
     unit: &UnitName,
@@ -403,7 +404,7 @@ fn stale_assignment_action(
                 Some(_) => revoked(),
                 // The unit has no new machine yet. It is only loaded, so removing it causes no downtime.
                 None if record.desired == DesiredUnitState::Loaded
-                    && !is_needed_by_trigger(cluster, id, unit, assigned) =>
+                    && !is_needed_for_activation(cluster, id, unit, assigned) =>
                 {
                     revoked()
                 }

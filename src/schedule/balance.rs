@@ -102,7 +102,7 @@ impl<'a> Balancer<'a> {
         let id = planner.machines.ids[to];
         planner.remove_unit(unit);
         // Treat the unit as stopped on its old machine, because the next move is made only after this one completes.
-        planner.remove_copies(unit);
+        planner.release_previous_claims(unit);
         planner.place_on_machine(unit, id);
         self.movable_units[from].retain(|other| *other != unit);
         self.is_stale = !planner.units[unit].record.options.replaces.is_empty()

@@ -37,7 +37,7 @@ pub enum BudgetError {
          remove it"
     )]
     Unreadable { name: String, cause: serde_json::Error },
-    /// Every compare-and-swap lost to a concurrent write.
+    /// The budget could not be updated, because every compare-and-swap attempt conflicted with a concurrent write.
     #[error("budget {0} cannot be updated: too many concurrent changes")]
     Contended(String),
     #[error("cannot read or change the budgets: {0}")]
@@ -99,8 +99,8 @@ pub fn is_unit_running(cluster: &ClusterState, unit: &UnitName) -> bool {
     }) && !cluster.is_withdrawn(unit)
 }
 
-/// Returns the running replicas with `Heartbeat=` that hold a budget slot for a move or an update, each with the machine
-/// on which it is placed.
+/// Returns the replicas that must send a heartbeat before their disruption budget slot is released, each with its
+/// machine. These are the running replicas with `Heartbeat=` that have been moved or updated.
 pub(super) fn moved_units_needing_heartbeat(cluster: &ClusterState) -> Vec<(UnitName, MachineId)> {
     let slots = cluster.budgets.iter().flatten().flat_map(|(_, budget)| &budget.reserved_slots);
     let needs_heartbeat = |slot: &BudgetSlot| {
@@ -112,7 +112,8 @@ pub(super) fn moved_units_needing_heartbeat(cluster: &ClusterState) -> Vec<(Unit
     slots.filter(|slot| slot.cause == DisruptionCause::Move).filter_map(needs_heartbeat).collect()
 }
 
-/// Returns whether `unit` is a loaded service that a running timer starts. Such a service is available between its runs.
+/// Returns whether `unit` is a service with the desired state `loaded` and a running timer. Disruption budgets count
+/// such a service as available even while it is idle.
 pub(super) fn has_running_timer(cluster: &ClusterState, unit: &UnitName) -> bool {
     cluster.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Loaded)
         && find_timer_for_service(&cluster.units, unit).is_some_and(|timer| is_unit_running(cluster, timer))
@@ -152,7 +153,8 @@ pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> 
     Ok(cluster)
 }
 
-/// Like [`read_cluster`], but includes the budgets, which a dry run needs to predict preemptions.
+/// Reads the cluster state and the disruption budgets from the store. A dry run needs the budgets to predict
+/// preemptions.
 pub async fn read_cluster_for_forecast(client: &Client) -> Result<ClusterState, ClientError> {
     let cluster = read_cluster(client).await?;
     let budgets = parse_budgets(&client.read_tree(BUDGETS_DIR).await?);
@@ -180,7 +182,8 @@ pub async fn reserve_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), 
     Ok(())
 }
 
-/// Fails as [`reserve_slots`] would now, but reserves nothing.
+/// Checks that the disruption budgets have room for `slots`, without reserving them. Fails with the same errors as
+/// [`reserve_slots`].
 pub async fn check_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), BudgetError> {
     let all = client.read_tree(BUDGETS_DIR).await?;
     if all.files.is_empty() || slots.is_empty() {
@@ -243,8 +246,8 @@ struct LazyClusterState<'a> {
 }
 
 impl LazyClusterState<'_> {
-    /// Returns whether the budget at `key` is unchanged since this cache was created. If it has changed, the cached
-    /// cluster state may be older than the budget and must not be used to check it.
+    /// Returns whether the disruption budget at `key` still has the same `modified_index` as its cached copy. A budget
+    /// that has changed must not be checked against the cached cluster state, which may be out of date.
     fn is_budget_unchanged(&self, key: &str, modified_index: u64) -> bool {
         self.budgets.files.get(key).is_some_and(|file| file.modified_index == modified_index)
     }

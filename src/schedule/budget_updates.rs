@@ -24,8 +24,8 @@ pub struct BudgetUpdates {
     /// Placement actions that the disruption budgets allow. Each action comes with the names of the budgets in which it
     /// reserved slots. Those budgets must be written before the action is applied.
     pub actions: Vec<(PlacementAction, BTreeSet<String>)>,
-    /// Steps of `muster run` commands that the disruption budgets allow. Each step comes with the names of the budgets
-    /// in which it reserved slots. Those budgets must be written before the step is applied.
+    /// Approved scheduler actions for `muster run` commands, such as starting a command on a machine. Each action is
+    /// paired with the disruption budgets in which it reserved slots. Write those budgets to the store first.
     pub run_steps: Vec<(RunStep, BTreeSet<String>)>,
 }
 
@@ -33,7 +33,7 @@ pub struct BudgetUpdates {
 ///
 /// `slot_ages` has the age of each existing slot. `now` is the timestamp for new slots. `read_error` is set if some
 /// budgets could not be read; no slots are reserved in that case.
-pub fn apply_budgets(
+pub fn update_budget_slots(
     cluster: &ClusterState,
     budgets: &BTreeMap<String, Budget>,
     read_error: Option<&str>,
@@ -261,7 +261,7 @@ mod tests {
     fn drain_moves_units_within_the_budget() {
         let (mut cluster, mut budgets) = cluster_with_budget(&[("db1", "m1"), ("db2", "m1"), ("web", "m1")]);
         cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
-        let updates = apply_budgets(
+        let updates = update_budget_slots(
             &cluster,
             &budgets,
             None,
@@ -276,7 +276,7 @@ mod tests {
 
         // While db1 is moving, no other unit moves.
         cluster.placements.get_mut(&unit("db1")).unwrap().machine = Some(id("m2"));
-        let updates = apply_budgets(
+        let updates = update_budget_slots(
             &cluster,
             &budgets,
             None,
@@ -289,7 +289,7 @@ mod tests {
 
         // db1 now runs only on its new machine.
         cluster.running.insert(unit("db1"), [id("m2")].into());
-        let updates = apply_budgets(
+        let updates = update_budget_slots(
             &cluster,
             &budgets,
             None,
@@ -307,7 +307,7 @@ mod tests {
         let (mut cluster, budgets) = cluster_with_budget(&[("db1", "m1"), ("db2", "m1")]);
         cluster.machines.remove(&id("m1"));
         cluster.running.clear();
-        let updates = apply_budgets(
+        let updates = update_budget_slots(
             &cluster,
             &budgets,
             None,
@@ -335,7 +335,7 @@ mod tests {
         cluster.rebooting.insert(id("m1"));
         let updates = |cluster: &ClusterState, slot_ages| {
             let slot_ages = BTreeMap::from([(("db".to_string(), stop.clone()), slot_ages)]);
-            apply_budgets(cluster, &budgets, None, Vec::new(), &RunsSnapshot::default(), &slot_ages, now())
+            update_budget_slots(cluster, &budgets, None, Vec::new(), &RunsSnapshot::default(), &slot_ages, now())
                 .budgets
         };
         assert!(updates(&cluster, Duration::ZERO).is_empty());
@@ -355,7 +355,7 @@ mod tests {
         cluster.running.remove(&unit("db2"));
         let (budgets, runs, slot_ages) = Default::default();
         let updates =
-            apply_budgets(&cluster, &budgets, Some("not loaded"), plan(&cluster), &runs, &slot_ages, now());
+            update_budget_slots(&cluster, &budgets, Some("not loaded"), plan(&cluster), &runs, &slot_ages, now());
         assert_eq!(names(&updates), ["db2.service"]);
     }
 
@@ -364,7 +364,7 @@ mod tests {
         let (mut cluster, budgets) = cluster_with_budget(&[("db1", "m1"), ("db2", "m1")]);
         cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
         cluster.placements.values_mut().for_each(|placement| placement.machine = None);
-        let updates = apply_budgets(
+        let updates = update_budget_slots(
             &cluster,
             &budgets,
             None,

@@ -11,8 +11,8 @@ use crate::model::tree::VersionedValue;
 pub type ChangedUnits = BTreeMap<UnitName, BTreeSet<MachineId>>;
 
 impl ClusterState {
-    /// Updates the cluster state by parsing only the keys of the `changed` units. The result is the same as after
-    /// parsing all keys. `changed` must not contain templates, nor timers and their services.
+    /// Updates the cluster state by parsing only the store keys of the `changed` units. `changed` must not contain a
+    /// template, a timer or a service that a timer activates; those need a full parse.
     pub fn reread_units(
         &mut self,
         entries: &ClusterEntries<'_>,

@@ -1,8 +1,8 @@
 //! Tracks how much CPU and memory (*room*) each unit claims on each machine.
 //!
 //! A unit claims room on the machine where it is placed, and on each other machine that still reports a copy of it. A
-//! preempted copy claims nothing, so that the preempting unit can be placed at once. [`ResourceStartGate`] then delays that
-//! unit's start until the copy is gone.
+//! preempted copy claims nothing, so that the preempting unit can be placed at once. [`StartResourceCheck`] then delays
+//! that unit's start until the copy is gone.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::resources::{Resource, ResourceAmounts};
 use crate::model::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
 
-/// A machine's allocatable amounts minus its claims. An amount is negative if the machine is over-committed.
+/// Unclaimed CPU and memory of a machine. An amount is negative if the machine is over-committed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FreeAmounts([i128; 2]);
 
@@ -37,9 +37,9 @@ impl FreeAmounts {
     }
 }
 
-/// Returns the machines that report a state for the unit, except the machine on which it was preempted. On each of
-/// them, the unit uses the CPU and memory in `placement.claim`.
-pub(super) fn machines_with_copy<'a>(
+/// Returns the machines on which the unit still occupies CPU and memory, namely those that report a state for it. Omits
+/// the machine on which the unit was preempted, because those resources already count as free.
+pub(super) fn machines_occupied_by<'a>(
     cluster: &'a ClusterState,
     unit: &UnitName,
     placement: &'a PlacementRecord,
@@ -57,7 +57,7 @@ pub(super) fn claims_of_unit(cluster: &ClusterState, unit: &UnitName) -> Vec<(Ma
     let Some((record, placement)) = record.zip(cluster.placements.get(unit)) else { return Vec::new() };
     let placed = placement.machine.iter().map(|id| (id, record.options.resources.claim));
     let copies =
-        machines_with_copy(cluster, unit, placement).filter(|id| placement.machine.as_ref() != Some(*id));
+        machines_occupied_by(cluster, unit, placement).filter(|id| placement.machine.as_ref() != Some(*id));
     let claims = placed.chain(copies.map(|id| (id, placement.claim)));
     claims.filter(|(_, claim)| !claim.is_zero()).map(|(id, claim)| (id.clone(), claim)).collect()
 }
@@ -107,8 +107,8 @@ pub(super) fn is_preempted_on(cluster: &ClusterState, unit: &UnitName, id: &Mach
     preemption.is_some_and(|preemption| preemption.machine == *id)
 }
 
-/// Returns the machines that still report a preempted unit.
-pub(super) fn machines_with_preempted_copy(cluster: &ClusterState) -> BTreeSet<&MachineId> {
+/// Returns the machines on which a preempted unit has not been removed yet, according to their state reports.
+pub(super) fn machines_with_preempted_unit(cluster: &ClusterState) -> BTreeSet<&MachineId> {
     let machines = cluster.placements.iter().filter_map(|(unit, placement)| {
         let id = &placement.preempted.as_ref()?.machine;
         cluster.reported_by.get(unit)?.contains(id).then_some(id)
@@ -117,20 +117,20 @@ pub(super) fn machines_with_preempted_copy(cluster: &ClusterState) -> BTreeSet<&
 }
 
 /// Delays assignments that would start a unit before the CPU and memory that it claims are free.
-pub(super) struct ResourceStartGate<'a> {
+pub(super) struct StartResourceCheck<'a> {
     cluster: &'a ClusterState,
-    machines_with_preempted_copy: OnceCell<BTreeSet<&'a MachineId>>,
+    machines_with_preempted_unit: OnceCell<BTreeSet<&'a MachineId>>,
 }
 
-impl<'a> ResourceStartGate<'a> {
+impl<'a> StartResourceCheck<'a> {
     pub fn new(cluster: &'a ClusterState) -> Self {
-        Self { cluster, machines_with_preempted_copy: OnceCell::new() }
+        Self { cluster, machines_with_preempted_unit: OnceCell::new() }
     }
 
-    /// Returns whether the assignment `wanted` must be delayed. This applies only if it starts a unit file that is new
-    /// on the machine. Such a start waits until the placement records the unit's full CPU and memory claim, and until
-    /// preempted units on the machine have stopped.
-    pub fn must_wait(&self, id: &MachineId, unit: &UnitName, wanted: &AssignmentRecord) -> bool {
+    /// Returns whether the scheduler must delay the assignment `wanted`, because the unit's CPU and memory may not be
+    /// free yet. A start of a new unit file waits until the placement record has the file's full claim. It also waits
+    /// until preempted units on the machine have stopped.
+    pub fn must_delay_start(&self, id: &MachineId, unit: &UnitName, wanted: &AssignmentRecord) -> bool {
         let cluster = self.cluster;
         let record =
             cluster.units.get(unit).filter(|record| record.options.resources.requires_free_resources());
@@ -141,8 +141,8 @@ impl<'a> ResourceStartGate<'a> {
             && !is_assigned(cluster, id, unit, &wanted.hash)
             && (record.options.resources.claim.exceeds(&placement.claim)
                 || self
-                    .machines_with_preempted_copy
-                    .get_or_init(|| machines_with_preempted_copy(cluster))
+                    .machines_with_preempted_unit
+                    .get_or_init(|| machines_with_preempted_unit(cluster))
                     .contains(id))
     }
 }

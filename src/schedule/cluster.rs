@@ -114,7 +114,8 @@ impl ClusterState {
         is_reported || placement.finished_generation == Some(record.generation)
     }
 
-    /// Returns whether `unit` is a scheduled job that its machine has loaded. Such a job is available between its runs.
+    /// Returns whether `unit` is a scheduled job and is loaded on its machine. Disruption budgets count such a job as
+    /// available even while it is idle.
     pub fn is_loaded_job(&self, unit: &UnitName) -> bool {
         self.job_states.get(unit).is_some_and(|(_, state)| !state.refused)
     }
@@ -198,9 +199,9 @@ impl ClusterState {
         }
     }
 
-    /// Parses the records, placements, assignments and reported states of the units in `entries`. This also works for a
-    /// subset of the units, because a unit depends only on its own keys, its template and the machines. The caller
-    /// links timers to their services.
+    /// Parses the records, placements, assignments and reported states of the units in `entries`. Returns an error
+    /// message for each invalid unit. `entries` may cover only some of the cluster's units. Linking timers to their
+    /// services is left to the caller.
     pub(super) fn read_units(&mut self, entries: &ClusterEntries<'_>) -> BTreeMap<UnitName, String> {
         let mut errors = BTreeMap::new();
         parse_records(entries.units, &mut self.units, &mut errors);
@@ -312,8 +313,8 @@ impl ClusterState {
     }
 }
 
-/// Returns `assignment` without its `previous_stop_seconds` if the machine has applied the assignment. The unit's
-/// previous version has stopped by then, so its stop time no longer matters.
+/// Clears `previous_stop_seconds`, the stop timeout of the unit's previous version, once the machine has applied
+/// `assignment`. The previous version has stopped by then.
 fn clear_previous_stop_time(
     machines: &BTreeMap<String, VersionedValue>,
     id: &MachineId,

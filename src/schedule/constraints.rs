@@ -52,7 +52,7 @@ pub enum UnmetConstraint {
     /// A unit named in `MachineOf=` is not on the machine.
     MissingUnit {
         unit: UnitName,
-        /// Whether the required unit is placed on any machine.
+        /// Whether the unit that `MachineOf=` names is placed on some other machine. False if it is not placed at all.
         placed: bool,
     },
     /// A unit on the machine names this one in `Replaces=`.

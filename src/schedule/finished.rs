@@ -2,7 +2,7 @@
 //!
 //! A finished service normally stays placed on its machine, even if that machine is dead. It moves only if `MachineOf=`
 //! links it to another unit, such as its timer. The new machine then loads the service without starting it. The service
-//! runs again only if it [prepares the machine](is_setup_job) for another unit.
+//! runs again only if it [prepares the machine](has_unfinished_dependent) for another unit.
 
 use std::collections::BTreeSet;
 
@@ -31,10 +31,10 @@ pub(super) fn unrecorded_completions(
     })
 }
 
-/// Returns whether the oneshot service `job` prepares its machine for another unit. This is the case if a started unit
-/// that has not finished names `job` in `MachineOf=`, directly or through a chain of finished oneshot services. Timer,
-/// path and socket units do not count.
-pub(super) fn is_setup_job(cluster: &ClusterState, job: &UnitName) -> bool {
+/// Returns whether an unfinished unit depends on the oneshot service `job` through `MachineOf=`. The dependency may be
+/// indirect, through other finished oneshot services. Only units with the desired state `launched` count, and timer,
+/// path and socket units never do.
+pub(super) fn has_unfinished_dependent(cluster: &ClusterState, job: &UnitName) -> bool {
     let (mut pending, mut seen) = (vec![job], BTreeSet::from([job]));
     while let Some(target) = pending.pop() {
         for (unit, record) in cluster.units_to_schedule() {

@@ -27,7 +27,7 @@ pub struct IncrementalPlanner {
     machines_by_load: BTreeSet<(usize, MachineId)>,
     /// Unclaimed CPU and memory of each machine that publishes its capacity.
     free: BTreeMap<MachineId, FreeAmounts>,
-    /// The claims of non-global units that `free` includes.
+    /// CPU and memory claims of each non-global unit, by machine. They have already been subtracted from `free`.
     claims: BTreeMap<UnitName, Vec<(MachineId, ResourceAmounts)>>,
     /// Whether a pending unit has an enforced CPU or memory claim. If so, any change of `free` may allow that unit to
     /// be placed, or change the reason why it is pending.
@@ -103,12 +103,12 @@ impl IncrementalPlanner {
             planner.loads.insert(id.clone(), load);
             planner.machines_by_load.insert((load, id.clone()));
         }
-        planner.with_claims(cluster)
+        planner.try_add_resource_claims(cluster)
     }
 
     /// Adds the CPU and memory claims of all units to the planner. Returns `None` if a preemption is in progress or a
     /// pending unit has `Preempt=yes`, because only the full planner handles preemption.
-    fn with_claims(mut self, cluster: &ClusterState) -> Option<Self> {
+    fn try_add_resource_claims(mut self, cluster: &ClusterState) -> Option<Self> {
         for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| !record.options.global) {
             let resources = &record.options.resources;
             if resources.requires_free_resources() && !self.placed.contains_key(unit) {
@@ -125,7 +125,7 @@ impl IncrementalPlanner {
             free.replace_claim(&ResourceAmounts::default(), &claimed.get(id).copied().unwrap_or_default());
             self.free.insert(id.clone(), free);
         }
-        claims::machines_with_preempted_copy(cluster).is_empty().then_some(self)
+        claims::machines_with_preempted_unit(cluster).is_empty().then_some(self)
     }
 
     /// Returns the actions for the `changed` units, or `None` if a full plan is needed.

@@ -98,7 +98,7 @@ pub(super) fn apply_step(previous: &PlacementRecord, step: JobStep, generation: 
 }
 
 /// Sets the desired state in a scheduled job's assignment: `launched` during a run, and `loaded` otherwise.
-pub(super) fn job_assignment(placement: &PlacementRecord, assigned: AssignmentRecord) -> AssignmentRecord {
+pub(super) fn assignment_for_scheduled_job(placement: &PlacementRecord, assigned: AssignmentRecord) -> AssignmentRecord {
     let idle =
         AssignmentRecord { desired: DesiredUnitState::Loaded, job_type: UnitJobType::Start, ..assigned };
     match current_run(placement).filter(|run| run.generation == placement.generation) {
@@ -159,17 +159,18 @@ impl JobPlanner<'_> {
             self.start_if_due(&mut job);
             return job;
         };
-        if let Some(finished) = self.finished_run(run) {
+        if let Some(finished) = self.result_if_finished(run) {
             job.current = None;
-            job.repeat = self.pending_repeat_for(&finished);
+            job.repeat = self.plan_repeat_of_run(&finished);
             job.history.push(finished);
             job.history.drain(..job.history.len().saturating_sub(MAX_HISTORY_RUNS));
         }
         job
     }
 
-    /// Returns whether a user has stopped the job since its record had the generation `unit_generation`. The record
-    /// does not show which request was made, so any later request except `run-now` counts if the job is now stopped.
+    /// Returns whether a user has stopped the job since the unit record had the generation `unit_generation`. The
+    /// record keeps no request history, so this is inferred: the job is not `launched`, and the generation has changed
+    /// for a reason other than `run-now`.
     fn was_stopped_after(&self, unit_generation: u64) -> bool {
         self.record.desired < DesiredUnitState::Launched
             && self.record.generation != unit_generation
@@ -184,7 +185,7 @@ impl JobPlanner<'_> {
 
     /// Returns the job's machine if a run can start there at once: the machine has loaded the current unit file, and no
     /// other machine still has the job.
-    fn ready_machine(&self) -> Option<(&MachineId, &str)> {
+    fn machine_ready_to_run_job(&self) -> Option<(&MachineId, &str)> {
         let (id, state) = (self.placement.machine.as_ref()?, self.reported_state()?);
         let machine = self.cluster.machines.get(id)?;
         let is_loaded = !state.refused
@@ -196,7 +197,7 @@ impl JobPlanner<'_> {
     }
 
     fn start_if_due(&self, job: &mut JobState) {
-        let Some((machine, hostname)) = self.ready_machine() else { return };
+        let Some((machine, hostname)) = self.machine_ready_to_run_job() else { return };
         let now = RecordTime::new(self.now);
         let due = job.next_due().filter(|due| *due <= now);
         // Honor `run-now` only while it is the unit's latest request. Otherwise an old request would run again after an
@@ -235,7 +236,7 @@ impl JobPlanner<'_> {
     }
 
     /// Returns the result of `run`, or `None` while it is in progress.
-    fn finished_run(&self, run: &CurrentRun) -> Option<FinishedRun> {
+    fn result_if_finished(&self, run: &CurrentRun) -> Option<FinishedRun> {
         let elapsed = run.start.started.seconds_until(self.now);
         let ended = |outcome, problem: &str| FinishedRun {
             start: run.start.clone(),
@@ -271,7 +272,7 @@ impl JobPlanner<'_> {
 
     /// Returns when and why `run` must be repeated, or `None` if it must not. An interrupted run is repeated at once. A
     /// failed run is repeated with backoff, if `OnFailure=restart` allows another retry.
-    fn pending_repeat_for(&self, run: &FinishedRun) -> Option<PendingRepeat> {
+    fn plan_repeat_of_run(&self, run: &FinishedRun) -> Option<PendingRepeat> {
         let (options, cause) = (&self.record.options, run.start.cause);
         let retries = cause.retry.unwrap_or_default();
         let (cause, delay) = match run.outcome {

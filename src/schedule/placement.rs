@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::cluster::ClusterState;
-use super::finished::is_setup_job;
+use super::finished::has_unfinished_dependent;
 use super::plan::PlacementAction;
 use super::{jobs, updates};
 use crate::ids::{MachineId, UnitName};
@@ -73,7 +73,7 @@ pub(super) fn placement_record(
     // `MachineOf=`.
     let is_restart = failures.is_some() && !cluster.refused.contains_key(&unit);
     let moves = cluster.placements.get(&unit).is_some_and(|previous| previous.machine != machine);
-    let runs_again = || is_restart || moves && is_setup_job(cluster, &unit);
+    let runs_again = || is_restart || moves && has_unfinished_dependent(cluster, &unit);
     let finished = (cluster.is_finished(&unit) && !runs_again()).then_some(unit_generation);
     let since = since.into();
     let failures = failures.unwrap_or_else(|| previous(&unit));
@@ -89,14 +89,14 @@ pub(super) fn placement_record(
         failures,
         claim,
         preempted,
-        version: placed_version(cluster, &unit),
+        version: current_replica_version(cluster, &unit),
         job: cluster.placements.get(&unit).and_then(|previous| previous.job.clone()),
     };
     (unit, Some(record))
 }
 
-/// Returns the template version to record in a replica's new placement. Placing a replica does not change its version.
-fn placed_version(cluster: &ClusterState, unit: &UnitName) -> Option<PlacedVersion> {
+/// Returns the template version that a replica currently uses, to be copied into its new placement record.
+fn current_replica_version(cluster: &ClusterState, unit: &UnitName) -> Option<PlacedVersion> {
     let record = cluster.units.get(unit)?;
     let withdrawn = cluster.placements.get(unit).and_then(|placement| replaced_file_hash(record, placement));
     Some(PlacedVersion { id: record.version_id()?, withdrawn: withdrawn.cloned() })
@@ -115,8 +115,8 @@ fn claim_for_placement(
     }
 }
 
-/// Returns the preemption to carry over into the unit's new placement on `machine`. The stored preemption is kept while
-/// the unit remains pending, or may still be running on the machine from which it was evicted.
+/// Returns the unit's stored preemption record if that record must be copied into the new placement. This is the case
+/// while the preempted unit is still pending, or may still be running on its old machine.
 fn ongoing_preemption(
     cluster: &ClusterState,
     unit: &UnitName,

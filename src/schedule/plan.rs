@@ -191,7 +191,7 @@ impl<'a> Planner<'a> {
             let before = unplaced.len();
             pending.retain(|&unit| {
                 let Some(choice) =
-                    self.best_machine(unit, self.eligible_machines(unit), &self.failed_machines(unit))
+                    self.best_machine(unit, self.eligible_machines(unit), &self.machines_where_unit_failed(unit))
                 else {
                     if let Some((machine, victims)) = preemptor.choose_preemption_for(self, unit) {
                         actions.extend(

@@ -230,7 +230,7 @@ fn preemption_stays_within_the_budgets() {
         .for_each(|name| submit(&mut all, name, "Memory=4G Priority=9 Preempt=yes"));
     let (budgets, now) = (all.budgets.clone().unwrap(), RecordTime::new(jiff::Timestamp::UNIX_EPOCH));
     let (runs, ages) = Default::default();
-    let updates = budget_updates::apply_budgets(&all, &budgets, None, plan(&all), &runs, &ages, now);
+    let updates = budget_updates::update_budget_slots(&all, &budgets, None, plan(&all), &runs, &ages, now);
     assert_eq!(updates.budgets["b"].reserved_slots[0].unit_or_machine, "web1.service");
     schedule(&mut all);
     assert_eq!(["db1", "web2", "db2"].map(|name| location(&all, name)), ["m1", "m2", "m3"]);

@@ -10,8 +10,8 @@ pub struct StoreReachability {
     presence_ttl: Duration,
     /// Time at which store requests began to fail, or `None` if the last request succeeded.
     failing_since: Option<Duration>,
-    /// End time of the last long store outage. An outage is long if the registrations of healthy machines may have
-    /// expired during it.
+    /// Time since which the store has been reachable without a long outage. An outage counts as long if it exceeds half
+    /// the TTL of a machine's registration.
     reliable_since: Duration,
 }
 

@@ -219,7 +219,7 @@ pub fn plan_steps(
     steps
 }
 
-/// Returns the next steps of a `muster run` command for the machines that were already told to run it or are running it.
+/// Plans the next steps of a `muster run` command for the machines on which it is already assigned or running.
 fn steps_for_assigned_machines(
     cluster: &ClusterState,
     runs: &RunsSnapshot,
@@ -261,8 +261,8 @@ fn steps_for_assigned_machines(
 
 /// Checks that the store keeps its quorum while machines are unavailable for a `muster run` command.
 struct QuorumCheck<'a> {
-    /// The machine of each voting store member, or `None` if the member list is unknown. An element is `None` if that
-    /// member matches no registered machine.
+    /// For each voting store member, the registered machine that hosts it, if known. The whole field is `None` if the
+    /// member list could not be read.
     voter_machines: Option<Vec<Option<&'a MachineId>>>,
     /// Machines that are unavailable or about to be.
     unavailable: BTreeSet<MachineId>,

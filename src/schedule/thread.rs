@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::{Client, ClientError};
 
-/// The usual stack size of a main thread. An unoptimized build keeps several copies of a large future on the stack.
+/// Stack size of the scheduler thread. Rust's default of 2 MiB may be too small for large futures in a debug build.
 const STACK_BYTES: usize = 8 << 20;
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of consecutive failed liveness checks after which the scheduler thread counts as hung. This amounts to 30 s,

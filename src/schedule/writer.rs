@@ -85,7 +85,7 @@ impl SchedulerWriter {
                     if error.is_compare_failed() || error.is_already_exists() || error.is_not_found() =>
                 {
                     self.metrics.record_write_conflict();
-                    tracing::debug!(%error, "key changed since planning; planning again");
+                    tracing::debug!(%error, "scheduler write conflicted with a concurrent store change; planning again");
                 }
                 Err(error) => tracing::warn!(%error, "cannot write a scheduling decision; planning again"),
             }

@@ -32,7 +32,7 @@ pub(super) fn create_link(directory: &Path, file: &Path) -> Result<(), BusError>
 /// Corrects the symlink `link`, which systemd has just created while enabling `files`. A link that enables another unit
 /// through `Also=` is removed. An alias is changed to point at the unit's primary name in `directory`, because systemd
 /// 252 would otherwise load the alias as a separate unit.
-pub(super) fn fix_enabled_link(
+pub(super) fn fix_link_after_enable(
     directory: &Path,
     files: &[PathBuf],
     link: &Path,
@@ -147,7 +147,7 @@ mod tests {
         let [primary, alias] = ["a.service", "b.service"].map(|name| directory.path().join(name));
         for link in [&primary, &alias] {
             std::os::unix::fs::symlink(&files[0], link).unwrap();
-            fix_enabled_link(directory.path(), &files, link, &files[0]).unwrap();
+            fix_link_after_enable(directory.path(), &files, link, &files[0]).unwrap();
         }
         assert_eq!(fs::read_link(alias).unwrap(), primary);
         assert_eq!(fs::read_link(primary).unwrap(), files[0]);

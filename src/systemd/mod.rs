@@ -105,8 +105,8 @@ pub struct UnitStatus {
     pub since_us: u64,
     /// The unit is a `oneshot` service that has exited successfully.
     pub finished: bool,
-    /// Whether the unit is a `oneshot` service that may have run and then been unloaded. Without `RemainAfterExit=`,
-    /// systemd keeps no record of such a run.
+    /// Whether the unit is a `oneshot` service for which systemd cannot tell if it has already run. Without
+    /// `RemainAfterExit=`, systemd unloads such a service after it exits and forgets the run.
     pub is_unloaded_oneshot: bool,
     /// Exit status or signal of the main process, if the service has failed.
     pub exit_status: Option<i32>,
@@ -194,7 +194,7 @@ pub enum BusError {
     /// The call failed in transit, or its reply is malformed.
     #[error("{what} failed")]
     Call {
-        /// Description of the request.
+        /// Name of the D-Bus request that failed, for the error message.
         what: String,
         #[source]
         cause: zbus::Error,
@@ -213,7 +213,7 @@ pub enum BusError {
     /// keeps running.
     #[error("{what}: the connection to systemd was lost")]
     ConnectionLost {
-        /// Description of the request.
+        /// Name of the interrupted request, for the error message.
         what: String,
     },
 }

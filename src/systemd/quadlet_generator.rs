@@ -27,7 +27,8 @@ pub enum GeneratorError {
     Io(io::Error),
 }
 
-/// Converts Quadlet files to services with the program `generator`. Both maps hold texts by file name.
+/// Converts Quadlet files to systemd services by running the program `generator`. `files` and the result both map file
+/// names to file contents.
 pub async fn generate(
     generator: &Path,
     files: &BTreeMap<String, String>,

@@ -158,7 +158,7 @@ impl DbusServiceManager {
         self.call_manager("LoadUnit", unit.as_str(), &unit.as_str()).await
     }
 
-    async fn read_origin(&self, unit: &UnitName) -> Result<UnitOrigin, BusError> {
+    async fn look_up_unit(&self, unit: &UnitName) -> Result<UnitOrigin, BusError> {
         let not_found = || {
             let (id, load, active) = (unit.to_string(), "not-found".into(), "inactive".into());
             Ok(UnitOrigin { id, load, fragment_path: String::new(), active })
@@ -236,7 +236,7 @@ impl ServiceManager for DbusServiceManager {
             let (_, changes): (bool, FileChanges) =
                 self.call_manager("EnableUnitFiles", &subject, &(&paths, true, false)).await?;
             changes.iter().filter(|(kind, ..)| kind == "symlink").try_for_each(|(_, link, target)| {
-                links::fix_enabled_link(
+                links::fix_link_after_enable(
                     Path::new(RUNTIME_DIRECTORY),
                     files,
                     Path::new(link),
@@ -323,7 +323,7 @@ impl ServiceManager for DbusServiceManager {
         &'a self,
         units: &'a [UnitName],
     ) -> BoxFuture<'a, Result<Vec<UnitOrigin>, BusError>> {
-        futures_util::future::try_join_all(units.iter().map(|unit| self.read_origin(unit))).boxed()
+        futures_util::future::try_join_all(units.iter().map(|unit| self.look_up_unit(unit))).boxed()
     }
 
     fn unit_search_path(&self) -> BoxFuture<'_, Result<Vec<PathBuf>, BusError>> {

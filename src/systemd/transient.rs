@@ -67,11 +67,11 @@ pub async fn run(bus: &Bus, command: &TransientCommand) -> Result<TransientOutco
     // Omit the arguments, which may be confidential.
     let what = format!("running {}", command.argv.first().map_or("nothing", String::as_str));
     // Spawn a task, so that the unit is released even if the caller is cancelled.
-    let running = tokio::spawn(run_and_release_unit(bus, command, what.clone()));
+    let running = tokio::spawn(run_and_unref_unit(bus, command, what.clone()));
     running.await.unwrap_or(Err(BusError::ConnectionLost { what }))
 }
 
-async fn run_and_release_unit(
+async fn run_and_unref_unit(
     bus: Bus,
     command: TransientCommand,
     what: String,

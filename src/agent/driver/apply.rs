@@ -40,7 +40,7 @@ impl UnitDriver {
             _ => None,
         });
         let written = self.install_units(writes.collect()).await;
-        self.retry_triggers(&written);
+        self.retry_activating_units(&written);
         self.retry_unit_starts(self.units_with_resolved_dependency());
         self.remove_units(
             steps
@@ -151,7 +151,7 @@ impl UnitDriver {
             // Skip a unit whose file write has just failed.
             UnitStep::Start { unit, .. } | UnitStep::MarkCompleted { unit, .. }
                 if self.retry_times.contains_key(&unit) => {}
-            UnitStep::Start { unit, request } if is_trigger(&unit) => self.start_trigger(unit, request).await,
+            UnitStep::Start { unit, request } if is_trigger(&unit) => self.start_activating_unit(unit, request).await,
             UnitStep::Start { unit, request } => self.spawn_job(unit, Some(request), true),
             UnitStep::Stop { unit, request } => self.spawn_job(unit, request, false),
             UnitStep::RunRecoveryProgram { unit, request } => self.run_recovery_program(unit, request),
@@ -193,7 +193,7 @@ impl UnitDriver {
                     continue;
                 }
             }
-            if self.replaces_enabled_file(unit, text) {
+            if self.would_change_enabled_unit(unit, text) {
                 // Mark the old version as incompletely installed, because its links are about to be removed.
                 self.managed.entry(unit.clone()).and_modify(|disk| disk.generation = None);
                 if let Err(error) = self.context.systemd.unlink(std::slice::from_ref(unit)).await {
@@ -203,7 +203,7 @@ impl UnitDriver {
                 }
             }
             let result = match &quadlet {
-                Some(quadlet) => self.context.files.write_container(unit, &quadlet.source, text),
+                Some(quadlet) => self.context.files.write_quadlet_service(unit, &quadlet.source, text),
                 None => self.context.files.write_unit(unit, text),
             };
             if let Err(error) = result {
@@ -311,11 +311,10 @@ impl UnitDriver {
         }
     }
 
-    /// Returns those of `units` that are still stopped, so that their files can be deleted.
+    /// Filters `units` down to the units that are still stopped, whose files can safely be deleted.
     ///
-    /// Only `OnPartition=stop` units are checked with systemd again, in case a timer, path or socket has just started
-    /// one. They cannot start after this check: each start needs the store to confirm that the unit is assigned to this
-    /// machine, and it no longer is.
+    /// A timer, path or socket may have just started an `OnPartition=stop` unit, so systemd is queried again for these
+    /// units. No later start is possible: such a unit starts only while the store assigns it to this machine.
     async fn filter_still_stopped(&mut self, units: Vec<UnitName>) -> Vec<UnitName> {
         let is_guarded =
             |unit: &UnitName| self.managed.get(unit).is_some_and(|installed| installed.stop_within.is_some());

@@ -24,14 +24,14 @@ const CONTAINER_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// A Quadlet that has been converted to a service for one specific unit, and is ready to be installed.
 pub(super) struct ConvertedQuadlet {
-    /// Hash of `source`.
+    /// Hash of the original Quadlet text, which is in `source`.
     pub hash: String,
     pub source: String,
     pub service: String,
 }
 
-/// A fetch of a unit's new version while the old version runs. It may include an image pull, which can take minutes.
-/// After a failure, the driver keeps this value until the next attempt.
+/// Handle for cancelling the download of a running unit's next version. The download may include an image pull, which
+/// can take minutes.
 pub(super) struct NewVersionDownload {
     hash: String,
     cancel: CancellationToken,
@@ -82,7 +82,7 @@ impl UnitDriver {
             );
             if !is_wanted {
                 fetch.cancel.cancel();
-                self.problems.forget(unit);
+                self.problems.remove(unit);
                 self.retry_times.remove(unit);
             }
             is_wanted || self.running_jobs.contains_key(unit)
@@ -95,7 +95,7 @@ impl UnitDriver {
             && self.problems.error_message(&unit).is_some_and(|it| it.ends_with(OLD_VERSION_KEPT_SUFFIX))
         {
             // Clear the earlier attempt's error, which would otherwise be published until the new version has started.
-            self.problems.forget(&unit);
+            self.problems.remove(&unit);
         }
         let (kind, problem) = match outcome {
             FetchOutcome::Ready(text, None) => return drop(self.fetched_unit_files.insert(hash, text)),

@@ -63,8 +63,8 @@ impl UnitDriver {
         Ok(true)
     }
 
-    /// Returns whether the installed file of `unit` has an `[Install]` section and differs from the new content `text`.
-    pub(super) fn replaces_enabled_file(&self, unit: &UnitName, text: &str) -> bool {
+    /// Returns whether writing `text` would change an installed unit file that has an `[Install]` section.
+    pub(super) fn would_change_enabled_unit(&self, unit: &UnitName, text: &str) -> bool {
         read_to_string(self.context.files.unit_path(unit))
             .is_ok_and(|old| old != text && has_install_section(&unitfile::parse(&old).unwrap_or_default()))
     }

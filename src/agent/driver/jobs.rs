@@ -36,10 +36,10 @@ pub(super) enum DriverTaskResult {
         start: bool,
         ended: JobReport,
     },
-    /// The last journal lines of a unit that has failed or exited, and the [`UnitDriver::output_id`] of that exit.
+    /// The last journal lines of a unit that has failed or exited, and the [`UnitDriver::last_exit_id`] of that exit.
     FailureOutput {
         unit: UnitName,
-        output_id: u64,
+        last_exit_id: u64,
         lines: Vec<String>,
     },
     RecoveryEnded {
@@ -55,7 +55,7 @@ pub(super) enum DriverTaskResult {
 }
 
 pub(super) enum FetchOutcome {
-    /// The unit's text, and its service if the text is a Quadlet.
+    /// The fetch succeeded. Holds the unit file's text and, for a Quadlet, the service generated from it.
     Ready(String, Option<ContainerService>),
     Cancelled,
     ReadFailed(String),
@@ -179,29 +179,29 @@ impl UnitDriver {
     /// ended.
     pub(super) fn read_failure_output(&mut self) {
         let mut known = std::mem::take(&mut self.failure_output);
-        known.retain(|unit, (id, _)| self.output_id(unit) == Some(*id));
+        known.retain(|unit, (id, _)| self.last_exit_id(unit) == Some(*id));
         self.failure_output = known;
         let new = self.statuses.keys().filter(|unit| !self.failure_output.contains_key(*unit));
         let new: Vec<(UnitName, u64)> =
-            new.filter_map(|unit| Some((unit.clone(), self.output_id(unit)?))).collect();
-        for (unit, output_id) in new {
+            new.filter_map(|unit| Some((unit.clone(), self.last_exit_id(unit)?))).collect();
+        for (unit, last_exit_id) in new {
             let run_output = self.run_output_reader(&unit);
             if run_output.is_none()
                 && self.statuses.get(&unit).is_some_and(|status| status.active != "failed")
             {
-                self.failure_output.insert(unit, (output_id, Some(Vec::new())));
+                self.failure_output.insert(unit, (last_exit_id, Some(Vec::new())));
                 continue;
             }
-            self.failure_output.insert(unit.clone(), (output_id, None));
+            self.failure_output.insert(unit.clone(), (last_exit_id, None));
             let (systemd, readers) = (self.context.systemd.clone(), self.journal_permits.clone());
-            let on_panic = move |unit| DriverTaskResult::FailureOutput { unit, output_id, lines: Vec::new() };
+            let on_panic = move |unit| DriverTaskResult::FailureOutput { unit, last_exit_id, lines: Vec::new() };
             self.spawn_task(unit.clone(), on_panic, async move {
                 let _permit = readers.acquire().await;
                 let lines = match run_output {
                     Some(read) => read.await,
                     None => systemd.last_lines(&unit).await,
                 };
-                DriverTaskResult::FailureOutput { unit, output_id, lines }
+                DriverTaskResult::FailureOutput { unit, last_exit_id, lines }
             });
         }
     }
@@ -232,8 +232,8 @@ impl UnitDriver {
                     self.handle_job_end(unit, request, start, &ended, missing_target);
                 }
             }
-            Ok(DriverTaskResult::FailureOutput { unit, output_id, lines }) => {
-                self.failure_output.insert(unit, (output_id, Some(lines)));
+            Ok(DriverTaskResult::FailureOutput { unit, last_exit_id, lines }) => {
+                self.failure_output.insert(unit, (last_exit_id, Some(lines)));
             }
             Ok(DriverTaskResult::RecoveryEnded { unit, request, problem }) => {
                 self.recovering.remove(&unit);
@@ -247,7 +247,7 @@ impl UnitDriver {
             }
             Ok(DriverTaskResult::Deferred { unit, problem }) => {
                 self.running_jobs.remove(&unit);
-                self.restore_completion_record(&unit);
+                self.revert_completed_request(&unit);
                 self.defer_unit(unit, problem);
             }
             // The task was aborted because a newer job replaced it. It cannot be a panic: `spawn_task` catches those.
@@ -255,11 +255,11 @@ impl UnitDriver {
         }
     }
 
-    /// Reverts the file that records the unit's last completed request, because a start has to be retried.
+    /// Marks a start request as not completed on disk, so that the start is retried.
     ///
-    /// The agent marks a start as completed in that file as soon as systemd queues the job. The copy in memory still has
-    /// the previous value, so this function writes that value back.
-    fn restore_completion_record(&mut self, unit: &UnitName) {
+    /// The agent records a start as completed on disk as soon as systemd queues the job. This function overwrites that
+    /// record with the previous one, which is still in memory.
+    fn revert_completed_request(&mut self, unit: &UnitName) {
         let completed = self.managed.get(unit).and_then(|installed| installed.completed.as_ref());
         let result = match completed {
             Some(completed) => self.context.files.write_completed_request(unit, completed),

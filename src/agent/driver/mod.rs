@@ -107,8 +107,8 @@ pub struct UnitDriver {
     retry_times: BTreeMap<UnitName, Instant>,
     problems: UnitProblems,
     pending_moves: PendingMoves,
-    /// For each unit that has failed or exited: the [`Self::output_id`] of that exit, and the last journal lines. The
-    /// lines are `None` while they are being read.
+    /// Last journal lines of each unit that has failed or exited, paired with an id of that exit
+    /// ([`Self::last_exit_id`]). The lines are `None` while they are being read.
     failure_output: BTreeMap<UnitName, (u64, Option<Vec<String>>)>,
     journal_permits: Arc<Semaphore>,
     jobs: JoinSet<DriverTaskResult>,
@@ -159,7 +159,7 @@ impl UnitDriver {
         match driver.context.systemd.units_needing_reload(&units).await {
             Ok(changed) => driver.needs_reload.extend(changed),
             Err(error) => {
-                tracing::warn!(error = %format_error_chain(&error), "cannot check which units need a daemon-reload; assuming all");
+                tracing::warn!(error = %format_error_chain(&error), "cannot check which units need a daemon-reload; assuming that all units do");
                 driver.needs_reload.extend(units);
             }
         }

@@ -13,7 +13,7 @@ use super::UnitDriver;
 impl UnitDriver {
     /// Returns `state` with the `refused` flag set if this machine cannot run the unit. The flag makes the scheduler try
     /// another machine.
-    fn state_with_refusal(&self, unit: &UnitName, state: UnitState) -> UnitState {
+    fn mark_if_refused(&self, unit: &UnitName, state: UnitState) -> UnitState {
         if let Some((hash, refused_request)) = self.problems.refused_request(unit, Instant::now()) {
             let (generation, request) = (refused_request.generation, refused_request.request);
             return UnitState {
@@ -64,7 +64,7 @@ impl UnitDriver {
             let hash = installed.map(|installed| installed.hash.as_str());
             let state =
                 report::unit_state(status, hash, completed.map(|completed| completed.request), problem);
-            let state = if status.is_running() { state } else { self.state_with_refusal(unit, state) };
+            let state = if status.is_running() { state } else { self.mark_if_refused(unit, state) };
             let log = output.and_then(|(_, lines)| lines.clone()).unwrap_or_default();
             let drift = self.drifts.get(unit).cloned().unwrap_or_default();
             // If a started oneshot service is no longer loaded, it has succeeded, because systemd keeps failed units

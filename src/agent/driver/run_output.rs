@@ -12,7 +12,7 @@ impl UnitDriver {
     /// Returns an id for the latest exit of `unit`, used to read the output of each exit only once. For a failed unit,
     /// the id is the time of the failure. For a unit that was started and is now inactive, it is the placement
     /// generation. Returns `None` in all other states.
-    pub(super) fn output_id(&self, unit: &UnitName) -> Option<u64> {
+    pub(super) fn last_exit_id(&self, unit: &UnitName) -> Option<u64> {
         let (status, installed) = (self.statuses.get(unit)?, self.managed.get(unit)?);
         let started =
             installed.completed.as_ref().map(|completed| completed.request).filter(|it| it.launched);

@@ -25,7 +25,7 @@ impl UnitDriver {
 
     /// Starts a timer, path or socket unit. Does nothing while the file of the unit that it activates is still being
     /// fetched.
-    pub(super) async fn start_trigger(&mut self, unit: UnitName, request: UnitRequest) {
+    pub(super) async fn start_activating_unit(&mut self, unit: UnitName, request: UnitRequest) {
         let mut missing = None;
         if let Some(target) = self.unit_activated_by(&unit) {
             let is_installed = self.is_installed(&target);
@@ -48,9 +48,9 @@ impl UnitDriver {
         }
     }
 
-    /// Retries the timers, paths and sockets that failed to start, if the unit that they activate is now installed.
-    /// `written` lists the units whose files were just written.
-    pub(super) fn retry_triggers(&mut self, written: &BTreeSet<UnitName>) {
+    /// Starts failed timer, path and socket units again once their target unit is installed. `written` lists the units
+    /// whose files were just written.
+    pub(super) fn retry_activating_units(&mut self, written: &BTreeSet<UnitName>) {
         let should_retry = |unit: &&UnitName| {
             let completed = self.managed.get(*unit).and_then(|installed| installed.completed.as_ref());
             let Some(completed) =

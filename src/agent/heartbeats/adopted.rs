@@ -35,7 +35,7 @@ pub(in crate::agent) struct AdoptionObserver {
     records: Mirror,
     changes: broadcast::Receiver<UnitChange>,
     units: BTreeMap<UnitName, ObservedUnit>,
-    /// Reports from the last observation, by key.
+    /// State reports of the adopted units from the latest systemd query, as serialized values by store key.
     reports: BTreeMap<String, String>,
     /// Reports known to be in the store, by key; `None` if they must be read again.
     stored_reports: Option<BTreeMap<String, String>>,
@@ -43,7 +43,7 @@ pub(in crate::agent) struct AdoptionObserver {
 
 #[derive(Default)]
 struct ObservedUnit {
-    /// Store index of the adoption record.
+    /// Store index of the record that registers this local unit as adopted by the cluster.
     record_index: u64,
     /// Why the adoption record is invalid, if it is.
     record_error: Option<String>,
@@ -58,7 +58,7 @@ impl ObservedUnit {
         unit_health(&state.active).with_check_result(passes_checks && self.record_error.is_none())
     }
 
-    fn heartbeat(&mut self, state: &UnitState, ttl: Duration, now: Duration) -> DesiredHeartbeat {
+    fn build_heartbeat(&mut self, state: &UnitState, ttl: Duration, now: Duration) -> DesiredHeartbeat {
         let health = self.health(state);
         self.statistics.observe(health == UnitHealth::Healthy, state.main_pid, ttl, now);
         let record = HeartbeatRecord {
@@ -130,7 +130,7 @@ impl AdoptionObserver {
             state.unit_generation = observed.record_index;
             state.error = observed.record_error.clone().unwrap_or(state.error);
             if let Ok(name) = unit.as_str().parse() {
-                let heartbeat = observed.heartbeat(&state, self.presence_ttl, now);
+                let heartbeat = observed.build_heartbeat(&state, self.presence_ttl, now);
                 wanted.insert(machine_heartbeat_key(&self.me, &name), heartbeat);
             }
             let healthy = observed.health(&state) == UnitHealth::Healthy;

@@ -2,7 +2,7 @@
 
 mod adopted;
 mod key_sync;
-mod run_history;
+mod health_history;
 mod withdrawn;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +40,7 @@ use super::presence::UnitStates;
 use super::report;
 pub(super) use adopted::AdoptionObserver;
 use key_sync::{DesiredHeartbeat, HeartbeatKeys};
-use run_history::{InvocationKey, RunHistory};
+use health_history::{InvocationKey, HealthHistory};
 
 /// Maximum time between two updates of the unit heartbeats. This limits the delay if a change notification is missed.
 const MAX_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
@@ -54,7 +54,8 @@ pub struct UnitHeartbeatSender {
     id_claim: MachineIdClaim,
     /// The states of the units that the agent runs.
     states: watch::Receiver<UnitStates>,
-    /// Mirror of this machine's assignments. They mark the units that an update has taken out of service discovery.
+    /// Local copy of this machine's assignment records, read to find the units that an update has hidden from service
+    /// discovery.
     assignments: Mirror,
     files: AgentFiles,
     /// Local, non-cluster units for which the agent also sends heartbeats.
@@ -71,7 +72,7 @@ struct UnitHeartbeat {
     on_lost: OnHeartbeatLost,
     /// Whether the unit has `OnFailure=give-up`, which means that the scheduler does not restart it after a failure.
     gives_up_on_failure: bool,
-    history: RunHistory,
+    history: HealthHistory,
     statistics: HeartbeatStatistics,
     /// The service's last `STATUS=` text.
     status_text: Option<String>,
@@ -104,7 +105,8 @@ fn current_invocation(state: &UnitState) -> InvocationKey {
     (state.main_pid, if state.main_pid.is_some() { 0 } else { state.generation })
 }
 
-/// For each unit: the hash of the parsed unit file, and the heartbeat that it configures.
+/// Heartbeat state of each unit, paired with the hash of the unit file from which the heartbeat options were read. The
+/// state is `None` if the unit has no heartbeat.
 type UnitHeartbeats = BTreeMap<UnitName, (String, Option<UnitHeartbeat>)>;
 
 impl UnitHeartbeatSender {
@@ -216,7 +218,7 @@ impl UnitHeartbeatSender {
                 continue;
             }
             let read = self.run_blocking_file_io(unit, |files, unit| {
-                Ok((std::fs::read_to_string(files.unit_path(unit))?, files.read_run_history(unit)))
+                Ok((std::fs::read_to_string(files.unit_path(unit))?, files.read_health_history(unit)))
             });
             let (text, history) = match read.await {
                 Ok(texts) => texts,
@@ -359,7 +361,7 @@ impl UnitHeartbeatSender {
         }
         let serialized = serde_json::to_string(&heartbeat.history).unwrap_or_default();
         let write = self.run_blocking_file_io(unit, move |files, unit| {
-            files.write_run_history(unit, &serialized).map_err(io::Error::other)
+            files.write_health_history(unit, &serialized).map_err(io::Error::other)
         });
         if let Err(error) = write.await {
             tracing::warn!(

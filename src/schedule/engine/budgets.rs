@@ -50,7 +50,7 @@ impl ActiveScheduler<'_> {
     }
 
     /// Reserves and releases budget slots.
-    pub(super) async fn apply_budgets(
+    pub(super) async fn update_budget_slots(
         &mut self,
         actions: Vec<PlacementAction>,
         snapshot: &mut BudgetSnapshot,
@@ -70,11 +70,11 @@ impl ActiveScheduler<'_> {
         let now = RecordTime::new(wall_time());
         let planned = actions.len();
         let updates =
-            budget_updates::apply_budgets(cluster, budgets, error.as_deref(), actions, runs, &slot_ages, now);
+            budget_updates::update_budget_slots(cluster, budgets, error.as_deref(), actions, runs, &slot_ages, now);
         if updates.actions.len() < planned && self.budget_error != *error {
             tracing::warn!(
                 error = error.as_deref(),
-                "cannot read the disruption budgets; running units are not moved"
+                "cannot read the disruption budgets; the scheduler will not move, update or preempt running units"
             );
             self.budget_error.clone_from(error);
         }

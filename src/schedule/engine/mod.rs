@@ -134,10 +134,11 @@ struct ActiveScheduler<'a> {
     last_rebalance: Option<Instant>,
     /// Units for which the message "waiting for the previous machine to stop the unit" has already been logged.
     logged_waiting_units: BTreeSet<UnitName>,
-    /// The last error about unreadable budgets that was logged.
+    /// The most recently logged error from reading the disruption budgets, kept to avoid duplicate log lines.
     budget_error: Option<String>,
     updates: RunningUpdates,
-    /// Copy of the heartbeats, open only while a moved replica holds a budget slot.
+    /// Local copy of the store's heartbeat directory. It exists only while the scheduler waits for a moved replica's
+    /// heartbeat in order to release a disruption budget slot.
     slot_heartbeats: Option<Mirror>,
 }
 
@@ -251,7 +252,7 @@ impl<'a> ActiveScheduler<'a> {
         recheck_at: Option<Instant>,
     ) -> Option<Instant> {
         let (began, metrics) = (Instant::now(), &self.scheduler.metrics);
-        if !self.complete_cluster_state(cluster) {
+        if !self.add_timers_locks_and_budgets(cluster) {
             return recheck_at;
         }
         metrics.update_gauges(cluster);
@@ -260,7 +261,7 @@ impl<'a> ActiveScheduler<'a> {
             if actions.is_empty() { self.next_rebalance_move(cluster).await } else { (None, None) };
         actions.extend(rebalance_move);
         metrics.record_plan_time(began.elapsed());
-        let healthy_at = self.hold_slots_until_healthy(cluster);
+        let healthy_at = self.keep_budget_slots_until_heartbeat(cluster);
         let updates_at = self.advance_updates(cluster, &mut actions).await;
         let jobs_at = add_job_steps(cluster, &mut actions, wall_time()).map(|wait| Instant::now() + wait);
         let mut snapshot = self.mirrors.budget_snapshot_with_voters(&self.scheduler.client).await;
@@ -268,7 +269,7 @@ impl<'a> ActiveScheduler<'a> {
             self.scheduler.rebalance_interval.is_some() || self.mirrors.rebalance_request_index().is_some();
         let is_settled = actions.is_empty() && !wants_balance && snapshot.runs.all_finished();
         let BudgetApprovedActions { actions, steps, recheck_at: slots } =
-            self.apply_budgets(actions, &mut snapshot, cluster).await;
+            self.update_budget_slots(actions, &mut snapshot, cluster).await;
         let placed = self.write_placements(actions, cluster, index).await;
         let changes = assignments::plan_assignments(cluster);
         let is_settled = is_settled
@@ -414,7 +415,7 @@ impl<'a> ActiveScheduler<'a> {
 
     /// Adds to `cluster` how long each machine's lease key has been missing, how old each unit failure is, which machines
     /// hold reboot locks, and the budgets. Returns false if the lease keys have not loaded yet.
-    fn complete_cluster_state(&mut self, cluster: &mut ClusterState) -> bool {
+    fn add_timers_locks_and_budgets(&mut self, cluster: &mut ClusterState) -> bool {
         for (unit, message) in &self.cache.record_errors {
             if !self.logged_unreadable_units.contains(unit) {
                 tracing::error!(%unit, error = %message, "invalid unit record or placement; the unit is left unchanged");

@@ -15,7 +15,7 @@ const METACHARACTERS: [char; 6] = ['*', '?', '[', ']', '\\', '/'];
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UnitPatternIds {
     pub declared: Vec<usize>,
-    /// Patterns that match the unit's name, in ascending order.
+    /// Indexes of the `Conflicts=` or `Replaces=` patterns that match this unit's name, in ascending order.
     matching: Vec<usize>,
 }
 
@@ -75,15 +75,15 @@ impl PatternIndex {
         matching.iter().for_each(|pattern| self.matching_unit_counts[*pattern].update(machine, change));
     }
 
-    /// Returns the machines that host a unit with a pattern that matches the name of `unit`. `self` holds either the
-    /// `Conflicts=` or the `Replaces=` patterns.
-    pub fn machines_with_unit_targeting(&self, unit: usize) -> MachineSet {
+    /// Returns the machines on which some placed unit lists `unit` in its `Conflicts=` or `Replaces=` patterns. Each
+    /// index covers only one of these two options.
+    pub fn machines_with_pattern_against(&self, unit: usize) -> MachineSet {
         machines_with_nonzero_count(&self.declaring_unit_counts, &self.patterns_by_unit[unit].matching)
     }
 
-    /// Returns the machines that host a unit whose name matches `unit`'s `Conflicts=` (or `Replaces=`, depending on the
-    /// index).
-    pub fn machines_with_unit_targeted_by(&self, unit: usize) -> MachineSet {
+    /// Returns the machines on which some placed unit matches the `Conflicts=` or `Replaces=` patterns of `unit`. Each
+    /// index covers only one of these two options.
+    pub fn machines_matching_patterns_of(&self, unit: usize) -> MachineSet {
         machines_with_nonzero_count(&self.matching_unit_counts, &self.patterns_by_unit[unit].declared)
     }
 }

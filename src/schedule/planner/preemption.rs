@@ -32,14 +32,14 @@ pub struct Preemptor<'a> {
     colocated: OnceCell<BTreeSet<&'a UnitName>>,
     /// Cache of the searches that found no victims, each with the reason. Replicas with the same inputs reuse the
     /// result.
-    failed_searches: BTreeMap<SearchKey, String>,
+    failed_searches: BTreeMap<VictimSearchKey, String>,
     /// For each unit whose search for victims has failed, the reason.
     pub obstacles: BTreeMap<usize, String>,
 }
 
 /// Cache key for a failed search for preemption victims. It holds all inputs that affect the result.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct SearchKey {
+struct VictimSearchKey {
     claim: ResourceAmounts,
     priority: i32,
     full_machines: MachineSet,
@@ -50,9 +50,9 @@ struct SearchKey {
 
 struct BudgetAllowance<'a> {
     name: &'a str,
-    /// The budget's members that are currently available. Preempting one of them counts against `remaining`.
+    /// Names of the available units and machines that this disruption budget covers.
     available: BTreeSet<String>,
-    /// Number of further members that may become unavailable.
+    /// Number of additional units or machines that this disruption budget allows to become unavailable.
     remaining: usize,
 }
 
@@ -83,7 +83,7 @@ impl<'a> Preemptor<'a> {
             }
         }
         full.first()?;
-        let key = SearchKey {
+        let key = VictimSearchKey {
             claim: options.claim,
             priority: options.priority,
             full_machines: full,
@@ -134,7 +134,7 @@ impl<'a> Preemptor<'a> {
         let lowest = victims_by_machine.values().map(cost).min();
         let cheapest = victims_by_machine.iter().filter(|(_, victims)| Some(cost(victims)) == lowest);
         let cheapest = cheapest.map(|(machine, _)| *machine).collect();
-        let choice = planner.best_machine(unit, cheapest, &planner.failed_machines(unit));
+        let choice = planner.best_machine(unit, cheapest, &planner.machines_where_unit_failed(unit));
         choice.and_then(|choice| victims_by_machine.remove_entry(&choice.machine)).ok_or_else(|| {
             match blocking_budget {
                 Some(name) => format!("blocked by budget {name}"),
@@ -147,7 +147,8 @@ impl<'a> Preemptor<'a> {
 
     /// Returns a minimal set of units to preempt on `machine` so that `unit` fits there.
     ///
-    /// No set of victims frees enough. If only a disruption budget prevents it, the error has that budget's name.
+    /// Returns `Err(None)` if the preemptible units cannot free enough CPU and memory. Returns `Err(Some(name))` if
+    /// they could, but the disruption budget `name` forbids stopping them.
     fn choose_victims_on(
         &self,
         planner: &Planner<'a>,
@@ -156,7 +157,7 @@ impl<'a> Preemptor<'a> {
     ) -> Result<Vec<usize>, Option<&'a str>> {
         #[cfg(test)]
         super::rules::RULE_EVALUATIONS.set(super::rules::RULE_EVALUATIONS.get() + 1);
-        let shortfalls = Resource::ALL.map(|resource| planner.shortfall(unit, machine, resource));
+        let shortfalls = Resource::ALL.map(|resource| planner.resource_shortfall(unit, machine, resource));
         let is_lacking = |victims: &[usize], resource: Resource| {
             let freed = victims.iter().map(|victim| i128::from(planner.units[*victim].claim().get(resource)));
             freed.sum::<i128>() < shortfalls[resource as usize]
@@ -214,7 +215,8 @@ impl<'a> Preemptor<'a> {
         candidates
     }
 
-    /// Returns a disruption budget that does not allow `victims` to stop in addition to the earlier victims.
+    /// Returns the name of a disruption budget that stopping `victims` would exceed, if any. Units that this plan has
+    /// already chosen to preempt count against the budgets too.
     fn exceeded_budget(&self, planner: &Planner<'a>, victims: &[usize]) -> Option<&'a str> {
         let is_exceeded = |budget: &&BudgetAllowance<'a>| {
             let is_counted =
@@ -229,7 +231,7 @@ impl<'a> Preemptor<'a> {
     }
 }
 
-/// Returns the template of a replica that takes part in updates.
+/// Returns the unit's template if the unit is a replica and that template has had an update requested.
 fn replica_template(unit: &PlannedUnit<'_>) -> Option<UnitName> {
     unit.record.update.as_ref().and_then(|_| unit.name.template())
 }

@@ -8,7 +8,7 @@ use crate::model::resources::Resource;
 
 pub struct MachineChoice {
     pub machine: usize,
-    /// Whether the chosen machine is not already running the unit.
+    /// True if choosing this machine means a fresh start, false if the unit is already running there.
     pub is_new_machine: bool,
     /// Number of instances of the unit's template that share a metadata value with the chosen machine, for each
     /// `Spread=` key. For example, with `Spread=rack` it is the number of instances in the same rack.
@@ -20,7 +20,7 @@ pub struct MachineChoice {
 impl Planner<'_> {
     /// Returns the machines on which the unit has failed, or which refused to load it. Only failures since the last user
     /// request for the unit, such as a restart, count.
-    pub fn failed_machines(&self, unit: usize) -> MachineSet {
+    pub fn machines_where_unit_failed(&self, unit: usize) -> MachineSet {
         let name = self.units[unit].name;
         let listed =
             self.cluster.placements.get(name).into_iter().flat_map(|record| &record.failures.machines);
@@ -79,7 +79,7 @@ impl Planner<'_> {
         let affinity = &self.units[unit].record.options.affinity;
         // `tied` has the machines that equal `from` in all criteria so far.
         let mut tied = self.eligible_machines(unit).intersection(targets);
-        tied.remove_all(&self.failed_machines(unit));
+        tied.remove_all(&self.machines_where_unit_failed(unit));
         if fits_now && !claim.is_zero() {
             tied = tied.intersection(&self.machines_with_room(unit));
         }

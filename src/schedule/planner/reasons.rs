@@ -9,8 +9,8 @@ use super::rules::{PlacementKind, PlacementRule, RuleOutcome};
 use super::state::Planner;
 use crate::schedule::explain::UnmetConstraintSummary;
 
-/// Part of the key under which the explanation for an unplaced unit is cached. It holds the `Conflicts=` and `Replaces=`
-/// patterns that concern the unit, because they determine which blocking units the explanation names.
+/// A unit's `Conflicts=` and `Replaces=` pattern ids, used in cache keys. Units with the same ids are blocked by the
+/// same other units, so they can share a cached explanation.
 type PatternCacheKey<'a> = [&'a UnitPatternIds; 2];
 
 /// Cache of the messages that explain why units cannot be placed. It borrows the planner, so that placements cannot
@@ -18,8 +18,8 @@ type PatternCacheKey<'a> = [&'a UnitPatternIds; 2];
 pub struct UnplacedReasonCache<'a> {
     planner: &'a Planner<'a>,
     reasons: BTreeMap<(PatternCacheKey<'a>, RuleOutcome<'a>), String>,
-    /// Cached explanations for `Conflicts=` and `Replaces=`. They are expensive, because the blocking unit must be
-    /// looked up for each machine.
+    /// Cached summaries of which units block a placement through `Conflicts=` or `Replaces=`. Building a summary is
+    /// slow, because it needs a lookup for each machine.
     blocking_units:
         BTreeMap<(PatternCacheKey<'a>, PlacementRule<'a>, MachineSet), UnmetConstraintSummary<'a>>,
 }
@@ -44,7 +44,7 @@ impl<'a> UnplacedReasonCache<'a> {
                     let cached = self.blocking_units.entry((patterns, *rule, machines.clone()));
                     summary.merge(cached.or_insert_with(|| UnmetConstraintSummary::from_machines(refusals)));
                 } else if let PlacementRule::Room(resource, needed) = *rule
-                    && let Some(unmet) = planner.no_room_constraint(resource, needed, machines)
+                    && let Some(unmet) = planner.explain_insufficient_resource(resource, needed, machines)
                 {
                     summary.add(unmet, machines.iter().map(state), machines.len());
                 } else if let Some((_, unmet)) = refusals.next() {

@@ -7,21 +7,21 @@ use crate::schedule::claims;
 use crate::schedule::constraints::UnmetConstraint;
 
 impl Planner<'_> {
-    /// Returns how much more of `resource` would have to be free on `machine` for the unplaced `unit` to fit. If the
-    /// unit is still on that machine from an earlier placement, only the increase of its claim must fit.
-    pub(super) fn shortfall(&self, unit: usize, machine: usize, resource: Resource) -> i128 {
+    /// Returns how much of `resource` `machine` lacks to run the unplaced `unit`, or 0 if the unit fits. Any amount
+    /// that the unit already occupies on that machine counts as available to it.
+    pub(super) fn resource_shortfall(&self, unit: usize, machine: usize, resource: Resource) -> i128 {
         let planned = &self.units[unit];
         let growth =
-            planned.claim().get(resource).saturating_sub(planned.leftover_claim_on(machine).get(resource));
+            planned.claim().get(resource).saturating_sub(planned.existing_claim_on(machine).get(resource));
         let free = self.room.free[machine].filter(|_| growth > 0);
         free.map_or(0, |free| (i128::from(growth) - free.get(resource)).max(0))
     }
 
     /// Returns the machines that are known to have too little of a resource for an unplaced unit.
-    pub(super) fn machines_lacking(&self, unit: usize, resource: Resource) -> MachineSet {
+    pub(super) fn machines_lacking_resource(&self, unit: usize, resource: Resource) -> MachineSet {
         let planned = &self.units[unit];
         let mut lacking = self.room.machines_with_less_than(resource, planned.claim().get(resource));
-        for machine in planned.copies.iter().filter(|machine| self.shortfall(unit, *machine, resource) == 0) {
+        for machine in planned.copies.iter().filter(|machine| self.resource_shortfall(unit, *machine, resource) == 0) {
             lacking.remove(machine);
         }
         lacking
@@ -29,13 +29,13 @@ impl Planner<'_> {
 
     /// Returns the machines that are known to have room for an unplaced unit.
     pub(super) fn machines_with_room(&self, unit: usize) -> MachineSet {
-        let lacking = Resource::ALL.map(|resource| self.machines_lacking(unit, resource));
+        let lacking = Resource::ALL.map(|resource| self.machines_lacking_resource(unit, resource));
         lacking.iter().fold(self.room.known.clone(), |machines, lacking| machines.difference(lacking))
     }
 
-    /// Builds the error for `machines` that all have too little of `resource`. The error quotes the amounts of the
-    /// machine with the most free.
-    pub(super) fn no_room_constraint(
+    /// Returns a `NoRoom` constraint, which explains that none of `machines` has the `needed` amount of `resource`
+    /// free. The constraint reports the free and allocatable amounts of the machine that comes closest.
+    pub(super) fn explain_insufficient_resource(
         &self,
         resource: Resource,
         needed: u64,
@@ -53,12 +53,12 @@ impl Planner<'_> {
         })
     }
 
-    /// Removes each unit whose new unit file claims more than its machine has left. Returns these units, each with the
-    /// cause. A unit whose claim has not grown always stays, however full its machine is.
+    /// Evicts each unit whose CPU or memory claim has grown and no longer fits on its machine. Returns the evicted
+    /// units, each with the reason. A unit with an unchanged claim stays, even on an over-committed machine.
     pub fn evict_units_that_no_longer_fit(&mut self) -> Vec<(usize, Option<String>)> {
         let mut evicted = Vec::new();
         for unit in 0..self.units.len() {
-            if let Some(machine) = self.machine_too_small_for(unit) {
+            if let Some(machine) = self.current_machine_if_too_small(unit) {
                 self.remove_unit(unit);
                 let hostname = &self.machines.states[machine].hostname;
                 evicted.push((unit, Some(format!("its larger claim does not fit on {hostname}"))));
@@ -67,7 +67,7 @@ impl Planner<'_> {
         evicted
     }
 
-    fn machine_too_small_for(&self, unit: usize) -> Option<usize> {
+    fn current_machine_if_too_small(&self, unit: usize) -> Option<usize> {
         let (cluster, planned) = (self.cluster, &self.units[unit]);
         let id = planned.placed_on.filter(|_| planned.record.options.resources.requires_free_resources())?;
         let machine = planned.machines.first()?;

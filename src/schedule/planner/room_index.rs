@@ -7,18 +7,19 @@ use crate::model::resources::{Resource, ResourceAmounts};
 use crate::schedule::claims::FreeAmounts;
 use crate::schedule::cluster::MachineState;
 
-pub(super) struct RoomIndex {
-    /// Machines that announce allocatable amounts.
+pub(super) struct FreeResourceIndex {
+    /// Machines that have published how much CPU and memory units may claim.
     pub known: MachineSet,
     /// Free amounts by machine index; `None` for a machine that is not in `known`.
     pub free: Vec<Option<FreeAmounts>>,
-    /// For each resource, the claimed amounts in ascending order, each with the set of machines that have at least that
-    /// much free. This lets a lookup avoid iterating over the machines.
+    /// Precomputed answers to "which machines have at least this much free?", for CPU and for memory. Each list has one
+    /// entry for every distinct amount that a unit claims, in ascending order.
     thresholds: [Vec<(u64, MachineSet)>; 2],
 }
 
-impl RoomIndex {
-    /// Creates the index with all machines empty. Later lookups must use only amounts that appear in `claims`.
+impl FreeResourceIndex {
+    /// Creates an index of each machine's free CPU and memory, with nothing claimed yet. `claims` lists the amounts
+    /// that the units claim; the index can answer queries only for these amounts.
     pub fn new(machines: &[&MachineState], claims: impl Iterator<Item = ResourceAmounts> + Clone) -> Self {
         let free: Vec<_> =
             machines.iter().map(|machine| machine.allocatable.as_ref().map(FreeAmounts::new)).collect();

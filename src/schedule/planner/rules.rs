@@ -164,8 +164,8 @@ impl<'a> Planner<'a> {
         if options.quadlet {
             outcome.keep_only(PlacementRule::Quadlet, &self.machines.with_quadlet);
         }
-        let mut conflicting = self.conflicts.machines_with_unit_targeting(unit);
-        conflicting.insert_all(&self.conflicts.machines_with_unit_targeted_by(unit));
+        let mut conflicting = self.conflicts.machines_with_pattern_against(unit);
+        conflicting.insert_all(&self.conflicts.machines_matching_patterns_of(unit));
         outcome.exclude(PlacementRule::Conflicts, &conflicting);
         outcome
     }
@@ -202,9 +202,9 @@ impl<'a> Planner<'a> {
                 None => outcome.exclude(PlacementRule::MachineOf(name), machines),
             }
         }
-        let mut replaced = self.replaces.machines_with_unit_targeting(unit).intersection(&outcome.allowed);
+        let mut replaced = self.replaces.machines_with_pattern_against(unit).intersection(&outcome.allowed);
         // Two units that replace each other may share a machine. Check the machines where that is possible one by one.
-        let mutual = replaced.intersection(&self.replaces.machines_with_unit_targeted_by(unit));
+        let mutual = replaced.intersection(&self.replaces.machines_matching_patterns_of(unit));
         replaced.remove_all(
             &mutual.iter().filter(|machine| self.replacing_unit_index(unit, *machine).is_none()).collect(),
         );
@@ -213,7 +213,7 @@ impl<'a> Planner<'a> {
         if kind == PlacementKind::New && options.resources.requires_free_resources() {
             for resource in Resource::ALL {
                 let rule = PlacementRule::Room(resource, options.resources.claim.get(resource));
-                outcome.exclude(rule, &self.machines_lacking(unit, resource));
+                outcome.exclude(rule, &self.machines_lacking_resource(unit, resource));
             }
         }
         outcome
@@ -262,7 +262,7 @@ impl<'a> Planner<'a> {
                 UnmetConstraint::MissingUnit { unit: name.clone(), placed }
             }
             PlacementRule::Room(resource, needed) => {
-                self.no_room_constraint(resource, needed, &MachineSet::from_iter([machine]))?
+                self.explain_insufficient_resource(resource, needed, &MachineSet::from_iter([machine]))?
             }
             PlacementRule::Replaces => UnmetConstraint::ReplacedBy {
                 unit: self.units[self.replacing_unit_index(unit, machine)?].name.clone(),

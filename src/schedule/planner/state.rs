@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::machine_index::MachineIndex;
 use super::machine_set::{CountChange, MachineCounts, MachineSet};
 use super::patterns::PatternIndex;
-use super::room_index::RoomIndex;
+use super::room_index::FreeResourceIndex;
 use crate::ids::{MachineId, UnitName};
 use crate::model::resources::ResourceAmounts;
 use crate::model::unit::{PlacementRecord, UnitRecord};
@@ -21,7 +21,7 @@ pub struct Planner<'a> {
     pub units: Vec<PlannedUnit<'a>>,
     /// Number of units on each machine.
     pub loads: MachineCounts,
-    pub(super) room: RoomIndex,
+    pub(super) room: FreeResourceIndex,
     /// The units on each machine.
     pub(super) units_by_machine: Vec<BTreeSet<usize>>,
     /// The units with `Replaces=` on each machine.
@@ -42,8 +42,8 @@ pub struct PlannedUnit<'a> {
     pub machines: MachineSet,
     /// Index of the unit's template in `Planner::templates`, or `None` if the unit is not an instance of a template.
     template_index: Option<usize>,
-    /// Machines that report a state for the unit. On each of them, the unit uses the CPU and memory in `copy_claim`,
-    /// unless the plan places it there.
+    /// Machines on which the unit is still installed, according to their state reports. The unit occupies `copy_claim`
+    /// on each of these machines, except on the machine that the plan chooses for it.
     pub(super) copies: MachineSet,
     pub(super) copy_claim: ResourceAmounts,
 }
@@ -57,7 +57,7 @@ impl PlannedUnit<'_> {
         self.record.options.resources.priority
     }
 
-    /// Returns whether the plan leaves the unit on the machine that its stored placement names.
+    /// Returns whether this plan keeps the unit on the same machine as before.
     pub fn is_on_stored_machine(&self) -> bool {
         self.placed_on.is_some()
             && self.stored.is_some_and(|stored| stored.machine.as_ref() == self.placed_on)
@@ -70,7 +70,7 @@ impl PlannedUnit<'_> {
         self.record.options.job.is_scheduled() && job.is_some_and(|job| job.current.is_some())
     }
 
-    pub(super) fn leftover_claim_on(&self, machine: usize) -> ResourceAmounts {
+    pub(super) fn existing_claim_on(&self, machine: usize) -> ResourceAmounts {
         if self.copies.contains(machine) { self.copy_claim } else { ResourceAmounts::default() }
     }
 }
@@ -79,7 +79,7 @@ impl PlannedUnit<'_> {
 #[derive(Default)]
 pub(super) struct InstanceCounts<'a> {
     pub all: MachineCounts,
-    /// Like `all`, but counts only the instances that have a `MaxPerMachine=` option.
+    /// Number of instances on each machine, counting only instances that have a `MaxPerMachine=` option.
     pub with_max_per_machine: MachineCounts,
     /// Instance counts for each `Spread=` key. For example, with `Spread=rack` the count for a machine is the number of
     /// instances in that machine's rack.
@@ -104,7 +104,7 @@ impl<'a> Planner<'a> {
             });
             let stored = cluster.placements.get(name).filter(|_| !record.options.global);
             let copies = stored.filter(|stored| !stored.claim.is_zero()).into_iter();
-            let copies = copies.flat_map(|stored| claims::machines_with_copy(cluster, name, stored));
+            let copies = copies.flat_map(|stored| claims::machines_occupied_by(cluster, name, stored));
             units.push(PlannedUnit {
                 name,
                 record,
@@ -117,7 +117,7 @@ impl<'a> Planner<'a> {
             });
         }
         let names: Vec<&UnitName> = units.iter().map(|unit| unit.name).collect();
-        let mut room = RoomIndex::new(&machines.states, units.iter().map(PlannedUnit::claim));
+        let mut room = FreeResourceIndex::new(&machines.states, units.iter().map(PlannedUnit::claim));
         for unit in &units {
             for machine in unit.copies.iter() {
                 room.replace_claim(machine, &ResourceAmounts::default(), &unit.copy_claim);
@@ -162,8 +162,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Records that `unit` is placed on machine `id`. This affects only the `MachineOf=` and `Replaces=` rules. Call
-    /// [`Self::add_unit_to_machine`] afterwards to update the machine's load and the `Conflicts=` rules.
+    /// Records that `unit` is placed on machine `id`, so that `MachineOf=` and `Replaces=` checks see the placement.
+    /// Machine loads and `Conflicts=` checks see it only after a call of [`Self::add_unit_to_machine`].
     pub(super) fn record_placement(&mut self, unit: usize, id: &'a MachineId) {
         let planned = &mut self.units[unit];
         planned.placed_on = Some(id);
@@ -180,7 +180,7 @@ impl<'a> Planner<'a> {
         self.update_counts(unit, machine, CountChange::Increment);
     }
 
-    /// Undoes `record_placement` or `place_on_machine`.
+    /// Removes the unit from its machine in this plan, so that the unit is unplaced again.
     pub fn remove_unit(&mut self, unit: usize) {
         self.units[unit].placed_on = None;
         let machines = std::mem::take(&mut self.units[unit].machines);
@@ -194,7 +194,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Frees the CPU and memory that an unplaced unit still uses on its previous machines, as if it had stopped there.
-    pub fn remove_copies(&mut self, unit: usize) {
+    pub fn release_previous_claims(&mut self, unit: usize) {
         let planned = &mut self.units[unit];
         for machine in std::mem::take(&mut planned.copies).iter() {
             self.room.replace_claim(machine, &planned.copy_claim, &ResourceAmounts::default());
@@ -205,7 +205,7 @@ impl<'a> Planner<'a> {
         let single = MachineSet::from_iter([machine]);
         self.loads.update(&single, change);
         self.conflicts.update(unit, &single, change);
-        let (claim, copy_claim) = (self.units[unit].claim(), self.units[unit].leftover_claim_on(machine));
+        let (claim, copy_claim) = (self.units[unit].claim(), self.units[unit].existing_claim_on(machine));
         match change {
             CountChange::Increment => self.room.replace_claim(machine, &copy_claim, &claim),
             CountChange::Decrement => self.room.replace_claim(machine, &claim, &copy_claim),

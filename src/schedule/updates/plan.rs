@@ -23,7 +23,7 @@ pub(in crate::schedule) struct UpdatePlan {
 }
 
 impl UpdatePlan {
-    /// Adds the steps to `actions`, except for replicas whose placement is already being changed.
+    /// Appends this plan's update steps to `actions`. Skips a replica if `actions` already has an action for it.
     pub fn add_steps_to(&self, actions: &mut Vec<PlacementAction>) {
         if self.steps.is_empty() {
             return;
@@ -94,7 +94,7 @@ pub(in crate::schedule) fn plan_updates(
         // Each request, such as a start after a stop, restarts the timers.
         let key = (template.clone(), record.generation);
         let mut own_timers = earlier_timers.remove(&key).unwrap_or_default();
-        let observed = own_timers.observe(cluster, &request.policy, &reports, now);
+        let observed = own_timers.evaluate_replicas(cluster, &request.policy, &reports, now);
         timers.insert(key, own_timers);
         let (extra, regular): (Vec<_>, Vec<_>) =
             observed.into_iter().partition(|replica| update::is_extra_replica(&cluster.units, &replica.name));
@@ -147,7 +147,7 @@ struct TemplateUpdate<'a> {
 }
 
 /// Limits on how many replicas may begin to change their version now.
-struct StepLimits {
+struct VersionSwitchLimits {
     /// Number of replicas that must remain available.
     min_available: usize,
     max_new_steps: usize,
@@ -176,7 +176,7 @@ impl TemplateUpdate<'_> {
                 next.waiting_for = "the replicas to be started".into();
                 self.restore_withdrawn_replicas()
             }
-            UpdatePhase::Running | UpdatePhase::Canary => self.roll_out(&mut next),
+            UpdatePhase::Running | UpdatePhase::Canary => self.plan_rollout_steps(&mut next),
             UpdatePhase::Done | UpdatePhase::Reverting | UpdatePhase::Reverted => {
                 self.converge_to_stable_version(&mut next)
             }
@@ -192,7 +192,7 @@ impl TemplateUpdate<'_> {
     }
 
     /// Moves the replicas to the target version, and ends the update once they are verified or one fails.
-    fn roll_out(&self, next: &mut UpdateProgress) -> ReplicaSteps {
+    fn plan_rollout_steps(&self, next: &mut UpdateProgress) -> ReplicaSteps {
         let (target, policy, count) = (self.request.id, self.policy(), self.replica_count());
         let updated = || self.all_replicas().filter(|replica| replica.version == target);
         if let Some(failure) =
@@ -226,7 +226,7 @@ impl TemplateUpdate<'_> {
         };
         let min_available = count.saturating_sub(policy.max_unavailable(count)) as usize;
         let steps =
-            self.change_versions(target, self.all_replicas(), StepLimits { min_available, max_new_steps });
+            self.plan_version_switches(target, self.all_replicas(), VersionSwitchLimits { min_available, max_new_steps });
         next.waiting_for = match next.phase {
             UpdatePhase::Canary => "muster unit resume".into(),
             _ if self.request.paused => "muster unit resume".into(),
@@ -246,7 +246,8 @@ impl TemplateUpdate<'_> {
         })
     }
 
-    /// Moves all replicas to the stable version without verifying them, then removes the extra replicas.
+    /// Plans the steps that switch all replicas to the template's stable version and then remove the `MaxSurge=`
+    /// replicas.
     fn converge_to_stable_version(&self, next: &mut UpdateProgress) -> ReplicaSteps {
         let (stable, count) = (self.progress.stable, self.replica_count());
         let is_launched = self.record.desired == DesiredUnitState::Launched;
@@ -260,11 +261,11 @@ impl TemplateUpdate<'_> {
                 .filter(|it| it.version == stable && it.failure_reason().is_some())
                 .count();
             let is_paused = self.request.paused && next.phase == UpdatePhase::Done;
-            let limits = StepLimits {
+            let limits = VersionSwitchLimits {
                 min_available: self.regular.len().saturating_sub(max_unavailable + broken),
                 max_new_steps: if is_paused { 0 } else { usize::MAX },
             };
-            let steps = self.change_versions(stable, self.regular.iter(), limits);
+            let steps = self.plan_version_switches(stable, self.regular.iter(), limits);
             next.waiting_for = self.describe_wait(stable, &steps);
             return steps;
         }
@@ -297,11 +298,11 @@ impl TemplateUpdate<'_> {
     }
 
     /// Returns the steps that move `replicas` towards `version`. Unavailable replicas go first.
-    fn change_versions<'a>(
+    fn plan_version_switches<'a>(
         &self,
         version: u64,
         replicas: impl Iterator<Item = &'a Replica>,
-        mut limits: StepLimits,
+        mut limits: VersionSwitchLimits,
     ) -> ReplicaSteps {
         let previous = self.request.previous.iter().find(|previous| previous.id == version);
         let hash = previous.map_or(&self.record.hash, |previous| &previous.hash);
@@ -340,7 +341,7 @@ impl TemplateUpdate<'_> {
         replicas.into_iter().filter_map(|replica| Some((replica.name.clone(), step_for(replica)?))).collect()
     }
 
-    /// Completes the sentence "waiting for …" while the replicas move to `version`.
+    /// Describes what an update to `version` is waiting for, such as "web@1.service to leave service discovery".
     fn describe_wait(&self, version: u64, steps: &ReplicaSteps) -> String {
         if let Some(replica) = self.all_replicas().find(|replica| replica.is_withdrawn) {
             return format!("{} to leave service discovery", replica.name);
@@ -356,7 +357,7 @@ impl TemplateUpdate<'_> {
                     humantime::format_duration(self.policy().min_healthy_time())
                 )
             }
-            (_, Some(Replica { name, health, .. })) => format!("{name}, which {}", health.cause()),
+            (_, Some(Replica { name, health, .. })) => format!("{name}, which {}", health.description()),
             (None, None) => "the scheduler".into(),
         }
     }

@@ -11,7 +11,7 @@ use crate::schedule::first_seen::FirstSeenTracker;
 
 /// Maximum time to wait for an agent to delete the heartbeat of a replica that is leaving service discovery. The limit
 /// is needed because agents of version 0.1 never delete it.
-const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(15);
+const HEARTBEAT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The stored state and heartbeat of a replica on the machine where it is placed.
 #[derive(Clone, Debug, Default)]
@@ -33,7 +33,7 @@ pub(super) enum ReplicaHealth {
 
 impl ReplicaHealth {
     /// Returns the text that follows the replica's name in a message, such as "is starting".
-    pub fn cause(&self) -> &str {
+    pub fn description(&self) -> &str {
         match self {
             Self::Healthy => "is healthy",
             Self::Pending(cause) | Self::Unhealthy(cause) | Self::Failed(cause) => cause,
@@ -51,11 +51,13 @@ pub(super) struct Replica {
     pub has_heartbeat: bool,
     /// Whether the update has taken the replica's current version out of service discovery.
     pub is_withdrawn: bool,
-    /// Hash of the outgoing unit file, if any. The replica stays out of service discovery while it runs that file.
+    /// Hash of the old unit file that the update is replacing, if any. The replica is hidden from service discovery
+    /// while it runs the old file.
     pub replaced_file_hash: Option<String>,
-    /// Whether the replica's machine still reports the outgoing unit file, whose hash is `replaced_file_hash`.
+    /// Whether the replica still runs the old unit file that the update is replacing, as reported by its machine.
     pub runs_withdrawn_copy: bool,
-    /// The machine has handled the latest generation of the template's record.
+    /// Whether the replica's machine has handled the latest user request for the template. Also true if the machine
+    /// reports no state.
     pub has_latest_request: bool,
     /// Whether the replica has been out of service discovery for `UpdateDrain=`, so that it may be stopped.
     pub is_drained: bool,
@@ -87,7 +89,7 @@ pub(in crate::schedule) struct ReplicaTimers {
 
 impl ReplicaTimers {
     /// Returns the state of the replicas in `reports`, in the same order. `now` is monotonic.
-    pub(super) fn observe(
+    pub(super) fn evaluate_replicas(
         &mut self,
         cluster: &ClusterState,
         policy: &UpdatePolicy,
@@ -123,7 +125,7 @@ impl ReplicaTimers {
         for (replica, healthy) in &mut replicas {
             let lasted = |condition, time| has_lasted(&ages, &replica.name, condition, time);
             let is_drained = lasted(TimedCondition::Draining, policy.drain_time())
-                || lasted(TimedCondition::Withdrawn, policy.drain_time() + WITHDRAW_TIMEOUT);
+                || lasted(TimedCondition::Withdrawn, policy.drain_time() + HEARTBEAT_REMOVAL_TIMEOUT);
             let exceeded =
                 Some(policy.unhealthy_timeout()).filter(|it| lasted(TimedCondition::Unhealthy, *it));
             replica.is_verified = lasted(*healthy, policy.min_healthy_time());
@@ -143,8 +145,8 @@ impl ReplicaTimers {
 }
 
 impl Replica {
-    /// Determines a replica's state. Returns `None` if `unit` is not a replica because it has its own stored record, or
-    /// if its record is invalid.
+    /// Determines a replica's state. Returns `None` if the record of `unit` is missing, invalid or not derived from a
+    /// template.
     fn new(cluster: &ClusterState, unit: &UnitName, report: &ReplicaReport) -> Option<Self> {
         let record = cluster.units.get(unit).filter(|_| !cluster.unreadable_units.contains(unit))?;
         let placement = cluster.placements.get(unit);

@@ -16,7 +16,7 @@ use crate::model::unit::{UnitRecord, UnitState, UnitVersion, UpdateRequest};
 use crate::model::update::{UpdatePhase, UpdateProgress, progress_key};
 use crate::model::{self, RecordTime};
 use crate::schedule::assignments::plan_assignments;
-use crate::schedule::budget_updates::apply_budgets;
+use crate::schedule::budget_updates::update_budget_slots;
 use crate::schedule::cluster::{ClusterEntries, ClusterState};
 use crate::schedule::placement::placement_record;
 use crate::schedule::runs::RunsSnapshot;
@@ -177,7 +177,7 @@ impl Simulation {
             self.write(progress_key(&template), progress);
         }
         let (runs, now) = (RunsSnapshot::default(), RecordTime::new(jiff::Timestamp::MIN));
-        let allowed = apply_budgets(&cluster, &self.budgets, None, actions, &runs, &BTreeMap::new(), now);
+        let allowed = update_budget_slots(&cluster, &self.budgets, None, actions, &runs, &BTreeMap::new(), now);
         self.budgets.extend(allowed.budgets);
         for action in allowed.actions.into_iter().map(|(action, _)| action).collect::<Vec<PlacementAction>>()
         {

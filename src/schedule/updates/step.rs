@@ -10,7 +10,7 @@ use crate::schedule::cluster::ClusterState;
 pub enum UpdateStep {
     /// Take the running replica out of service discovery.
     Withdraw,
-    /// Undo `Withdraw`.
+    /// Return the replica to service discovery.
     Restore,
     /// Switch the replica to another version of its template.
     Switch {

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Identifies one invocation of a unit, as `(main PID, placement generation)`. The generation tells invocations apart
-/// only if the unit has no main process. Otherwise it is set to 0.
+/// Identifies one invocation of a unit: `(Some(main PID), 0)`, or `(None, placement generation)` if the unit has no
+/// main process.
 pub type InvocationKey = (Option<u32>, u64);
 
 /// Health history of one unit. The serialized fields survive an agent restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunHistory {
+pub struct HealthHistory {
     /// The most recent invocation of the unit that became healthy.
     #[serde(rename = "began")]
     last_healthy_run: Option<InvocationKey>,
@@ -26,7 +26,7 @@ pub struct RunHistory {
     is_lost: bool,
 }
 
-impl RunHistory {
+impl HealthHistory {
     /// Records whether the unit invocation `run` is healthy at monotonic time `now`. Returns true if the history has
     /// changed and must be saved to disk.
     pub fn record_health(&mut self, run: InvocationKey, is_healthy: bool, now: Duration) -> bool {
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn loss_timeout_starts_after_the_first_healthy_check() {
-        let (mut history, run) = (RunHistory::default(), (Some(7), 0));
+        let (mut history, run) = (HealthHistory::default(), (Some(7), 0));
         assert!(!history.record_health(run, false, seconds(100)));
         assert_eq!(history.loss_timeout(run, TTL), None);
         assert!(
@@ -85,13 +85,13 @@ mod tests {
         );
         // The history survives an agent restart.
         let written = serde_json::to_string(&history).unwrap();
-        let read: RunHistory = serde_json::from_str(&written).unwrap();
+        let read: HealthHistory = serde_json::from_str(&written).unwrap();
         assert_eq!(read.loss_timeout(run, TTL), Some(TTL));
     }
 
     #[test]
     fn loss_timeout_after_recovery_allows_for_startup_time() {
-        let mut history = RunHistory::default();
+        let mut history = HealthHistory::default();
         history.record_health((Some(7), 0), false, seconds(100));
         history.record_health((Some(7), 0), true, seconds(130));
         history.mark_lost();
