@@ -121,8 +121,8 @@ async fn read_directory(client: &Client, directory: &str) -> Result<(Option<KeyN
 
 /// Recursively collects the heartbeats and machine info records in the key tree `node`.
 ///
-/// `ttl_node` is the nearest enclosing directory that has a TTL, or the root if none has. It supplies the remaining TTL
-/// for keys that have none of their own, because such keys expire with that directory.
+/// A key without a TTL expires with its directory, so its remaining TTL is taken from `ttl_node`. That is the nearest
+/// enclosing directory with a TTL, or else the root.
 fn collect_heartbeats(
     node: &KeyNode,
     ttl_node: &KeyNode,

@@ -40,7 +40,7 @@ pub async fn serve(client: &Client, server: HttpServer) -> Infallible {
             count_event(&mut event_counts.lock().expect("event counts lock poisoned"), &change);
             async { Ok::<(), Infallible>(()) }
         },
-        |message| tracing::warn!(error = %message, "cannot watch heartbeats; counters may miss events"),
+        |message| tracing::warn!(error = %message, "cannot watch heartbeats; metrics may miss lost and recovered heartbeats"),
     );
     let shared_counts = event_counts.clone();
     let serving = server.serve(move |request| {

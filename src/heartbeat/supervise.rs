@@ -85,8 +85,8 @@ impl HeartbeatReporter {
         }
     }
 
-    /// Shortens the heartbeat key's TTL by the time for which the service has been unhealthy. After one success, further
-    /// calls do nothing until the next heartbeat is sent.
+    /// Shortens the heartbeat key's TTL by `unhealthy_time`, the time since the service was last healthy. The TTL is
+    /// shortened at most once between two heartbeats.
     pub async fn shorten_ttl(&mut self, unhealthy_time: Duration) {
         if self.has_started && !self.is_ttl_shortened {
             match self.sender.shorten_ttl(unhealthy_time).await {
@@ -113,7 +113,7 @@ impl HeartbeatReporter {
 
     fn log_failure(&mut self, message: &str) {
         if self.outage_log.should_log_now() {
-            tracing::warn!(error = %message, "heartbeat request failed; retrying at every beat");
+            tracing::warn!(error = %message, "cannot update the heartbeat key; retrying at each heartbeat interval");
         }
     }
 }

@@ -61,13 +61,13 @@ impl AdoptionRecord {
 /// `/muster/machines/ID/adopted/UNIT`: an adopted unit's state as reported by its machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdoptionReport {
-    /// The unit's state in systemd. Its `unit_generation` field holds the store index of the adoption record that the
-    /// agent has read.
+    /// The unit's state in systemd. An adopted unit has no generation, so `state.unit_generation` instead holds the
+    /// store index of the [`AdoptionRecord`] that this report is based on.
     pub state: UnitState,
     /// The unit is active and passes its health checks.
     pub healthy: bool,
-    /// Registration time (`MachineInfo::since`) of the agent that wrote this report. Readers compare it with that of
-    /// the current agent, to ignore reports from before an agent restart.
+    /// Time at which the reporting agent registered (`MachineInfo::since`). If the agent has restarted since, this time
+    /// no longer matches and the report is ignored.
     pub agent_since: String,
 }
 

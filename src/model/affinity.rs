@@ -77,7 +77,8 @@ impl Affinity {
         max_per_machine.into_iter().chain(spread).chain(rules).collect()
     }
 
-    /// Returns the amount to add to a machine's unit count when ranking it; negative for preferred machines.
+    /// Returns the penalty that the `Prefer=` and `Avoid=` rules give a machine with this `metadata`. The scheduler
+    /// adds it to the machine's unit count when it compares loads. It is negative for preferred machines.
     pub fn load_penalty(&self, metadata: &BTreeMap<String, String>) -> i64 {
         let applies = |rule: &&AffinityRule| metadata.get(&rule.key) == Some(&rule.value);
         -self.rules.iter().filter(applies).map(|rule| rule.weight).sum::<i64>()

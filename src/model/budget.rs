@@ -29,8 +29,8 @@ pub struct Budget {
     #[serde(rename = "only")]
     pub machine_ids: BTreeSet<MachineId>,
     pub max_unavailable: MaxUnavailable,
-    /// Machines to which this budget applies, including offline ones, which count as unavailable. The list is stored
-    /// because an offline machine publishes no metadata, so the budget's metadata filter cannot find it.
+    /// Machines that this budget is known to cover. An offline machine publishes no metadata, so the budget's metadata
+    /// filter cannot match it. This list ensures that such a machine still counts as unavailable.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[serde(rename = "known")]
     pub known_machines: BTreeSet<MachineId>,

@@ -30,8 +30,8 @@ pub const OPERATOR: &str = "operator";
 /// Name of the read-only role and its user.
 pub const VIEWER: &str = "viewer";
 
-/// HTTP header with which a client that has the root role acts as another user. An agent sets it when it makes a store
-/// request for a caller that has presented a client certificate.
+/// HTTP header that lets a client with the root role act as another user. An agent sets it on store requests that it
+/// makes for a caller. The caller is identified by its client certificate.
 pub const ON_BEHALF_OF_HEADER: &str = "muster-on-behalf-of";
 
 /// A user's access to a unit record: the response to `GET /muster/v1/rights?user=ann&unit=web.service`.
@@ -135,7 +135,7 @@ fn all_machines_role() -> BuiltinRole {
     let runs = ["given-up/*", "obstacle"].map(|name| format!("{RUNS_DIR}/*/{name}"));
     // Machines watch the CA record to notice a rotation at once.
     let other_keys = [
-        contents_pattern(UNIT_FILES_DIR),
+        keys_below_pattern(UNIT_FILES_DIR),
         SCHEDULER_LEASE_KEY.into(),
         CA_RECORD_KEY.into(),
         subtree_pattern(LOCKSMITH_DIR),
@@ -144,9 +144,9 @@ fn all_machines_role() -> BuiltinRole {
         "machine",
         read.into_iter().chain(other_keys),
         [
-            contents_pattern(PLACEMENTS_DIR),
-            contents_pattern(ASSIGNMENTS_DIR),
-            contents_pattern(BUDGETS_DIR),
+            keys_below_pattern(PLACEMENTS_DIR),
+            keys_below_pattern(ASSIGNMENTS_DIR),
+            keys_below_pattern(BUDGETS_DIR),
             REBALANCE_REQUEST_KEY.into(),
             SCHEDULER_LEASE_KEY.into(),
         ]
@@ -173,11 +173,11 @@ pub fn machine_role(id: &MachineId) -> BuiltinRole {
 
 fn operator_role() -> BuiltinRole {
     let writable = [
-        contents_pattern(UNITS_DIR),
-        contents_pattern(UNIT_FILES_DIR),
-        contents_pattern(MACHINE_SETTINGS_DIR),
-        contents_pattern(BUDGETS_DIR),
-        contents_pattern(RUNS_DIR),
+        keys_below_pattern(UNITS_DIR),
+        keys_below_pattern(UNIT_FILES_DIR),
+        keys_below_pattern(MACHINE_SETTINGS_DIR),
+        keys_below_pattern(BUDGETS_DIR),
+        keys_below_pattern(RUNS_DIR),
         REBALANCE_REQUEST_KEY.into(),
         format!("{REBOOT_DIR}/*/requests/*"),
         format!("{REBOOT_DIR}/*/share"),
@@ -210,7 +210,7 @@ fn viewer_role() -> BuiltinRole {
         RUNS_DIR,
     ]
     .map(subtree_pattern);
-    let other_keys = [contents_pattern(UNIT_FILES_DIR), SCHEDULER_LEASE_KEY.into()];
+    let other_keys = [keys_below_pattern(UNIT_FILES_DIR), SCHEDULER_LEASE_KEY.into()];
     BuiltinRole::new(VIEWER, subtrees.into_iter().chain(other_keys).chain(reboot_lock_patterns()), [])
 }
 
@@ -226,7 +226,7 @@ fn subtree_pattern(directory: &str) -> String {
 }
 
 /// Returns a pattern for the contents of a directory.
-fn contents_pattern(directory: &str) -> String {
+fn keys_below_pattern(directory: &str) -> String {
     format!("{directory}/*")
 }
 

@@ -50,7 +50,7 @@ struct SteppedRange {
 }
 
 impl SteppedRange {
-    /// Returns the lowest value that is at least `floor`.
+    /// Returns the lowest value of this range that is at least `floor`.
     fn first_at_or_after(self, floor: i64) -> Option<i64> {
         let floor = floor.max(self.first);
         Some(floor + (self.first - floor).rem_euclid(self.step)).filter(|value| *value <= self.last)
@@ -80,7 +80,7 @@ impl YearSet {
     }
 }
 
-const SHORTHANDS: [(&str, &str); 13] = [
+const CALENDAR_SHORTHANDS: [(&str, &str); 13] = [
     ("minutely", "*-*-* *:*:00"),
     ("hourly", "*-*-* *:00:00"),
     ("daily", "*-*-* 00:00:00"),
@@ -100,7 +100,8 @@ const WEEKDAY_NAMES: [&str; 7] =
     ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
 impl CalendarSpec {
-    /// Parses an expression. `default_zone` is the default time zone; `find_zone` resolves a zone name such as `Europe/Berlin`.
+    /// Parses a calendar expression. `default_zone` applies if the expression names no time zone. `find_zone` resolves
+    /// a zone name such as `Europe/Berlin`.
     pub fn parse(
         text: &str,
         default_zone: TimeZone,
@@ -124,7 +125,7 @@ impl CalendarSpec {
                 return parse_calendar_words(text, &words, TimeZone::UTC);
             }
             let expand_shorthand = |word: &str| {
-                SHORTHANDS
+                CALENDAR_SHORTHANDS
                     .iter()
                     .find(|(name, _)| name.eq_ignore_ascii_case(word))
                     .map(|(_, meaning)| *meaning)
@@ -202,11 +203,11 @@ impl CalendarSpec {
 
     /// Returns the matching times of day at or after `from`, in order.
     fn times_of_day(&self, from: Time) -> impl Iterator<Item = Time> {
-        let hours = positions_of_one_bits(self.hours).filter(move |hour| *hour >= from.hour());
+        let hours = set_bit_indexes(self.hours).filter(move |hour| *hour >= from.hour());
         let all = hours.flat_map(move |hour| {
-            let minutes = positions_of_one_bits(self.minutes);
+            let minutes = set_bit_indexes(self.minutes);
             minutes.flat_map(move |minute| {
-                positions_of_one_bits(self.seconds).map(move |second| Time::constant(hour, minute, second, 0))
+                set_bit_indexes(self.seconds).map(move |second| Time::constant(hour, minute, second, 0))
             })
         });
         all.filter(move |time| *time >= from)
@@ -233,7 +234,7 @@ fn has_bit(set: u64, value: i8) -> bool {
     set & (1 << value) != 0
 }
 
-fn positions_of_one_bits(set: u64) -> impl Iterator<Item = i8> {
+fn set_bit_indexes(set: u64) -> impl Iterator<Item = i8> {
     (0..64).filter(move |value| has_bit(set, *value))
 }
 

@@ -26,7 +26,7 @@ pub const ADMISSION_TTL_SECONDS: u64 = 30 * 24 * 60 * 60 + MAX_RENEWAL_GRACE_SEC
 /// Revocation reason for a machine that an operator removed. The machine may still have its keys.
 pub const REASON_REMOVED: &str = "it was removed";
 
-/// Revocation reason for a machine or user that a CA rotation skipped.
+/// Revocation reason for a machine or user that was excluded from a CA rotation.
 pub const REASON_NOT_ROTATED: &str = "it was left out when the authority was changed";
 
 pub fn admission_record_key(admission: &AdmissionId) -> String {
@@ -74,8 +74,8 @@ pub struct AdmissionRecord {
 /// Public keys for which certificates were issued.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IssuedKeys {
-    /// Id of the cluster that recorded these public keys. A cluster that was restored from a backup has a different id
-    /// and ignores them, because machines may have changed their keys since the backup.
+    /// Id of the cluster that recorded these public keys. Restoring a backup creates a cluster with a new id. The new
+    /// cluster ignores the recorded keys, because machines may have changed their keys since the backup.
     #[serde(rename = "cluster")]
     pub cluster_id: String,
     /// Valid public keys for each certificate common name. After a renewal, the old key stays in the list until the new
@@ -87,8 +87,8 @@ pub struct IssuedKeys {
 impl AdmissionRecord {
     /// Returns whether this record lists a certificate with the common name `name` and the public key `key`.
     ///
-    /// Returns `None` (unknown) if `name` is not listed, but is a name that this machine or user is entitled to. A
-    /// machine is entitled to the name `root` only if it runs a store node.
+    /// Returns `None` if the record cannot tell: it does not list `name`, but its machine or user could legitimately
+    /// have that name. A machine can have the name `root` only if it runs a store node.
     pub fn has_issued_key(&self, cluster: &str, name: &str, key: &str) -> Option<bool> {
         let keys = self.keys.as_ref().filter(|keys| keys.cluster_id == cluster);
         if let Some(keys) = keys.and_then(|keys| keys.by_common_name.get(name)) {
@@ -105,8 +105,8 @@ impl AdmissionRecord {
         if !is_named(name) && is_plausible { None } else { Some(is_named(name)) }
     }
 
-    /// Records that a certificate with the public key `current` was renewed with the key `new`. Both keys stay valid,
-    /// because the client may never receive the new certificate.
+    /// Records a certificate renewal that replaces the public key `current` with `new`. Both keys stay valid, because
+    /// the response with the new certificate may be lost.
     pub fn record_issued_key(&mut self, cluster: &str, name: &str, current: &str, new: &str) {
         let keys = self.public_keys_mut(cluster, name);
         *keys = vec![current.into(), new.into()];
@@ -138,9 +138,8 @@ impl AdmissionRecord {
     }
 }
 
-/// The CA state of one machine or user: which CAs it trusts, which signed its certificates, and which CA keys it holds.
-/// CAs are identified by SHA-256 fingerprint, and `None` means unknown. This is also the body of `POST
-/// /muster/v1/certificates`.
+/// The CAs that one machine or user trusts, has certificates from, and holds private keys of. CAs are identified by
+/// SHA-256 fingerprint. A field is `None` if unknown. This is also the body of `POST /muster/v1/certificates`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HolderCaState {

@@ -12,9 +12,10 @@ use super::machine::MachineInfo;
 
 /// Extra time to wait for the store to delete a machine's registration key after the key's TTL has elapsed.
 const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// If a store read takes this long, the check for a duplicate machine id starts over. A slow read may indicate a Raft
-/// election, during which keys do not expire. The registration from this machine's previous boot could then be mistaken
-/// for another running machine. Normal reads from a distant store take up to 1.5 s.
+/// The check for a duplicate machine id restarts if a store read takes this long. Normal reads take up to 1.5 s.
+///
+/// A slower read may mean that the store had no leader, and keys do not expire without one. This machine's registration
+/// from its previous boot could then outlive its TTL and look like another running machine.
 const MAX_READ_LATENCY: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +38,7 @@ pub fn presence_owner(machine_info: Option<MachineInfo>, has_ttl: bool, boot_id:
     }
 }
 
-/// Result of reading the registration for this machine's id, if that registration has a different boot id.
+/// One read of a machine registration that has this machine's id but a different boot id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PresenceObservation<'a> {
     pub boot_id: &'a str,
@@ -50,11 +51,11 @@ pub struct PresenceObservation<'a> {
 /// id keeps being refreshed instead of expiring.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DuplicateIdDetector {
-    observed: Option<ObservedBoot>,
+    observed: Option<ObservedRegistration>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct ObservedBoot {
+struct ObservedRegistration {
     boot_id: String,
     /// Monotonic time at which a registration with this boot id was first read.
     first_seen_at: Duration,
@@ -68,8 +69,8 @@ impl DuplicateIdDetector {
     /// Records one read of the machine's registration key. Returns true once it is certain that another running machine
     /// owns the key. `sent_at` and `now` are the monotonic times of the request and the response.
     ///
-    /// Two conditions must hold: the key still exists after its TTL has elapsed, and its expiration time has changed.
-    /// The second is needed because keys do not expire while the store has no leader.
+    /// The key must have outlived its TTL, and its expiration time must have changed, which proves a refresh. Outliving
+    /// the TTL alone proves nothing, because keys do not expire while the store has no leader.
     pub fn confirms_duplicate(
         &mut self,
         observation: &PresenceObservation<'_>,
@@ -87,7 +88,7 @@ impl DuplicateIdDetector {
                 sent_at >= expiry_deadline && observed.expires != observation.expires
             }
             _ => {
-                self.observed = Some(ObservedBoot {
+                self.observed = Some(ObservedRegistration {
                     boot_id: observation.boot_id.into(),
                     first_seen_at: now,
                     max_remaining_ttl: observation.remaining_ttl,

@@ -19,7 +19,7 @@ pub const MAX_HISTORY_RUNS: usize = 10;
 /// Bytes of output that the history keeps for each run. The limit is low because every unit listing reads the history.
 pub const MAX_OUTPUT_BYTES: usize = 1000;
 
-/// Options that say when a service runs.
+/// The unit options of a scheduled job, or of a timer that starts a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobOptions {
@@ -127,8 +127,8 @@ pub struct JobState {
     /// The job's schedule and next due time; `None` while the job is stopped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schedule: Option<ActiveJobSchedule>,
-    /// Identifies the last manual run request for which a run has started. It is a copy of `run_now` in the unit
-    /// record.
+    /// Id of the last request for an immediate run that the scheduler has started. It is copied from `run_now` in the
+    /// unit record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub run_now: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -155,13 +155,14 @@ pub struct ActiveJobSchedule {
     /// that run starts, so a missed run is started late and not skipped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<RecordTime>,
-    /// Why the scheduler cannot compute `next`, for example because its machine lacks the time zone.
+    /// Error message if the scheduler cannot compute the next due time, for example because a time zone is not
+    /// installed on the scheduler's machine.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub problem: String,
 }
 
 impl ActiveJobSchedule {
-    /// Returns the schedule whose next run is the first match of `calendars` after `now`.
+    /// Creates a schedule from the expressions `calendars`. Its next run is due at their first match after `now`.
     pub fn after(calendars: &[String], now: Timestamp) -> Self {
         let parsed: Result<Vec<_>, _> = calendars.iter().map(|text| parse_calendar(text)).collect();
         let (next, problem) = match parsed {
@@ -179,7 +180,7 @@ pub struct RunCause {
     /// The scheduled time that the run is for; the earliest one if several were missed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<RecordTime>,
-    /// Identifies the user request that started this run, if any. It is a copy of `run_now` in the unit record.
+    /// Id of the request, if a user asked for this run. It is copied from `run_now` in the unit record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub run_now: Option<u64>,
     /// Number of earlier attempts at this run that failed.
@@ -187,13 +188,13 @@ pub struct RunCause {
     pub retry: Option<u32>,
 }
 
-/// A scheduled job's run that is in progress. It holds a copy of the unit record's values from when the run started. A
-/// later change of the record, such as a new unit file, therefore does not stop or repeat the run.
+/// A run of a scheduled job that is in progress. The run keeps the values that the unit record had at its start.
+/// Replacing the unit file therefore neither stops nor repeats the run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CurrentRun {
     #[serde(flatten)]
     pub start: RunStart,
-    /// Fencing token of the placement that started the run. If the job is placed again, the run is interrupted.
+    /// Fencing token of the job's placement when the run started. A new placement interrupts the run.
     pub generation: u64,
     /// Generation of the unit record.
     #[serde(rename = "request")]
@@ -222,7 +223,8 @@ pub struct PendingRepeat {
     #[serde(flatten)]
     pub cause: RunCause,
     pub not_before: RecordTime,
-    /// Generation of the unit record when the run ended. A later `muster unit stop` cancels the repeat.
+    /// Generation of the unit record when the previous attempt ended. If a user stops the job at a later generation,
+    /// the run is not attempted again.
     #[serde(rename = "request")]
     pub unit_generation: u64,
 }

@@ -76,7 +76,8 @@ pub enum JournalSelector {
     Topics(Vec<String>),
 }
 
-/// Selects journal entries. The result always includes the entries that mark gaps in the requested range.
+/// A query for journal entries. Entries that mark a gap in the requested range are always returned, whatever the
+/// selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JournalQuery {
     pub selector: JournalSelector,
@@ -90,7 +91,7 @@ pub struct JournalQuery {
     pub until: Option<Timestamp>,
     pub newest_first: bool,
     pub limit: usize,
-    /// How long the node waits for a first entry if there is none yet.
+    /// Long-poll timeout: how long the store node waits for a matching entry if there is none yet.
     pub wait_seconds: u64,
 }
 
@@ -125,7 +126,7 @@ pub struct JournalPage {
     /// short.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<JournalPosition>,
-    /// Position up to which the journal was written.
+    /// Current end of the journal.
     pub head: JournalPosition,
     /// Store index after which the journal begins. Changes at or before this index are not in the journal.
     pub begins_after: u64,
@@ -156,7 +157,8 @@ impl JournalEntry {
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum JournalChange {
     Key(JournalKeyChange),
-    /// The node learned of a new Raft leader. `member` is its name, or its id if it has none yet.
+    /// The store node learned of a new Raft leader. `member` is the leader's name, or the leader's id if it has no name
+    /// yet.
     Leader {
         member: String,
         term: u64,
@@ -200,7 +202,7 @@ pub struct JournalKeyChange {
     /// Keys that were removed with this directory.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<String>,
-    /// Whether the directory held more keys than the journal lists.
+    /// Whether `removed` is incomplete, because the deleted directory held too many keys.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub removed_more: bool,
 }
@@ -221,12 +223,12 @@ pub fn unit_topics(unit: &str) -> Vec<String> {
     }
 }
 
-/// Returns the topic of a machine's presence, settings and reboots.
+/// Returns the journal topic for changes to a machine's registration, settings and reboots.
 pub fn machine_topic(id: &str) -> String {
     format!("machine:{id}")
 }
 
-/// Returns the topic of the units and heartbeats on a machine.
+/// Returns the journal topic for changes to the units and heartbeats on a machine.
 pub fn machine_units_topic(id: &str) -> String {
     format!("on:{id}")
 }
@@ -263,7 +265,7 @@ pub enum ClusterKey<'a> {
     },
     RebootLock,
     SchedulerLease,
-    /// Any other record that users write, as `(kind of record, name)`.
+    /// Any other record, such as a budget or a join token. The values are the record's kind and name, for display.
     Record(&'static str, &'a str),
 }
 
@@ -304,7 +306,7 @@ impl<'a> ClusterKey<'a> {
 /// Returns the topics under which the journal indexes a change of `key`. `values` holds the old and the new value.
 pub fn topics_of_key(key: &str, values: [&[u8]; 2]) -> Vec<String> {
     #[derive(Deserialize)]
-    struct MachineReferences {
+    struct MachineIdFields {
         machine: Option<String>,
         #[serde(default)]
         holders: Vec<String>,
@@ -312,7 +314,7 @@ pub fn topics_of_key(key: &str, values: [&[u8]; 2]) -> Vec<String> {
     let Some(key) = ClusterKey::parse(key) else { return Vec::new() };
     let referenced = || {
         let records =
-            values.into_iter().filter_map(|it| serde_json::from_slice::<MachineReferences>(it).ok());
+            values.into_iter().filter_map(|it| serde_json::from_slice::<MachineIdFields>(it).ok());
         records.flat_map(|record| record.machine.into_iter().chain(record.holders))
     };
     let mut topics = vec![CLUSTER_TOPIC.to_string()];

@@ -7,8 +7,7 @@ use super::unitfile::{self, UnitFileEntry, UnitFileError};
 
 const FLEET_SECTION: &str = "X-Fleet";
 
-/// Maximum edit distance at which a section name counts as a misspelling of `X-Fleet` or `X-Muster`. Only sections that
-/// contain a fleet or Muster option are compared this way.
+/// Maximum edit distance at which a section name counts as a misspelling of `X-Fleet` or `X-Muster`.
 const MAX_TYPO_DISTANCE: usize = 2;
 
 /// Rejects a unit file whose cluster options would be ignored or cannot work.

@@ -18,7 +18,7 @@ pub struct KnownMachine {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MachineLookupError {
-    #[error("machine \"{text}\" not found; known {}{}", format_known_machines(known), absent_machine_hint(*nameless))]
+    #[error("machine \"{text}\" not found; known {}{}", format_known_machines(known), specify_by_id_hint(*nameless))]
     Unknown {
         text: String,
         known: Vec<String>,
@@ -37,8 +37,10 @@ pub fn display_name(machine: &KnownMachine) -> String {
     }
 }
 
-/// Ranks how well `text` matches a machine: 0 for the full id, 1 for the full host name, 2 for `name/digits`, 3 for a
-/// prefix, `None` for no match.
+/// Ranks how well `text` identifies a machine; lower is better. Returns `None` if it does not match.
+///
+/// The rank is 0 for the full id, 1 for the full host name, 2 for `HOSTNAME/ID-PREFIX`, and 3 for an id prefix or a
+/// host name without its domain.
 pub fn match_rank(id: &MachineId, hostname: Option<&str>, text: &str) -> Option<usize> {
     if id.as_str() == text {
         return Some(0);
@@ -91,7 +93,7 @@ fn format_known_machines(known: &[String]) -> String {
     }
 }
 
-fn absent_machine_hint(nameless: bool) -> &'static str {
+fn specify_by_id_hint(nameless: bool) -> &'static str {
     if nameless {
         " (specify an absent machine by its ID; find the ID in its journal or with `muster reboot status -o json`)"
     } else {

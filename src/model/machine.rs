@@ -54,7 +54,7 @@ pub struct MachineInfo {
     /// Whether the machine is leaving the cluster (`muster leave`). Its units then move to other machines if possible.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leaving: bool,
-    /// The agent observes adopted units. Agents of earlier releases ignore them.
+    /// Whether this machine's agent supports adopted units. Agents of earlier releases do not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_adopt: bool,
 }
@@ -103,7 +103,7 @@ pub struct MachineSettings {
     pub metadata: BTreeMap<String, String>,
 }
 
-/// The lease that identifies the agent that currently acts as the scheduler. It is stored at `/muster/lease/engine`.
+/// Names the agent that is currently the scheduler. It is stored with a TTL at `/muster/lease/engine`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SchedulerLease {
     pub holder: MachineId,

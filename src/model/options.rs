@@ -77,7 +77,7 @@ pub struct UnitOptions {
 
 pub(super) const MUSTER_SECTION: &str = "X-Muster";
 
-/// `[X-Muster]` options other than the affinity and heartbeat options.
+/// `[X-Muster]` options that are not about affinity, heartbeats, resources, jobs or updates.
 const MUSTER_OPTIONS: [&str; 6] =
     ["OnPartition", "OnFailure", "FailureLimit", "Budget", ON_HEARTBEAT_LOST, REPLICAS_OPTION];
 
@@ -148,11 +148,12 @@ impl UnitOptions {
     }
 
     pub fn muster_option_names() -> impl Iterator<Item = &'static str> {
-        MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).chain(Self::separately_parsed_options())
+        MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).chain(Self::options_with_own_parser())
     }
 
-    /// Returns the `[X-Muster]` options that other modules parse.
-    fn separately_parsed_options() -> impl Iterator<Item = &'static str> {
+    /// Returns the names of the `[X-Muster]` options for heartbeats, resources, jobs and updates. Each group has its
+    /// own parser.
+    fn options_with_own_parser() -> impl Iterator<Item = &'static str> {
         let groups = [ResourceOptions::OPTIONS, JobOptions::OPTIONS, UpdatePolicy::OPTIONS];
         HEARTBEAT_OPTIONS.into_iter().chain(groups.into_iter().flatten().copied())
     }
@@ -206,7 +207,7 @@ impl UnitOptions {
                 "X-Fleet" => canonical_fleet_option(&entry.key),
                 // Parsed by the `partition` module.
                 MUSTER_SECTION if entry.key == "OnPartition" => continue,
-                MUSTER_SECTION if Self::separately_parsed_options().any(|key| key == entry.key) => continue,
+                MUSTER_SECTION if Self::options_with_own_parser().any(|key| key == entry.key) => continue,
                 MUSTER_SECTION => {
                     MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).find(|known| *known == entry.key)
                 }
@@ -392,7 +393,7 @@ fn split_quoted_values(line: &str) -> Vec<String> {
     }
 }
 
-/// Expands specifiers one after another, as fleet does. There is no escape sequence.
+/// Replaces `%n`, `%N`, `%p` and `%i` in `value`, in that order. As in fleet, `%%` does not escape a percent sign.
 pub(super) fn expand_specifiers(unit: &UnitName, value: &str) -> String {
     value
         .replace("%n", unit.as_str())

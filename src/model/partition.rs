@@ -25,9 +25,10 @@ pub const LEASE_GUARD_SERVICE: &str = "muster-guard.service";
 
 pub const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// `WatchdogSec=` of `muster-guard.service`, which refreshes this machine's lease in the store. If no refresh has
-/// succeeded for this long, the service stops pinging systemd's watchdog. systemd then stops the service and all
-/// `OnPartition=stop` units. A store outage is harmless if it is shorter than this timeout minus [`REFRESH_INTERVAL`].
+/// Time without a successful lease refresh after which `muster-guard.service` exits. systemd then stops all
+/// `OnPartition=stop` units. This is also the service's `WatchdogSec=`.
+///
+/// The units survive a store outage that is shorter than this timeout minus [`REFRESH_INTERVAL`].
 pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub const LEASE_TTL: Duration = Duration::from_secs(20);
@@ -128,7 +129,7 @@ fn stop_phase_count(entries: &[UnitFileEntry]) -> u32 {
     let count =
         |entry: &UnitFileEntry| 1 + entry.value.split_whitespace().filter(|word| *word == ";").count();
     let commands: usize = entries.iter().filter(is_command).map(count).sum();
-    let generated = if quadlet::is_quadlet(entries) { quadlet::GENERATED_STOP_COMMANDS } else { 0 };
+    let generated = if quadlet::is_quadlet(entries) { quadlet::GENERATED_STOP_COMMAND_COUNT } else { 0 };
     u32::try_from(commands + generated + 4).unwrap_or(u32::MAX)
 }
 

@@ -36,8 +36,8 @@ const REMOTE_ACCESS_PREFIXES: [&str; 2] = ["ssh@", "sshd@"];
 const RESERVED_SLICES: [&str; 4] = ["-.slice", "system.slice", "user.slice", "machine.slice"];
 const RESERVED_SLICE_PREFIXES: [&str; 2] = ["system-", "user-"];
 
-/// Names of the essential mount units (file-hierarchy(7)), without their suffix. Cluster units must not use these names,
-/// or mount anything at or below `RESERVED_MOUNT_TREES`.
+/// Names of the essential mount units (file-hierarchy(7)), without the `.mount` suffix. Cluster units must not use
+/// these names.
 const RESERVED_MOUNTS: [&str; 17] = [
     "-", "bin", "boot", "boot-efi", "efi", "etc", "home", "lib", "lib64", "root", "sbin", "sysroot", "tmp",
     "usr", "var", "var-lib", "var-tmp",

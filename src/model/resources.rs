@@ -11,7 +11,7 @@ use super::unitfile::{self, UnitFileEntry, UnitFileError};
 const MILLIS_PER_CPU: u64 = 1000;
 
 /// The `CPUWeight=` value that counts as a claim of one CPU. It is systemd's default weight.
-const WEIGHT_PER_CPU: u64 = 100;
+const CPU_WEIGHT_PER_CORE: u64 = 100;
 
 /// Sections in which systemd reads `CPUWeight=`, `MemoryMax=` and `MemoryHigh=` for a unit's own processes.
 const CGROUP_SECTIONS: [&str; 4] = ["Service", "Socket", "Mount", "Swap"];
@@ -119,11 +119,12 @@ impl fmt::Display for ResourceAmounts {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ResourceOptions {
-    /// `CPU=` and `Memory=`, or their defaults from systemd's settings in the unit file.
+    /// CPU and memory to reserve for the unit, from `CPU=` and `Memory=`. These default to values derived from the
+    /// unit's `CPUWeight=`, `MemoryHigh=` and `MemoryMax=`.
     #[serde(skip_serializing_if = "ResourceAmounts::is_zero")]
     pub claim: ResourceAmounts,
-    /// Whether the unit file sets one of [`Self::OPTIONS`]. Only such a unit can be preempted, or left pending because
-    /// no machine has enough free CPU or memory. `MemoryMax=` or `CPUWeight=` alone never prevents a start.
+    /// Whether the unit's CPU and memory claim is binding. It is if the unit file sets `CPU=`, `Memory=`, `Priority=`
+    /// or `Preempt=`. Only then can the unit be preempted, or stay pending for lack of resources.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub enforced: bool,
     /// `Priority=`: units with a higher value are placed first.
@@ -171,8 +172,8 @@ impl ResourceOptions {
         self.enforced && !self.claim.is_zero()
     }
 
-    /// Formats the options as unit file lines. Omits `CPU=` and `Memory=` if the claim is not enforced, because setting
-    /// either option turns enforcement on.
+    /// Formats the options as unit file lines. Unless `enforced` is set, `CPU=` and `Memory=` are omitted, because
+    /// parsing either line would set `enforced`.
     pub fn to_unit_file_lines(&self) -> Vec<String> {
         let claimed = Resource::ALL.into_iter().filter(|it| self.enforced && self.claim.get(*it) > 0);
         let mut lines: Vec<String> =
@@ -205,10 +206,11 @@ fn last_cgroup_setting<'a>(entries: &'a [UnitFileEntry], key: &str) -> Option<&'
 fn default_cpu_millis(entries: &[UnitFileEntry]) -> Option<u64> {
     let weight: u64 = last_cgroup_setting(entries, "CPUWeight")?.parse().ok()?;
     // systemd ignores a weight outside this range.
-    (1..=10_000).contains(&weight).then(|| weight * MILLIS_PER_CPU / WEIGHT_PER_CPU)
+    (1..=10_000).contains(&weight).then(|| weight * MILLIS_PER_CPU / CPU_WEIGHT_PER_CORE)
 }
 
-/// Returns the lower of `MemoryHigh=` and `MemoryMax=`. Percentages and `infinity` give no default.
+/// Returns the default for `Memory=`: the lower of `MemoryHigh=` and `MemoryMax=`. Percentages and `infinity` are
+/// ignored.
 fn default_memory_bytes(entries: &[UnitFileEntry]) -> Option<u64> {
     let limit = |key| Resource::Memory.parse(last_cgroup_setting(entries, key)?).ok();
     ["MemoryHigh", "MemoryMax"].into_iter().filter_map(limit).min()

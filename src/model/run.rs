@@ -19,8 +19,8 @@ pub const RUNS_DIR: &str = "/muster/runs";
 
 pub const RUN_TTL_SECONDS: u64 = 7 * 24 * 60 * 60;
 
-/// Prefix of the name `run-ID`, under which the assignments and the budget of a `muster run` command are stored. This
-/// name cannot collide with a unit name, because unit names have a suffix such as `.service`.
+/// Prefix of `run-ID`, the name of a `muster run` command in assignment keys and budget keys. No unit can have that
+/// name, because unit names have a suffix such as `.service`.
 const RUN_KEY_PREFIX: &str = "run-";
 
 const RUN_ID_DIGITS: usize = 8;
@@ -159,8 +159,8 @@ impl RunId {
         format!("{RUNS_DIR}/{self}/machines/{machine}")
     }
 
-    /// Returns the store key at which the scheduler records the command's outcome for `machine`, if that machine is
-    /// offline and cannot report it.
+    /// Returns the store key at which the scheduler records that it gave up on `machine`, which went offline during the
+    /// run.
     pub fn abandoned_execution_key(&self, machine: &MachineId) -> String {
         format!("{RUNS_DIR}/{self}/given-up/{machine}")
     }
@@ -358,9 +358,9 @@ impl RunProgress {
         self.run.machines.contains(machine) && (has_begun || may_begin)
     }
 
-    /// Returns whether `machine` may start the command. The machine's agent calls this after writing its
-    /// [`ExecutionRecord`]. Returns false if the run was stopped or has failed with `fail_fast`, or if the scheduler has
-    /// given up on the machine.
+    /// Returns whether `machine` may start the command. Returns false if the run was stopped, if it failed with
+    /// `fail_fast`, or if the scheduler gave up on the machine. An agent must write its [`ExecutionRecord`] before it
+    /// calls this.
     pub fn may_start(&self, machine: &MachineId) -> bool {
         !self.forbids_new_starts() && self.running_machines().any(|running| running == machine)
     }

@@ -3,14 +3,14 @@
 use super::unitfile::{self, UnitFileError};
 use crate::ids::UnitName;
 
-/// Returns the service template that an `Accept=yes` socket instantiates, or `None` for other units. The template must
-/// be on the socket's machine.
+/// Returns the service template that an `Accept=yes` socket starts for each connection, such as `echo@.service` for
+/// `echo.socket`. Returns `None` for other units.
 pub fn per_connection_template(unit: &UnitName, text: &str) -> Result<Option<UnitName>, UnitFileError> {
     if unit.suffix() != "socket" {
         return Ok(None);
     }
     let entries = unitfile::parse(text)?;
-    let accepts = unitfile::is_enabled(&entries, "Socket", "Accept");
+    let accepts = unitfile::is_option_true(&entries, "Socket", "Accept");
     Ok(accepts.then(|| format!("{}@.service", unit.prefix()).parse().ok()).flatten())
 }
 

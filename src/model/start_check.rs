@@ -33,7 +33,7 @@ const BIND_MOUNT_OPTIONS: [&str; 2] = ["BindPaths", "BindReadOnlyPaths"];
 const MOUNT_OPTIONS: [&str; 2] = ["TemporaryFileSystem", "MountImages"];
 
 /// The `Exec…=` options whose commands ignore `RootDirectory=` if `RootDirectoryStartOnly=yes` is set.
-const EXEC_CONTROL_OPTIONS: [&str; 7] = [
+const NON_MAIN_EXEC_OPTIONS: [&str; 7] = [
     "ExecCondition",
     "ExecStartPre",
     "ExecStartPost",
@@ -98,21 +98,21 @@ impl SandboxOptions<'_> {
     }
 
     fn restricts_network(&self) -> bool {
-        unitfile::is_enabled(self.0, "Service", "PrivateNetwork")
+        unitfile::is_option_true(self.0, "Service", "PrivateNetwork")
             || self.first_effective_entry(&NETWORK_OPTIONS).is_some()
     }
 
     /// Returns the `RootDirectory=` or `RootImage=` entry, if it applies to all of the service's commands and not only
     /// to `ExecStart=`.
     fn root_dir_option(&self) -> Option<&UnitFileEntry> {
-        let is_start_only = unitfile::is_enabled(self.0, "Service", "RootDirectoryStartOnly");
+        let is_start_only = unitfile::is_option_true(self.0, "Service", "RootDirectoryStartOnly");
         self.first_effective_entry(&ROOT_DIR_OPTIONS).filter(|entry| !is_start_only && entry.value != "/")
     }
 
-    /// Returns the first option that relies on `RootDirectory=`, such as `ExecStartPre=` or a mount option.
-    /// `RootDirectoryStartOnly=yes` would make such an option act on the host's file system.
+    /// Returns the first option, such as `ExecStartPre=` or a mount option, that is meant to act inside
+    /// `RootDirectory=`. With `RootDirectoryStartOnly=yes`, that option would act on the host's file system instead.
     fn option_using_root_dir(&self) -> Option<&UnitFileEntry> {
-        self.first_effective_entry(&EXEC_CONTROL_OPTIONS)
+        self.first_effective_entry(&NON_MAIN_EXEC_OPTIONS)
             .or(self.first_effective_entry(&MOUNT_OPTIONS))
             .or(self.find_remapping_bind_mount())
     }
@@ -122,7 +122,8 @@ impl SandboxOptions<'_> {
         self.effective_entries(&BIND_MOUNT_OPTIONS).into_iter().find(|entry| entry.value.contains(':'))
     }
 
-    /// Returns the `TemporaryFileSystem=` that covers `path`, unless a bind mount restores the path.
+    /// Returns the `TemporaryFileSystem=` entry that hides `path` from the service. Returns `None` if there is none, or
+    /// if a bind mount makes the path visible again.
     fn tmpfs_hiding_path(&self, path: &str) -> Option<&UnitFileEntry> {
         let covers = |entry: &&UnitFileEntry| {
             let mut mounts = entry.value.split_whitespace().filter_map(|word| word.split(':').next());

@@ -29,13 +29,13 @@ pub struct StoreNodeEntry {
 pub struct StoreNodeExists;
 
 impl StoreNodes {
-    /// Records the joining `machine` as a store node, if the `role` of its join token calls for that. Returns the number
-    /// of other store nodes, or `None` if the machine does not become a store node. Nodes whose certificates are in
-    /// `revoked` are removed first.
+    /// Records the joining `machine` as a store node, if its join token's `role` requires that. First removes the nodes
+    /// that are listed in `revoked`. Returns the number of other store nodes, or `None` if the machine does not become
+    /// one.
     ///
     /// # Errors
-    /// Returns [`StoreNodeExists`] if the machine would replace a store node with the same machine id and its token does
-    /// not allow that. A token with the role `store` always allows it.
+    /// [`StoreNodeExists`] if a store node has the same machine id and `role` does not permit replacing it. The role
+    /// `store` always permits that.
     pub fn add_joining_machine(
         &mut self,
         role: JoinRole,

@@ -25,13 +25,12 @@ pub fn find_timer_for_service<'a>(
     timers_with_services(units).find(|(_, started)| *started == service).map(|(timer, _)| timer)
 }
 
-/// Raises the desired state of each timer's service to at least `loaded`, and adds a `MachineOf=` that places the timer
-/// and the service on the same machine.
+/// Changes the records in `units` so that each timer and its service are loaded on the same machine. The changed
+/// records must not be stored. Returns the original records of the timers and their services.
 ///
-/// Normally the timer is placed on the service's machine. If the timer has placement options, the service is placed on
-/// the timer's machine instead. The service of a global timer becomes global.
-///
-/// Returns the unmodified records of the timers and their services. The modified records must not be stored.
+/// The service's desired state is raised to at least `loaded`. Normally the timer gets a `MachineOf=` that names the
+/// service. If the timer has placement options, the service gets a `MachineOf=` that names the timer instead. The
+/// service of a global timer becomes global.
 pub fn link_to_timers(units: &mut BTreeMap<UnitName, UnitRecord>) -> BTreeMap<UnitName, UnitRecord> {
     let pairs: Vec<_> =
         timers_with_services(units).map(|(timer, service)| (timer.clone(), service.clone())).collect();
@@ -65,8 +64,8 @@ pub fn link_to_timers(units: &mut BTreeMap<UnitName, UnitRecord>) -> BTreeMap<Un
     stored
 }
 
-/// Returns whether a chain of `MachineOf=` leads from `unit` to `target`. If so, `target` must not get a `MachineOf=`
-/// on `unit`, because units in a cycle can never be placed.
+/// Returns whether `unit` names `target` in `MachineOf=`, directly or through other units. Used to avoid creating a
+/// `MachineOf=` cycle, whose units could never be placed.
 fn has_machine_of_chain(units: &BTreeMap<UnitName, UnitRecord>, unit: &UnitName, target: &UnitName) -> bool {
     let (mut pending, mut seen) = (vec![unit], BTreeSet::new());
     while let Some(unit) = pending.pop() {

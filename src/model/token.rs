@@ -8,8 +8,7 @@ use crate::ids::{AdmissionId, MachineId};
 /// Directory of join tokens, keyed by the SHA-256 of the secret.
 pub const TOKENS_DIR: &str = "/muster/tokens";
 
-/// Maximum value for the number of machines that may use one join token. Each use adds about 200 bytes to the token's
-/// record.
+/// Highest use limit that a join token may have. Each use adds about 200 bytes to the token's record.
 pub const MAX_TOKEN_USES: u32 = 1000;
 
 /// Time for which the record of an expired join token is kept. During this time, a join attempt gets an error that says

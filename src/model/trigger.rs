@@ -4,7 +4,7 @@ use super::specifiers;
 use super::unitfile::{self, UnitFileEntry};
 use crate::ids::UnitName;
 
-const MISSING_TARGET_TEXT: &str = ", which it triggers, is not on the same machine";
+const MISSING_TARGET_ERROR_TEXT: &str = ", which it triggers, is not on the same machine";
 
 /// Returns whether units of this type start another unit.
 pub fn is_trigger(unit: &UnitName) -> bool {
@@ -47,19 +47,20 @@ pub fn timer_service(unit: &UnitName, entries: &[UnitFileEntry]) -> Option<UnitN
     name.parse().ok().filter(|name: &UnitName| name.suffix() == "service" && !name.is_template())
 }
 
-/// Returns drop-in lines that add `OnActiveSec=` to a timer that has only `OnUnitActiveSec=` or `OnUnitInactiveSec=`.
-/// Without them, the timer would never elapse on a machine where its service has not run since boot.
+/// Returns drop-in lines that make a timer elapse for the first time, using `OnActiveSec=`. A timer with only
+/// `OnUnitActiveSec=` or `OnUnitInactiveSec=` needs them, because those options count from a previous run of the
+/// service.
 pub fn first_elapse_directives(text: &str) -> String {
     const UNIT_RELATIVE_TIMER_KEYS: [&str; 2] = ["OnUnitActiveSec", "OnUnitInactiveSec"];
-    const SELF_STARTING_TIMER_KEYS: [&str; 4] = ["OnActiveSec", "OnBootSec", "OnStartupSec", "OnCalendar"];
+    const UNIT_INDEPENDENT_TIMER_KEYS: [&str; 4] = ["OnActiveSec", "OnBootSec", "OnStartupSec", "OnCalendar"];
     let entries = unitfile::parse(text).unwrap_or_default();
     let is_tick =
-        |key: &str| UNIT_RELATIVE_TIMER_KEYS.contains(&key) || SELF_STARTING_TIMER_KEYS.contains(&key);
+        |key: &str| UNIT_RELATIVE_TIMER_KEYS.contains(&key) || UNIT_INDEPENDENT_TIMER_KEYS.contains(&key);
     let ticks = entries.iter().rev().filter(|it| &*it.section == "Timer" && is_tick(&it.key));
     let mut lines = String::new();
     // An empty assignment to any of these settings resets them all.
     for tick in ticks.take_while(|it| !it.value.is_empty()) {
-        if SELF_STARTING_TIMER_KEYS.contains(&tick.key.as_str()) {
+        if UNIT_INDEPENDENT_TIMER_KEYS.contains(&tick.key.as_str()) {
             return String::new();
         }
         lines.push_str(&format!("[Timer]\nOnActiveSec={}\n", tick.value));
@@ -72,18 +73,18 @@ pub fn first_elapse_directives(text: &str) -> String {
 pub fn missing_target_message(unit: &UnitName, target: &UnitName) -> String {
     if unit.suffix() == "timer" && target.suffix() == "service" {
         return format!(
-            "{target}{MISSING_TARGET_TEXT}; submit it, and if needed give it MachineOf={unit} in [X-Fleet]"
+            "{target}{MISSING_TARGET_ERROR_TEXT}; submit it, and if needed give it MachineOf={unit} in [X-Fleet]"
         );
     }
     format!(
-        "{target}{MISSING_TARGET_TEXT}; give it MachineOf={unit} in [X-Fleet] and run muster unit load {target}"
+        "{target}{MISSING_TARGET_ERROR_TEXT}; give it MachineOf={unit} in [X-Fleet] and run muster unit load {target}"
     )
 }
 
 /// Extracts the missing unit's name from an error message that [`missing_target_message`] built. Returns `None` for any
 /// other message.
 pub fn parse_missing_target(problem: &str) -> Option<UnitName> {
-    problem.split_once(MISSING_TARGET_TEXT)?.0.parse().ok()
+    problem.split_once(MISSING_TARGET_ERROR_TEXT)?.0.parse().ok()
 }
 
 #[cfg(test)]

@@ -113,14 +113,15 @@ pub struct UnitRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "scale")]
     pub replicas_override: Option<u32>,
-    /// The latest request to update this template's replicas. In a replica's record, which is derived from the
-    /// template's, only `id` is set: the version that the replica runs.
+    /// For a template, the latest request for a rolling update. For a replica, only `id` is set; it identifies the
+    /// version that the replica runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub update: Option<Box<UpdateRequest>>,
     /// The latest revisions of the unit file, oldest first, ending with the current one. Empty until the file is first
     /// replaced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<UnitRevision>,
+    /// Id of the last request to run this scheduled job immediately. It is the generation that the request created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_now: Option<u64>,
     /// Name of the folder from which `muster apply` last applied this unit. `muster apply --prune` removes the unit
@@ -130,25 +131,28 @@ pub struct UnitRecord {
 }
 
 impl UnitRecord {
-    /// Returns the version id of this record's unit file, or `None` if the unit has never been updated in steps.
+    /// Returns the id that identifies this record's unit file in rolling updates, or `None` if the unit has never had
+    /// one.
     pub fn version_id(&self) -> Option<u64> {
         self.update.as_ref().map(|update| update.id)
     }
 
-    /// Returns the hashes of the unit files that may run: the current one, and those that an update replaces.
+    /// Returns the hashes of the current unit file and of the earlier files that replicas may still run during an
+    /// update.
     pub fn runnable_hashes(&self) -> impl Iterator<Item = &String> {
         let previous = self.update.iter().flat_map(|update| &update.previous);
         std::iter::once(&self.hash).chain(previous.map(|version| &version.hash))
     }
 }
 
-/// A user's request to move a template's replicas to its current unit file in steps.
+/// A user's request for a rolling update of a template's replicas to the template's current unit file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpdateRequest {
-    /// Identifies the version that the update installs. It is the generation of the record that requested the update.
+    /// Id of the version that the update installs. It equals the generation of the unit record when the update was
+    /// requested.
     pub id: u64,
-    /// The earlier versions that replicas may still run or return to, oldest first.
+    /// Earlier versions of the template, oldest first. Replicas may still run them, or be reverted to them.
     pub previous: Vec<UnitVersion>,
     pub policy: UpdatePolicy,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -168,7 +172,8 @@ impl UpdateRequest {
     }
 }
 
-/// An earlier version of a unit: the [`UnitRecord`] fields that were derived from that version's unit file.
+/// An earlier version of a template, kept for a rolling update. Its fields are copied from the [`UnitRecord`] of that
+/// time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitVersion {
     pub id: u64,
@@ -198,8 +203,8 @@ pub struct UnitRevision {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacedVersion {
     pub id: u64,
-    /// Hash of the old unit file, if an update is about to replace it. While the replica still runs that file, it is
-    /// left out of service discovery.
+    /// Hash of the replica's old unit file, set shortly before an update restarts the replica. Service discovery omits
+    /// the replica as long as it runs that file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn: Option<String>,
 }
@@ -220,15 +225,15 @@ pub struct PlacementRecord {
     #[serde(default)]
     #[serde(rename = "request")]
     pub unit_generation: u64,
-    /// Generation of the unit record for which this `oneshot` service has completed successfully, if any. The service
-    /// does not run again until a user request raises the generation.
+    /// Generation of the unit record when this `oneshot` service last completed successfully. The service runs again
+    /// only after a user request raises the generation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "finished")]
     pub finished_generation: Option<u64>,
     #[serde(default, skip_serializing_if = "FailureHistory::is_none")]
     pub failures: FailureHistory,
-    /// CPU and memory that the scheduler has reserved for the unit. If the unit record claims more, the scheduler first
-    /// checks that the larger amount fits on the machine.
+    /// CPU and memory that the scheduler has reserved for the unit. The scheduler raises this reservation only if the
+    /// larger amount fits on the machine.
     #[serde(default, skip_serializing_if = "ResourceAmounts::is_zero")]
     pub claim: ResourceAmounts,
     /// Set if the unit was evicted for a unit of higher priority. The unit must stop on its old machine even if no
@@ -308,9 +313,10 @@ impl AssignmentRecord {
         (bound != UNBOUNDED_STOP_SECONDS).then_some(bound.min(MAX_STOP_SECONDS))
     }
 
-    /// Returns this assignment with `previous_stop_seconds` filled in from `previous`, the assignment that it replaces.
-    /// The old version of the unit may run until the machine has applied the new assignment, so the scheduler still
-    /// needs to know how long that version takes to stop.
+    /// Returns this assignment with `previous_stop_seconds` set from `previous`, the assignment being replaced.
+    ///
+    /// The scheduler needs the old version's stop time, because that version may keep running until the machine applies
+    /// the new assignment.
     pub fn with_previous_stop_time(self, previous: &Self) -> Self {
         let is_same = (&self.hash, self.stop_seconds) == (&previous.hash, previous.stop_seconds);
         let previous_stop_seconds = match self.stop_seconds {
@@ -391,8 +397,8 @@ impl UnitState {
     }
 }
 
-/// Describes how a service's main process ended, given systemd's `Result` and `ExecMainStatus`. Returns `None` if the
-/// status does not explain the result.
+/// Describes how a service's main process failed, such as `killed by signal 9`. The arguments are systemd's `Result`
+/// and `ExecMainStatus`. Returns `None` unless the process exited with a non-zero status or was killed.
 pub fn describe_exit(result: &str, status: i64) -> Option<String> {
     match result {
         _ if status == 0 => None,

@@ -53,7 +53,7 @@ pub enum UnitFileError {
     #[error("line {line}: [{section}] has no option {key}={}", meant.map(|meant| format!(": did you mean {meant}=?")).unwrap_or_default())]
     UnknownKey {
         line: usize,
-        /// `X-Fleet` or `X-Muster`.
+        /// Section that contains the unknown option: `X-Fleet` or `X-Muster`.
         section: String,
         key: String,
         /// Most similar valid option.
@@ -77,7 +77,7 @@ pub enum OptionsError {
     #[error("[X-Fleet]: MachineOf={target} matches the unit's own {by}={pattern}")]
     Contradiction {
         target: UnitName,
-        /// `Conflicts` or `Replaces`.
+        /// Option that contradicts `MachineOf=`: `Conflicts` or `Replaces`.
         by: &'static str,
         pattern: String,
     },
@@ -115,7 +115,7 @@ fn last_boolean_entry<'a>(
 }
 
 /// Returns the value of a boolean option whose default is false.
-pub fn is_enabled(entries: &[UnitFileEntry], section: &str, key: &str) -> bool {
+pub fn is_option_true(entries: &[UnitFileEntry], section: &str, key: &str) -> bool {
     last_boolean_entry(entries, section, key).is_some_and(|entry| parse_bool(&entry.value) == Some(true))
 }
 

@@ -14,8 +14,8 @@ use super::tree::VersionedValue;
 use super::unit::{PlacementRecord, UnitRecord, UpdateRequest};
 use crate::ids::UnitName;
 
-/// Store directory of the [`UpdateProgress`] records. It is inside the directory of the placements, so that one watch
-/// delivers changes of both kinds of record in order.
+/// Store directory of the [`UpdateProgress`] records. It is inside the placements directory, so a single watch sees
+/// changes to placements and to update progress in order.
 pub const UPDATES_DIR: &str = "/muster/schedule/updates";
 
 pub fn progress_key(template: &UnitName) -> String {
@@ -51,7 +51,8 @@ impl UpdatePhase {
 pub struct UpdateProgress {
     /// The version that the update installs.
     pub target: u64,
-    /// The last version with which all replicas were healthy. New replicas start with it.
+    /// Id of the last template version with which all replicas were healthy. Newly added replicas start with this
+    /// version.
     pub stable: u64,
     pub phase: UpdatePhase,
     /// Number of extra replicas that run because of `MaxSurge=`.
@@ -80,14 +81,15 @@ pub fn stable_version(request: &UpdateRequest, progress: Option<&UpdateProgress>
     stable.unwrap_or(request.oldest_version())
 }
 
-/// Returns the number of extra replicas that `MaxSurge=` adds. Ignores a stale `progress`, which remains after a unit
-/// file was replaced for all replicas at once.
+/// Returns the number of extra replicas that `MaxSurge=` currently adds. Returns 0 if `progress` is left over from an
+/// unrelated earlier update.
 pub fn surge_count(request: &UpdateRequest, progress: Option<&UpdateProgress>) -> u32 {
     progress.filter(|progress| request.has_version(progress.stable)).map_or(0, |progress| progress.surge)
 }
 
-/// Sets the record of each replica in `units` to the version that the replica should run, and adds the extra replicas
-/// of `MaxSurge=`. Call this after [`replicas::expand_templates`], and again after a placement has changed.
+/// Rewrites each replica's record in `units` to use the unit file version that the replica should run. Also adds the
+/// extra replicas of `MaxSurge=`. Call this after [`replicas::expand_templates`], and again whenever a placement
+/// changes.
 pub fn select_replica_versions(
     units: &mut BTreeMap<UnitName, UnitRecord>,
     placements: &BTreeMap<UnitName, PlacementRecord>,
@@ -144,7 +146,8 @@ fn replica_record(template: &UnitRecord, request: &UpdateRequest, id: u64) -> Un
     record
 }
 
-/// If an update has taken the replica out of service discovery, returns the hash of the unit file being replaced.
+/// Returns the hash of the replica's old unit file, if an update has removed the replica from service discovery in
+/// order to restart it.
 pub fn replaced_file_hash<'a>(replica: &UnitRecord, placement: &'a PlacementRecord) -> Option<&'a String> {
     let version = placement.version.as_ref()?;
     version.withdrawn.as_ref().filter(|_| replica.version_id() == Some(version.id))

@@ -11,9 +11,9 @@ const DEFAULT_MIN_HEALTHY_TIME: Duration = Duration::from_secs(30);
 const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(5);
 /// Default time that a replica gets to pull its image, start and become healthy.
 const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(600);
-/// Minimum time for which a running replica may fail its health check before the update fails.
+/// Lower bound for the default of [`UpdatePolicy::unhealthy_timeout`].
 const MIN_UNHEALTHY_TIMEOUT: Duration = Duration::from_secs(8);
-const MAX_TIME_SPAN: Duration = Duration::from_secs(24 * 60 * 60);
+const MAX_OPTION_DURATION: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -30,12 +30,12 @@ pub enum UpdateStrategy {
 /// A number of replicas, absolute or relative to the replica count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum ReplicaShare {
+pub enum CountOrPercentage {
     Count(u32),
     Percent(u8),
 }
 
-impl ReplicaShare {
+impl CountOrPercentage {
     /// Converts this share to a count, given the total number of `replicas`. A percentage is rounded down, but gives at
     /// least one.
     fn to_count(self, replicas: u32) -> u32 {
@@ -55,7 +55,7 @@ impl ReplicaShare {
     }
 }
 
-impl fmt::Display for ReplicaShare {
+impl fmt::Display for CountOrPercentage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Count(count) => write!(f, "{count}"),
@@ -70,9 +70,9 @@ impl fmt::Display for ReplicaShare {
 pub struct UpdatePolicy {
     pub strategy: UpdateStrategy,
     #[serde(skip_serializing_if = "Option::is_none")]
-    max_unavailable: Option<ReplicaShare>,
+    max_unavailable: Option<CountOrPercentage>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    max_surge: Option<ReplicaShare>,
+    max_surge: Option<CountOrPercentage>,
     #[serde(skip_serializing_if = "Option::is_none")]
     healthy_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -106,9 +106,9 @@ impl UpdatePolicy {
     }
 
     fn set_option(&mut self, key: &str, value: &str) -> Result<(), &'static str> {
-        let share = || ReplicaShare::parse(value).ok_or("expected a number or a percentage such as 25%");
+        let share = || CountOrPercentage::parse(value).ok_or("expected a number or a percentage such as 25%");
         let milliseconds = || {
-            let span = unitfile::parse_time_span(value).filter(|span| *span <= MAX_TIME_SPAN);
+            let span = unitfile::parse_time_span(value).filter(|span| *span <= MAX_OPTION_DURATION);
             span.and_then(|span| u64::try_from(span.as_millis()).ok())
                 .ok_or("expected a time span of at most one day, such as 30s")
         };
@@ -175,8 +175,8 @@ impl UpdatePolicy {
             .map_or(DEFAULT_START_TIMEOUT.saturating_add(self.min_healthy_time()), Duration::from_millis)
     }
 
-    /// Returns how long an updated replica may be unhealthy before the update fails. An error that its machine reports
-    /// also counts as unhealthy.
+    /// Returns how long an updated replica may be unhealthy before the update fails. A replica also counts as unhealthy
+    /// while its machine reports an error for it.
     pub fn unhealthy_timeout(&self) -> Duration {
         self.deadline_ms.map_or(self.min_healthy_time().max(MIN_UNHEALTHY_TIMEOUT), Duration::from_millis)
     }

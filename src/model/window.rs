@@ -17,7 +17,7 @@ pub struct TimeWindow {
 
 impl TimeWindow {
     /// Returns the closing time if the window is open at `now`.
-    pub fn open_until(&self, now: Timestamp) -> Option<Timestamp> {
+    pub fn closing_time(&self, now: Timestamp) -> Option<Timestamp> {
         let length = SignedDuration::try_from(self.length).ok()?;
         let mut until = None;
         let mut start = self.start.next(now.checked_sub(length).ok()?)?;
@@ -43,7 +43,7 @@ pub fn require_open_window(
     if windows.is_empty() {
         return Ok(None);
     }
-    match windows.iter().filter_map(|window| window.open_until(now)).max() {
+    match windows.iter().filter_map(|window| window.closing_time(now)).max() {
         Some(until) => Ok(Some(until)),
         None => Err(windows.iter().filter_map(|window| window.start.next(now)).min()),
     }

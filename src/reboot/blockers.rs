@@ -10,7 +10,7 @@ use crate::model::reboot::{RebootMethod, RebootPhase, RebootRecord};
 use crate::reboot::forecast::RebootCandidate;
 use crate::reboot::health::QUORUM_ERROR_PREFIX;
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
-use crate::reboot::records::Indexed;
+use crate::reboot::records::WithStoreIndex;
 
 /// Extra time that a rebooting machine gets, on top of its usual reboot duration, before it counts as overdue.
 const REBOOT_GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -21,7 +21,7 @@ pub type RebootBlockers = BTreeMap<MachineId, String>;
 /// The state of a group of machines that share a reboot lock, at one point in time.
 pub struct RebootGroupSnapshot<'a> {
     pub group_status: &'a RebootGroupStatus,
-    pub records: &'a BTreeMap<MachineId, Indexed<RebootRecord>>,
+    pub records: &'a BTreeMap<MachineId, WithStoreIndex<RebootRecord>>,
     /// Machines in the reboot forecast that are known to be down.
     pub offline_machines: &'a BTreeSet<MachineId>,
     pub now: Timestamp,
@@ -46,7 +46,7 @@ impl RebootGroupSnapshot<'_> {
         }
         let statuses = &self.group_status.machines;
         let occupied: Vec<String> =
-            statuses.iter().filter_map(|status| self.describe_indefinite_holder(status, &blocked)).collect();
+            statuses.iter().filter_map(|status| self.describe_if_holding_indefinitely(status, &blocked)).collect();
         let slots = usize::try_from(self.group_status.max).unwrap_or(1).saturating_sub(occupied.len());
         let group_blocker = match statuses.iter().find(|status| status.stuck) {
             Some(status) => {
@@ -64,7 +64,7 @@ impl RebootGroupSnapshot<'_> {
 
     /// Returns `"ID (reason)"` if the machine holds the reboot lock and its release time cannot be predicted, for
     /// example because an operator took the lock. Returns `None` otherwise.
-    fn describe_indefinite_holder(
+    fn describe_if_holding_indefinitely(
         &self,
         status: &MachineRebootStatus,
         blocked: &RebootBlockers,

@@ -48,7 +48,7 @@ pub trait RebootHost: Send + Sync {
     /// Returns the names of logged-in users.
     fn users(&self) -> impl Future<Output = Result<BTreeSet<String>, RebootError>> + Send;
 
-    /// Runs a command and waits for it. The command inherits nothing from the coordinator.
+    /// Runs a command and waits for it to exit. The command does not inherit rebootd's environment.
     fn run(
         &self,
         purpose: &'static str,

@@ -96,11 +96,10 @@ async fn fetch_local_index(client: &Client, endpoint: &Url) -> Option<u64> {
     }
 }
 
-/// Returns whether a store member runs on this machine, that is, whether its client URL points to loopback or to one of
-/// `addresses`.
+/// Returns whether a store member's client URL points to this machine, that is, to loopback or to one of `addresses`.
 ///
-/// If the URL's host name does not resolve, the member's ports are probed on this machine. Closed ports give
-/// `Some(false)`. Any other result gives `None`, for unknown.
+/// If the URL's host name does not resolve, tries the member's ports on this machine. Returns `Some(false)` if they are
+/// all closed, and otherwise `None` (unknown).
 async fn is_local_member(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> Option<bool> {
     match any_resolved_address_matches(&member.client_urls, |address| {
         address.is_loopback() || addresses.contains(address)

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::RebootError;
 use super::lock::RebootLock;
-use super::records::{Indexed, RebootRecords};
+use super::records::{WithStoreIndex, RebootRecords};
 use super::semaphore::RebootSemaphore;
 use crate::client::{Client, GetOptions};
 use crate::ids::MachineId;
@@ -22,7 +22,7 @@ const PHASE_LOCKED: &str = "locked";
 /// Phase name that is displayed for a machine whose rebootd has not picked up its reboot request yet.
 const PHASE_REQUESTED: &str = "requested";
 /// Hint that is displayed for a machine whose rebootd has not picked up its reboot request.
-const UNANSWERED_REQUEST_HINT: &str =
+const REQUEST_NOT_PICKED_UP_HINT: &str =
     "rebootd has not picked up the request; check that it is running and configured for this group";
 /// Number of seconds for which a reboot request counts as new. During this time, it is normal that rebootd has not seen
 /// the request yet.
@@ -185,9 +185,9 @@ impl RebootGroupStatus {
     pub fn new(
         group: &RebootGroup,
         semaphore: &RebootSemaphore,
-        reboots: &BTreeMap<MachineId, Indexed<RebootRecord>>,
-        requests: &BTreeMap<MachineId, Indexed<RebootRequest>>,
-        handled: &BTreeMap<MachineId, Indexed<HandledTriggers>>,
+        reboots: &BTreeMap<MachineId, WithStoreIndex<RebootRecord>>,
+        requests: &BTreeMap<MachineId, WithStoreIndex<RebootRequest>>,
+        handled: &BTreeMap<MachineId, WithStoreIndex<HandledTriggers>>,
         present: &BTreeSet<MachineId>,
     ) -> Self {
         let ignore_reason =
@@ -218,7 +218,7 @@ impl RebootGroupStatus {
                 reason: displayed_reason(record, request).map(Into::into),
                 wait_reason: match (record, request) {
                     (Some(record), _) => record.blocked_by.clone(),
-                    (None, Some(_)) => Some(UNANSWERED_REQUEST_HINT.into()),
+                    (None, Some(_)) => Some(REQUEST_NOT_PICKED_UP_HINT.into()),
                     (None, None) => ignore_reason(id),
                 },
             }
@@ -233,15 +233,15 @@ impl RebootGroupStatus {
 }
 
 /// Returns whether a machine is ready to reboot and waits only for the reboot lock.
-pub fn is_queued(status: &MachineRebootStatus, reboots: &BTreeMap<MachineId, Indexed<RebootRecord>>) -> bool {
+pub fn is_queued(status: &MachineRebootStatus, reboots: &BTreeMap<MachineId, WithStoreIndex<RebootRecord>>) -> bool {
     let record = reboots.get(&status.machine);
     !status.holds_lock
         && record
             .is_some_and(|(record, _)| record.phase == RebootPhase::WaitingForLock && record.checks_passed)
 }
 
-/// Fills in the text that says what each machine in the reboot queue is waiting for. The text is computed here and not
-/// stored, because every reboot would change it for all waiting machines.
+/// Sets `wait_reason` for each machine in the reboot queue. The reasons are computed on reading, because storing them
+/// would mean rewriting every waiting machine's record after each reboot.
 fn set_queue_wait_reasons<'a>(
     queue: impl Iterator<Item = &'a mut MachineRebootStatus>,
     semaphore: &RebootSemaphore,
@@ -299,7 +299,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn holder(phase: RebootPhase, waits_for: Option<&str>) -> Indexed<RebootRecord> {
+    fn holder(phase: RebootPhase, waits_for: Option<&str>) -> WithStoreIndex<RebootRecord> {
         let record = RebootRecord {
             phase,
             hostname: Some("h".into()),
@@ -368,7 +368,7 @@ mod tests {
             [
                 ("d", true, "locked", None),
                 ("c", true, "checking", None),
-                ("a", false, "requested", Some(UNANSWERED_REQUEST_HINT)),
+                ("a", false, "requested", Some(REQUEST_NOT_PICKED_UP_HINT)),
                 ("e", false, "answered", Some("a file is still there")),
                 ("b", false, "waiting-for-lock", Some("the lock is taken")),
             ]

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::records::Indexed;
+use super::records::WithStoreIndex;
 use super::semaphore::RebootSemaphore;
 use crate::ids::MachineId;
 use crate::model::RecordTime;
@@ -24,8 +24,8 @@ const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// before it takes a free slot. This lets the machines at the front go first.
 const DELAY_PER_QUEUE_POSITION: Duration = Duration::from_millis(500);
 const MAX_QUEUE_POSITION_DELAY: Duration = Duration::from_secs(60);
-/// Delay after a slot of the reboot lock becomes free, before a queued machine rewrites its reboot record as a
-/// keepalive. Without the keepalive, machines further back in the queue would presume it dead and overtake it.
+/// Time after a lock slot becomes free at which each queued machine rewrites its reboot record, to show that it is
+/// alive. A machine that does not is presumed dead, and machines behind it may overtake it.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
 /// Number of machines at the front of the reboot queue that watch the lock. The other machines poll it.
 const LOCK_WATCHER_COUNT: usize = 3;
@@ -68,16 +68,15 @@ pub struct RebootQueuePosition {
     has_loaded_queue: bool,
     /// The machines that are ahead of this machine in the reboot queue, in order. Each entry includes the store index at
     /// which that machine last wrote its reboot record.
-    ahead: Vec<Indexed<QueueKey>>,
-    /// Queue sort key of the machine that was last seen taking the reboot lock. That machine has overtaken all waiting
-    /// machines with a lower key.
+    ahead: Vec<WithStoreIndex<QueueKey>>,
+    /// Queue key of the machine that was last seen taking the reboot lock. Machines that still wait with a lower key
+    /// have missed their turn.
     last_lock_holder: Option<QueueKey>,
     free_slots: usize,
     /// Store index at which the reboot lock was last modified.
     lock_index: u64,
-    /// Time at which this machine began to wait for the machines ahead in the queue to take a free lock slot; `None` if
-    /// no slot is free. The wait restarts when one of them takes a slot, unless there are enough free slots for this
-    /// machine too.
+    /// Start of the period in which a free lock slot is reserved for the machines ahead in the queue; `None` if no slot
+    /// is free.
     slot_free_since: Option<Duration>,
 }
 
@@ -88,9 +87,9 @@ impl RebootQueuePosition {
 
     /// Rebuilds the list of machines that are ahead in the reboot queue from their reboot records. `own` is this
     /// machine's sort key in the queue. Machines whose state is not in `states` are ignored.
-    pub fn load(
+    pub fn load_queue(
         &mut self,
-        records: &BTreeMap<MachineId, Indexed<RebootRecord>>,
+        records: &BTreeMap<MachineId, WithStoreIndex<RebootRecord>>,
         own: &QueueKey,
         states: &[RebootQueueState],
     ) {
@@ -126,7 +125,7 @@ impl RebootQueuePosition {
     pub fn record_lock_taken_by(&mut self, key: QueueKey, now: Duration) {
         self.ahead.retain(|(other, _)| *other > key);
         self.last_lock_holder = Some(key);
-        if self.rank() >= self.free_slots {
+        if self.count_ahead() >= self.free_slots {
             self.slot_free_since = self.slot_free_since.and(Some(now));
         }
     }
@@ -145,16 +144,16 @@ impl RebootQueuePosition {
         self.ahead.iter().any(|(other, _)| other == key)
     }
 
-    /// Returns this machine's position in the reboot queue, where 0 is the head. Machines that a later machine has
-    /// already overtaken are not counted.
-    fn rank(&self) -> usize {
+    /// Returns the number of machines ahead of this one in the reboot queue. Machines that have missed their turn are
+    /// not counted.
+    fn count_ahead(&self) -> usize {
         self.ahead.iter().filter(|(key, _)| Some(key) > self.last_lock_holder.as_ref()).count()
     }
 
-    /// Returns the machine to watch for progress, which is halfway between this machine and the head of the queue.
-    /// Returns `None` if no machine is ahead.
-    pub fn predecessor(&self) -> Option<QueueKey> {
-        self.ahead.iter().nth_back(self.rank() / 2).map(|(key, _)| key.clone())
+    /// Returns the machine halfway between this machine and the head of the reboot queue, or `None` if no machine is
+    /// ahead. The caller watches that machine's reboot record to notice when the queue advances.
+    pub fn predecessor_to_watch(&self) -> Option<QueueKey> {
+        self.ahead.iter().nth_back(self.count_ahead() / 2).map(|(key, _)| key.clone())
     }
 
     pub fn has_free_slot(&self) -> bool {
@@ -162,11 +161,11 @@ impl RebootQueuePosition {
     }
 
     pub fn is_near_front(&self) -> bool {
-        self.rank() < self.free_slots + LOCK_WATCHER_COUNT
+        self.count_ahead() < self.free_slots + LOCK_WATCHER_COUNT
     }
 
     pub fn poll_interval(&self) -> Duration {
-        delay_for_queue_position(self.rank())
+        delay_for_queue_position(self.count_ahead())
     }
 
     /// Returns the earliest time at which this machine may take the reboot lock, or `None` if the lock has no free slot.
@@ -180,15 +179,15 @@ impl RebootQueuePosition {
         // They may still be waiting for dead machines further ahead to time out.
         let alive = self.ahead.iter().filter(|(_, index)| *index > self.lock_index).count();
         let extension = if alive >= self.free_slots { reservation(self.ahead.len()) } else { Duration::ZERO };
-        Some(free_since + reservation(self.rank()) + extension)
+        Some(free_since + reservation(self.count_ahead()) + extension)
     }
 
     pub fn may_acquire(&self, now: Duration) -> bool {
         self.earliest_acquire_time().is_some_and(|at| at <= now)
     }
 
-    /// Returns when this machine must next rewrite its reboot record, or `None` if it need not. The write shows other
-    /// queued machines that this machine is alive. `record_index` is the store index of the previous write.
+    /// Returns when this machine must rewrite its reboot record to show the other queued machines that it is alive.
+    /// Returns `None` if no write is needed. `record_index` is the store index of the previous write.
     pub fn keepalive_due_at(&self, record_index: u64) -> Option<Duration> {
         self.slot_free_since.filter(|_| record_index < self.lock_index).map(|since| since + KEEPALIVE_DELAY)
     }
@@ -205,7 +204,7 @@ mod tests {
     use super::*;
 
     const LOCK_INDEX: u64 = 10;
-    type Records = BTreeMap<MachineId, Indexed<RebootRecord>>;
+    type Records = BTreeMap<MachineId, WithStoreIndex<RebootRecord>>;
 
     /// Returns the queue key of test machine `number`. A higher number gives a later request time but a smaller machine
     /// id.
@@ -225,7 +224,7 @@ mod tests {
     fn position(records: &Records, number: i64, free_slots: i64) -> RebootQueuePosition {
         let (mut position, mut semaphore) = (RebootQueuePosition::default(), RebootSemaphore::default());
         semaphore.set_max(free_slots).unwrap();
-        position.load(records, &key(number), &[RebootQueueState::Queued]);
+        position.load_queue(records, &key(number), &[RebootQueueState::Queued]);
         position.observe_lock(&semaphore, LOCK_INDEX, Duration::ZERO);
         position
     }
@@ -243,7 +242,7 @@ mod tests {
     fn the_last_of_a_thousand_machines_watches_ten_predecessors() {
         let mut position = position(&queued(1000), 999, 1);
         let mut watched = 0;
-        while let Some(predecessor) = position.predecessor() {
+        while let Some(predecessor) = position.predecessor_to_watch() {
             assert!(!position.may_acquire(Duration::ZERO));
             position.record_lock_taken_by(predecessor, Duration::ZERO);
             watched += 1;
@@ -272,7 +271,7 @@ mod tests {
         position.observe_lock(&held, LOCK_INDEX, Duration::ZERO);
         assert_eq!(position.earliest_acquire_time(), None);
         records.remove(&key(20).1);
-        position.load(&records, &key(21), &[RebootQueueState::Queued]);
+        position.load_queue(&records, &key(21), &[RebootQueueState::Queued]);
         position.observe_lock(&RebootSemaphore::default(), LOCK_INDEX, Duration::ZERO);
         assert_eq!(position.earliest_acquire_time(), Some(SLOT_RESERVATION_TIMEOUT));
     }
@@ -285,7 +284,7 @@ mod tests {
         semaphore.acquire(&key(0).1).unwrap();
         position.observe_lock(&semaphore, LOCK_INDEX, Duration::ZERO);
         let turn_at = position.earliest_acquire_time().unwrap();
-        position.load(&records, &key(2), &[RebootQueueState::Queued]);
+        position.load_queue(&records, &key(2), &[RebootQueueState::Queued]);
         position.observe_lock(&semaphore, LOCK_INDEX, turn_at);
         assert!(position.may_acquire(turn_at));
     }

@@ -17,7 +17,7 @@ use crate::model::tree::{DirectoryTree, VersionedValue};
 use crate::model::{MACHINES_DIR, REBOOT_DIR, machine_info_key};
 
 /// A record and the store index at which it was last modified.
-pub type Indexed<T> = (T, u64);
+pub type WithStoreIndex<T> = (T, u64);
 
 /// Possibly stale copy of the reboot records and the registered machines. Use it only for display.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ impl RebootRecords {
     pub async fn read_reboot_record(
         &self,
         id: &MachineId,
-    ) -> Result<Option<Indexed<RebootRecord>>, RebootError> {
+    ) -> Result<Option<WithStoreIndex<RebootRecord>>, RebootError> {
         let (response, _) = self.read_key(&self.group.record_key(id), "read the reboot record").await?;
         response.map(|response| parse_record(&response.node)).transpose()
     }
@@ -98,7 +98,7 @@ impl RebootRecords {
     /// Returns the records of all reboots in progress.
     pub async fn list_reboot_records(
         &self,
-    ) -> Result<BTreeMap<MachineId, Indexed<RebootRecord>>, RebootError> {
+    ) -> Result<BTreeMap<MachineId, WithStoreIndex<RebootRecord>>, RebootError> {
         self.list_by_machine(&self.group.records_dir(), |text| serde_json::from_str(text)).await
     }
 
@@ -106,7 +106,7 @@ impl RebootRecords {
     pub(super) async fn read_reboot_records(
         &self,
         machines: Vec<MachineId>,
-    ) -> Result<BTreeMap<MachineId, Indexed<RebootRecord>>, RebootError> {
+    ) -> Result<BTreeMap<MachineId, WithStoreIndex<RebootRecord>>, RebootError> {
         let mut records = BTreeMap::new();
         for id in machines {
             match self.read_reboot_record(&id).await {
@@ -145,7 +145,7 @@ impl RebootRecords {
     pub async fn read_request(
         &self,
         id: &MachineId,
-    ) -> Result<Indexed<Option<Indexed<RebootRequest>>>, RebootError> {
+    ) -> Result<WithStoreIndex<Option<WithStoreIndex<RebootRequest>>>, RebootError> {
         let key = self.group.request_key(id);
         let (response, index) = self.read_key(&key, "read the reboot request").await?;
         let Some(response) = response else { return Ok((None, index)) };
@@ -166,7 +166,7 @@ impl RebootRecords {
         self.remove_key(&self.group.request_key(id), index, "remove the reboot request").await
     }
 
-    pub async fn list_requests(&self) -> Result<BTreeMap<MachineId, Indexed<RebootRequest>>, RebootError> {
+    pub async fn list_requests(&self) -> Result<BTreeMap<MachineId, WithStoreIndex<RebootRequest>>, RebootError> {
         self.list_by_machine(&self.group.requests_dir(), RebootRequest::parse).await
     }
 
@@ -190,12 +190,12 @@ impl RebootRecords {
 
     pub async fn all_handled_triggers(
         &self,
-    ) -> Result<BTreeMap<MachineId, Indexed<HandledTriggers>>, RebootError> {
+    ) -> Result<BTreeMap<MachineId, WithStoreIndex<HandledTriggers>>, RebootError> {
         self.list_by_machine(&self.group.handled_triggers_dir(), |text| serde_json::from_str(text)).await
     }
 
     /// Returns the `RebootdInfo` that each machine of the group has published.
-    pub async fn list_rebootd_infos(&self) -> Result<BTreeMap<MachineId, Indexed<RebootdInfo>>, RebootError> {
+    pub async fn list_rebootd_infos(&self) -> Result<BTreeMap<MachineId, WithStoreIndex<RebootdInfo>>, RebootError> {
         self.list_by_machine(&self.group.rebootd_info_dir(), |text| serde_json::from_str(text)).await
     }
 
@@ -276,7 +276,7 @@ impl RebootRecords {
         Ok(None)
     }
 
-    pub async fn machine_pauses(&self) -> Result<BTreeMap<MachineId, Indexed<RebootPause>>, RebootError> {
+    pub async fn machine_pauses(&self) -> Result<BTreeMap<MachineId, WithStoreIndex<RebootPause>>, RebootError> {
         self.list_by_machine(&self.group.machine_pauses_dir(), |text| serde_json::from_str(text)).await
     }
 
@@ -310,7 +310,7 @@ impl RebootRecords {
         &self,
         key: &str,
         operation: &'static str,
-    ) -> Result<Indexed<Option<KeyResponse>>, RebootError> {
+    ) -> Result<WithStoreIndex<Option<KeyResponse>>, RebootError> {
         match self.client.get(key, &GetOptions::linearizable()).await {
             Ok(response) => {
                 let index = response.index;
@@ -352,7 +352,7 @@ impl RebootRecords {
         &self,
         directory: &str,
         parse: impl Fn(&str) -> Result<T, serde_json::Error>,
-    ) -> Result<BTreeMap<MachineId, Indexed<T>>, RebootError> {
+    ) -> Result<BTreeMap<MachineId, WithStoreIndex<T>>, RebootError> {
         let files: Vec<(String, String, u64)> = if let Some(snapshot) = &self.snapshot {
             let prefix = format!("{directory}/");
             let files = snapshot.reboots.files.iter();
@@ -384,7 +384,7 @@ fn value_or_empty(value: &Option<String>) -> &str {
     value.as_deref().unwrap_or_default()
 }
 
-fn parse_record<T: DeserializeOwned>(node: &KeyNode) -> Result<Indexed<T>, RebootError> {
+fn parse_record<T: DeserializeOwned>(node: &KeyNode) -> Result<WithStoreIndex<T>, RebootError> {
     let record = serde_json::from_str(value_or_empty(&node.value))
         .map_err(|cause| RebootError::Record { key: node.key.clone(), cause })?;
     Ok((record, node.modified_index))

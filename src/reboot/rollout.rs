@@ -17,7 +17,7 @@ use crate::reboot::forecast::{PlannedReboot, RebootCandidate, forecast};
 use crate::reboot::health;
 use crate::reboot::member_probe::{member_ids_at_addresses, probe_members};
 use crate::reboot::overview::RebootGroupStatus;
-use crate::reboot::records::{Indexed, RebootRecords, raw_machine_infos};
+use crate::reboot::records::{WithStoreIndex, RebootRecords, raw_machine_infos};
 use crate::schedule::{ClusterState, PlacementAction, plan};
 
 /// Reboot duration that the forecast assumes for a machine with no earlier reboot on record.
@@ -26,7 +26,7 @@ const DEFAULT_REBOOT_DURATION: Duration = Duration::from_secs(120);
 pub struct RebootForecast {
     pub group_status: RebootGroupStatus,
     /// Settings published by each machine's rebootd.
-    pub rebootd_infos: BTreeMap<MachineId, Indexed<RebootdInfo>>,
+    pub rebootd_infos: BTreeMap<MachineId, WithStoreIndex<RebootdInfo>>,
     pub reboots: Vec<PlannedReboot>,
     /// Machines whose reboot has no forecast time because it is blocked, with the reason.
     pub blocked: RebootBlockers,
@@ -92,7 +92,7 @@ impl RebootForecast {
 /// Returns the machines with a pending or scheduled reboot, or the whole group if `all` is set.
 fn reboot_candidates(
     overview: &RebootGroupStatus,
-    rebootd_infos: &BTreeMap<MachineId, Indexed<RebootdInfo>>,
+    rebootd_infos: &BTreeMap<MachineId, WithStoreIndex<RebootdInfo>>,
     all: bool,
     now: Timestamp,
     until: Timestamp,

@@ -43,7 +43,7 @@ pub enum SemaphoreError {
 /// JSON format of the reboot lock in the store. The fields and their order match locksmith's `lock/semaphore.go`.
 #[derive(Serialize, Deserialize)]
 struct SemaphoreJson {
-    /// Number of free slots. Derived on write, ignored on read.
+    /// Number of free slots. Muster writes it for locksmith, but ignores it when reading.
     #[serde(default)]
     semaphore: i64,
     max: i64,

@@ -23,8 +23,8 @@ pub enum TriggerDecision {
     DailyLimit,
 }
 
-/// Decides whether `trigger` causes a reboot. `last` is the record of the last triggered reboot, `min_uptime` is a lower
-/// bound for the uptime, and `recent_reboots` counts the triggered reboots in the last 24 hours.
+/// Decides whether `trigger` causes a reboot now. `last` describes the machine's last automatic reboot. The machine has
+/// been up for at least `min_uptime`, and has had `recent_reboots` automatic reboots in the last 24 hours.
 pub fn decide_on_trigger(
     last: Option<&HandledTriggers>,
     trigger: &TriggerFingerprint,

@@ -13,8 +13,8 @@ pub struct ReleasedSlot {
     pub warnings: Vec<String>,
 }
 
-/// Releases the slot of the machine `id`, which messages call `name`. Also removes the pending reboot of an absent
-/// machine, which cannot do so itself. Returns `None` if there was nothing to release.
+/// Releases the reboot lock slot of machine `id`. `name` is the machine's name for use in warnings. If the machine is
+/// absent, also deletes its reboot record and request. Returns `None` if there was nothing to release.
 pub async fn release_slot(
     lock: &RebootLock,
     records: &RebootRecords,

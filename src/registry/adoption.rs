@@ -6,8 +6,8 @@ use crate::client::{Client, ClientError, DeleteOptions};
 use crate::ids::{MachineId, UnitName};
 use crate::model::adoption::{self, ADOPTIONS_DIR};
 
-/// Fails if one of `units` is adopted on some machine, unless a cluster unit has the same name. The exception lets
-/// users destroy that cluster unit.
+/// Fails if one of `units` is adopted on any machine. A name that also belongs to a cluster unit is accepted, so that
+/// users can still destroy the cluster unit.
 pub async fn require_not_adopted(client: &Client, units: &[UnitName]) -> Result<(), RegistryError> {
     let records = match client.read_tree(ADOPTIONS_DIR).await {
         // Skip the check if the user may not read adoption records. Agents still refuse a name that a local unit has.

@@ -46,8 +46,8 @@ pub async fn update_unit_records(
     results
 }
 
-/// Deletes each unit's record by compare-and-swap, and then the unit's revision history. The first attempt uses the
-/// already loaded `records`. Returns, per unit, the hashes of the unit files that it referred to, or an error.
+/// Deletes each unit's record by compare-and-swap, and then its revision history. The first attempt uses the already
+/// loaded `records`. Returns, for each unit, the hashes of its unit files or an error.
 pub async fn delete_unit_records(
     client: &Client,
     units: &[UnitName],
@@ -81,8 +81,8 @@ pub async fn delete_unit_records(
     results
 }
 
-/// Deletes the revision history of a destroyed unit. `json` is the unit's last record. Returns the hashes of the unit
-/// files that the record referred to, or none if it is corrupt.
+/// Deletes the revision history of a destroyed unit, whose last record is `json`. Returns the hashes of the unit's
+/// files. The list is empty if the record is corrupt.
 async fn delete_history(client: &Client, unit: &UnitName, json: &str) -> Result<Vec<String>, RegistryError> {
     let record = serde_json::from_str::<UnitRecord>(json).ok();
     if record.as_ref().is_none_or(|record| !record.history.is_empty()) {
@@ -118,8 +118,8 @@ pub async fn update_cached_record(
     update_record(client, unit, cached, |record| update_and_bump_generation(record, &mut update)).await
 }
 
-/// Sets a template's replica count and returns the generation number of the template's record. That number stays the
-/// same, because agents treat a higher generation as a new request to start the existing replicas.
+/// Sets a template's replica count and returns the generation of its record. The generation is not raised, because
+/// agents would take that as a request to start the existing replicas.
 pub async fn set_replica_count(
     client: &Client,
     template: &UnitName,

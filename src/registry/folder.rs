@@ -5,7 +5,8 @@ use super::change::update_record;
 use crate::client::Client;
 use crate::ids::UnitName;
 
-/// Sets the folder in a unit's record. The record keeps its generation, so no machine acts on the change.
+/// Records the folder from which `muster apply` applied a unit. The unit's generation is not raised, so agents ignore
+/// the change.
 pub async fn set_unit_folder(client: &Client, unit: &UnitName, folder: &str) -> Result<(), RegistryError> {
     update_record(client, unit, None, |record| record.folder = Some(folder.into())).await.map(drop)
 }

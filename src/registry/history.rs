@@ -11,8 +11,8 @@ use crate::model::{RecordTime, UNIT_FILES_DIR, unitfile};
 /// Number of revisions that a unit's record lists, including the current one.
 const MAX_REVISIONS: usize = 10;
 
-/// Returns the store directory that holds a unit's earlier files. It lies inside the directory of unit files, so every
-/// role that may replace a unit file can write to it. Its name is hidden, so listings omit it.
+/// Returns the store directory of a unit's earlier files. It is inside the unit files directory, so it needs no
+/// permissions of its own. Its path has a component that starts with `_`, which hides it from listings.
 fn history_dir(unit: &UnitName) -> String {
     format!("{UNIT_FILES_DIR}/_history/{unit}")
 }
@@ -99,7 +99,7 @@ pub fn parse_unit_for_rollback(
     Ok(text)
 }
 
-/// Deletes one earlier text of a unit, or all of them if `hash` is `None`.
+/// Deletes the archived unit file `hash` from a unit's history, or all of its archived files if `hash` is `None`.
 pub(super) async fn delete_archived_unit_files(
     client: &Client,
     unit: &UnitName,

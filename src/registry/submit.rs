@@ -16,7 +16,7 @@ use crate::model::{self, MachineKey, RecordTime, UNITS_DIR, lint, unitfile};
 
 /// Rejects a unit with `OnPartition=stop` if the store could expire a machine's lease key early. The unit could then run
 /// on two machines.
-async fn require_monotonic_ttl(
+async fn require_no_early_lease_expiry(
     client: &Client,
     unit: &UnitName,
     record: &UnitRecord,
@@ -60,8 +60,8 @@ async fn require_job_support(
     Err(RegistryError::refused(unit, reason))
 }
 
-/// Lints a submitted unit file with [`lint::check_unit_file`]. Lint errors are ignored if the store already has the same
-/// file for this unit or its template.
+/// Lints a submitted unit file with [`lint::check_unit_file`]. A file that is already stored for this unit or its
+/// template is accepted despite lint errors.
 async fn lint_new_unit_file(client: &Client, unit: &UnitName, source: &str) -> Result<(), RegistryError> {
     let Err(error) = lint::check_unit_file(source) else { return Ok(()) };
     for name in std::iter::once(unit.clone()).chain(unit.template()) {
@@ -91,7 +91,7 @@ pub async fn create_unit(
         return Err(refusal);
     }
     lint_new_unit_file(client, unit, &text.text).await?;
-    require_monotonic_ttl(client, unit, &text.record).await?;
+    require_no_early_lease_expiry(client, unit, &text.record).await?;
     require_job_support(client, unit, &text.record).await?;
     // Use the store index as the first generation. It exceeds the generations of earlier units with this name, so their
     // stale state reports cannot match the new unit.
@@ -128,7 +128,7 @@ pub async fn replace_unit_file_as(
     update: impl Fn(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
     lint_new_unit_file(client, unit, &text.text).await?;
-    require_monotonic_ttl(client, unit, &text.record).await?;
+    require_no_early_lease_expiry(client, unit, &text.record).await?;
     require_job_support(client, unit, &text.record).await?;
     text::store_unit_file(client, &text.text).await?;
     let mut in_use = VersionsInUse::default();

@@ -30,8 +30,9 @@ impl VersionsInUse {
         Ok(Self { progress: update::parse_progress(&files).remove(template), placed })
     }
 
-    /// Returns whether a replica may still run version `id`. The scheduler may have changed placements since they were
-    /// read, so this also returns `true` for the stable version, the update's target version and any newer one.
+    /// Returns whether a replica may still run version `id`. This is the case if a placement uses the version. The
+    /// placements may be stale, so it is also assumed for the stable version and for all versions from the update's
+    /// target on.
     fn may_still_run_version(&self, request: &UpdateRequest, id: u64) -> bool {
         let progress = self.progress.as_ref().filter(|progress| request.has_version(progress.stable));
         let version_of = |placed: &Option<u64>| {
@@ -42,8 +43,8 @@ impl VersionsInUse {
     }
 }
 
-/// Builds the request for a rolling update from the unit file of `current` to that of `new`. Returns `None` if `new`
-/// has no `Update=` or `current` has no started replicas; the file is then replaced for all at once.
+/// Builds the request for a rolling update from the unit record `current` to `new`. Returns `None` if `new` has no
+/// `Update=` or `current` has no started replicas. In that case, all replicas get the new file at once.
 pub(super) fn build_update_request(
     current: &UnitRecord,
     new: &UnitRecord,
@@ -79,8 +80,8 @@ pub(super) fn build_update_request(
     }))
 }
 
-/// Applies `change` to the template's update request with the given `id`. Does nothing if a newer request has replaced
-/// it. The record's generation stays the same, because a higher one would make agents start the replicas.
+/// Applies `change` to the template's update request, unless the request `id` has been replaced by a newer one. The
+/// record's generation is not raised, because agents would then start the replicas.
 pub async fn modify_update_request(
     client: &Client,
     template: &UnitName,

@@ -86,7 +86,7 @@ impl LockSession {
                 Err(ClientError::UnknownOutcome { .. }) => {
                     match self
                         .retry_backoff()
-                        .retry(async || self.find_ticket_key().await, ok_if_store_unavailable)
+                        .retry(async || self.find_ticket_key().await, retry_if_store_unavailable)
                         .await?
                     {
                         Some(key) => key,
@@ -116,7 +116,8 @@ impl LockSession {
     /// Waits for the lock and returns the fencing token. Calls `on_wait` with the current holders whenever the queue
     /// changes.
     ///
-    /// Times out only if other processes still hold the lock after `deadline`. A store outage does not cause a timeout.
+    /// Times out if the store shows after `deadline` that other processes still hold the lock. While the store is
+    /// unavailable, the wait continues even past `deadline`.
     pub async fn acquire(
         &mut self,
         deadline: Option<Instant>,
@@ -126,7 +127,7 @@ impl LockSession {
         loop {
             let (queue, index) = self
                 .retry_backoff()
-                .retry(async || read_queue(&self.client, &self.dir).await, ok_if_store_unavailable)
+                .retry(async || read_queue(&self.client, &self.dir).await, retry_if_store_unavailable)
                 .await?;
             match queue_position(&queue, &self.key) {
                 LockQueuePosition::Holding(token) => {
@@ -290,6 +291,6 @@ pub async fn lock_names(client: &Client) -> Result<Vec<String>, ClientError> {
     }
 }
 
-fn ok_if_store_unavailable(error: ClientError) -> Result<(), ClientError> {
+fn retry_if_store_unavailable(error: ClientError) -> Result<(), ClientError> {
     if error.is_unavailable() { Ok(()) } else { Err(error) }
 }

@@ -132,7 +132,7 @@ impl ZoneMirror {
                     tracing::warn!(%error, "store unreachable; answering DNS queries from cached data")
                 }
                 None if outage_log.reset() => {
-                    tracing::info!("store reachable again; DNS records are kept up to date")
+                    tracing::info!("store reachable again; DNS record updates resumed")
                 }
                 _ => {}
             }

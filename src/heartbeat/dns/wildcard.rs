@@ -31,8 +31,8 @@ enum ReplySourceAddress {
 }
 
 impl ReplySourceAddress {
-    /// Takes the reply's source address from the query's packet info. The interface index is kept only for a link-local
-    /// IPv6 address; otherwise the routing table chooses the interface.
+    /// Returns the address to which the query was sent, so that the reply can be sent from it. The reply is bound to
+    /// the query's interface only for a link-local IPv6 address. Otherwise the routing table chooses the interface.
     fn from_control_message(message: ControlMessageOwned) -> Option<Self> {
         match message {
             ControlMessageOwned::Ipv4PacketInfo(info) => {

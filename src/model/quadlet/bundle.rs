@@ -14,16 +14,17 @@ const COMPANION_KINDS: [(&str, &str); 3] =
 /// Maximum number of companion files of one container. Each one adds a podman command to the container's start.
 pub(super) const MAX_COMPANION_FILES: usize = 32;
 
-/// The files in a stored Quadlet text.
+/// A parsed Quadlet unit: its `.container` file and the `.volume`, `.network` and `.image` files bundled with it.
 #[derive(Clone, Debug, Default)]
 pub struct QuadletFiles {
     pub(super) container: Vec<UnitFileEntry>,
-    /// Entries of each companion file by file name, with their original section names.
+    /// Entries of the bundled `.volume`, `.network` and `.image` files, by file name.
     pub(super) companions: BTreeMap<String, Vec<UnitFileEntry>>,
 }
 
 impl QuadletFiles {
-    /// Splits a stored text into its files. Returns `None` if the text is an ordinary unit file.
+    /// Splits a bundled Quadlet unit file into the `.container` file and its `.volume`, `.network` and `.image` files.
+    /// Returns `None` if `text` is an ordinary unit file.
     pub fn parse(text: &str) -> Result<Option<Self>, UnitFileError> {
         let entries = unitfile::parse(text)?;
         if !super::is_quadlet(&entries) {
@@ -31,7 +32,7 @@ impl QuadletFiles {
         }
         let mut files = Self::default();
         // Find the companion files by their section headers, because a file with an empty section has no entries.
-        for (file, _) in lines_with_headers(text).filter_map(|(_, header)| split_section_name(header?)) {
+        for (file, _) in lines_with_section_names(text).filter_map(|(_, header)| split_section_name(header?)) {
             files.companions.entry(file.into()).or_default();
         }
         for entry in entries {
@@ -46,7 +47,8 @@ impl QuadletFiles {
         Ok(Some(files))
     }
 
-    /// Returns the entries of all files, each with its companion file's name, or `None` for the `.container` file.
+    /// Returns the entries of all bundled Quadlet files as `(file name, entry)`. The file name is `None` for the
+    /// `.container` file.
     pub(super) fn entries(&self) -> impl Iterator<Item = (Option<&str>, &UnitFileEntry)> {
         let companions = self
             .companions
@@ -55,10 +57,10 @@ impl QuadletFiles {
         self.container.iter().map(|entry| (None, entry)).chain(companions)
     }
 
-    /// Returns the `.volume`, `.network` and `.image` file names that the entries refer to.
+    /// Returns the names of all `.volume`, `.network` and `.image` files that these Quadlet files refer to.
     pub(super) fn references(&self) -> impl Iterator<Item = &str> {
         self.entries()
-            .filter_map(|(_, entry)| referenced_source(entry))
+            .filter_map(|(_, entry)| referenced_resource_name(entry))
             .filter(|name| is_companion_file(name))
     }
 }
@@ -73,14 +75,15 @@ pub(super) fn main_section(file: &str) -> Option<&'static str> {
     COMPANION_KINDS.iter().find(|(suffix, _)| file.ends_with(suffix)).map(|(_, section)| *section)
 }
 
-/// Returns whether `name` is a file name that can be part of a section name and of a service name.
-pub(super) fn is_plain_file_name(name: &str) -> bool {
+/// Returns whether the file name `name` has only characters that are safe in section names and service names.
+pub(super) fn is_safe_file_name(name: &str) -> bool {
     name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
 }
 
-/// Returns the image, network, volume or relative path that an entry names. Absolute paths are not returned.
-pub(super) fn referenced_source(entry: &UnitFileEntry) -> Option<&str> {
+/// Returns what an `Image=`, `Network=`, `Volume=` or `Mount=` entry refers to, such as `data.volume`. Returns `None`
+/// for other entries and for absolute paths.
+pub(super) fn referenced_resource_name(entry: &UnitFileEntry) -> Option<&str> {
     let value = entry.value.trim_matches('"');
     let source = match (&*entry.section, entry.key.as_str()) {
         ("Container" | "Volume", "Image") => value,
@@ -95,11 +98,12 @@ pub(super) fn referenced_source(entry: &UnitFileEntry) -> Option<&str> {
     (!source.starts_with(['/', '%'])).then_some(source)
 }
 
-/// Appends to a Quadlet text the `.volume`, `.network` and `.image` files that it refers to and does not yet contain.
-/// `read` returns the text of such a file, or `None` if it is missing. An ordinary unit file is returned unchanged.
+/// Bundles a `.container` file with the `.volume`, `.network` and `.image` files that it refers to, by appending them
+/// to `text`. An ordinary unit file is returned unchanged. `read` returns a file's content, or `None` if the file is
+/// missing.
 ///
 /// # Errors
-/// A companion file cannot be read or parsed. A missing file is reported later, by [`super::check`].
+/// A referenced file cannot be read or parsed. A missing file is reported later, by [`super::check`].
 pub fn bundle(
     mut text: String,
     mut read: impl FnMut(&str) -> Result<Option<String>, String>,
@@ -107,21 +111,21 @@ pub fn bundle(
     while let Ok(Some(files)) = QuadletFiles::parse(&text)
         && files.companions.len() <= MAX_COMPANION_FILES
         && let Some(name) = files.references().find(|name| !files.companions.contains_key(*name))
-        && is_plain_file_name(name)
+        && is_safe_file_name(name)
         && let Some(companion) = read(name)?
     {
         unitfile::parse(&companion).map_err(|error| format!("{name}: {error}"))?;
         text.push_str(if text.ends_with('\n') { "\n" } else { "\n\n" });
         text.push_str(&rename_sections(&companion, |section| Some(format!("{name}/{section}"))));
-        if lines_with_headers(&companion).all(|(_, header)| header.is_none()) {
+        if lines_with_section_names(&companion).all(|(_, header)| header.is_none()) {
             return Err(format!("{name} has no [{}] section", main_section(name).unwrap_or_default()));
         }
     }
     Ok(text)
 }
 
-/// Converts a Quadlet text to a service file that systemd-analyze(1) can check. Podman's sections are renamed so that
-/// systemd ignores them, and the line numbers stay the same.
+/// Converts a Quadlet unit file to a service file that systemd-analyze(1) can check. Podman's sections are renamed so
+/// that systemd ignores them. Line numbers do not change.
 pub fn to_systemd_analyze_input(text: &str) -> String {
     let is_podmans =
         |section: &str| matches!(section, "Container" | "Quadlet") || split_section_name(section).is_some();
@@ -134,11 +138,11 @@ fn rename_sections(text: &str, new_name: impl Fn(&str) -> Option<String>) -> Str
         Some(name) => format!("[{name}]\n"),
         None => format!("{line}\n"),
     };
-    lines_with_headers(text).map(rename).collect()
+    lines_with_section_names(text).map(rename).collect()
 }
 
 /// Returns the lines of a unit file, each with the name of the section that it opens, if any.
-fn lines_with_headers(text: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
+fn lines_with_section_names(text: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
     let mut is_continued = false;
     text.trim_start_matches('\u{feff}').lines().map(move |line| {
         if line.trim_start().starts_with(['#', ';']) {

@@ -2,7 +2,7 @@
 //! depend on its version.
 
 use super::bundle::{
-    MAX_COMPANION_FILES, QuadletFiles, is_companion_file, is_plain_file_name, main_section, referenced_source,
+    MAX_COMPANION_FILES, QuadletFiles, is_companion_file, is_safe_file_name, main_section, referenced_resource_name,
 };
 use super::service::{DEPENDENCY_KEYS, ENVIRONMENT_KEYS};
 use crate::ids::UnitName;
@@ -13,10 +13,10 @@ use crate::model::unitfile::{self, UnitFileEntry};
 const RELATIVE_PATH_ERROR: &str =
     "a relative path does not exist on the machines; use an absolute path to a file that they have";
 
-/// Checks a unit's stored text if it is a Quadlet.
+/// Validates a Podman Quadlet unit file. Any other unit file is accepted.
 ///
 /// # Errors
-/// Returns the first problem, with its file or line.
+/// Returns the first problem, with its file name or line number.
 pub fn check(unit: &UnitName, text: &str) -> Result<(), String> {
     let Some(files) = QuadletFiles::parse(text).map_err(|error| error.to_string())? else { return Ok(()) };
     if unit.suffix() != "service" {
@@ -71,7 +71,7 @@ fn has_flag(entry: &UnitFileEntry, flag: &str) -> bool {
 }
 
 fn file_reference_error(files: &QuadletFiles, entry: &UnitFileEntry) -> Option<String> {
-    let source = referenced_source(entry)?;
+    let source = referenced_resource_name(entry)?;
     let kind = source.rsplit_once('.').map_or("", |(_, suffix)| suffix);
     if source.starts_with('.') {
         Some(RELATIVE_PATH_ERROR.into())
@@ -79,7 +79,7 @@ fn file_reference_error(files: &QuadletFiles, entry: &UnitFileEntry) -> Option<S
         Some(format!("a container can name .volume, .network and .image files, but not .{kind} files"))
     } else if !is_companion_file(source) {
         None
-    } else if !is_plain_file_name(source) {
+    } else if !is_safe_file_name(source) {
         Some("the file name may contain only letters, digits and -_.".into())
     } else if !files.companions.contains_key(source) {
         let section = main_section(source)?;

@@ -13,7 +13,7 @@ mod service;
 
 pub use bundle::{QuadletFiles, bundle, is_companion_file, to_systemd_analyze_input};
 pub use check::check;
-pub use service::{ContainerService, GENERATED_STOP_COMMANDS, OLD_VERSION_KEPT_SUFFIX, PULL_TIMEOUT};
+pub use service::{ContainerService, GENERATED_STOP_COMMAND_COUNT, OLD_VERSION_KEPT_SUFFIX, PULL_TIMEOUT};
 
 use super::unitfile::UnitFileEntry;
 use crate::ids::UnitName;

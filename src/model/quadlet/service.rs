@@ -13,7 +13,7 @@ use crate::model::options::expand_specifiers;
 use crate::model::unitfile::{self, UnitFileEntry};
 
 /// Number of stop commands that the generator adds to a container's service: `ExecStop=` and `ExecStopPost=`.
-pub const GENERATED_STOP_COMMANDS: usize = 2;
+pub const GENERATED_STOP_COMMAND_COUNT: usize = 2;
 
 /// Timeout of the image pull that runs before a container is updated.
 pub const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -24,8 +24,8 @@ pub const OLD_VERSION_KEPT_SUFFIX: &str = "; the previous version keeps running"
 /// `[Unit]` keys that are copied from a container's `.volume`, `.network` and `.image` files to its service.
 pub(super) const DEPENDENCY_KEYS: [&str; 4] = ["After", "Requires", "RequiresMountsFor", "Wants"];
 
-/// `[Service]` keys that give podman its environment and credentials. They are copied from the `.volume`, `.network`
-/// and `.image` files to the container's service, and from there to the service that pulls the images.
+/// `[Service]` keys that set podman's environment and credentials. A container's service inherits them from its
+/// `.volume`, `.network` and `.image` files. The service that pulls the images gets them too.
 pub(super) const ENVIRONMENT_KEYS: [&str; 6] = [
     "Environment",
     "EnvironmentFile",
@@ -35,7 +35,7 @@ pub(super) const ENVIRONMENT_KEYS: [&str; 6] = [
     "SetCredentialEncrypted",
 ];
 
-/// Flags of `podman run` that `podman pull` needs too, and that take a value.
+/// `podman run` flags that must also be passed to `podman pull`. Each takes a value.
 const PULL_FLAGS: [&str; 7] =
     ["--arch", "--authfile", "--cert-dir", "--decryption-key", "--os", "--platform", "--variant"];
 
@@ -47,7 +47,7 @@ const ENV_FORWARDING_LINES: &str =
 /// services. Podman reports that signal as exit status 143.
 const SIGTERM_AS_SUCCESS_LINES: &str = "[Service]\nSuccessExitStatus=143\n";
 
-/// The result of converting a Quadlet for one unit.
+/// The systemd service that is generated from a Quadlet `.container` file.
 #[derive(Clone, Debug)]
 pub struct ContainerService {
     /// Unit file to install.
@@ -72,8 +72,8 @@ impl ContainerService {
 }
 
 impl QuadletFiles {
-    /// Returns the files to pass to the generator, by name. They are written from the parsed entries, so that the
-    /// generator sees what was checked, without a byte order mark or carriage returns.
+    /// Returns the input files for podman's Quadlet generator, by file name. They are rendered from the parsed entries,
+    /// so the generator reads exactly what Muster has validated.
     pub fn generator_input(&self, unit: &UnitName) -> BTreeMap<String, String> {
         let companion = |(name, entries): (&String, &Vec<UnitFileEntry>)| {
             (name.clone(), format!("[{}]\n{}", main_section(name).unwrap_or_default(), render(entries)))
@@ -108,7 +108,7 @@ impl QuadletFiles {
             let mut command = last_value(&service, "Service", "ExecStart").unwrap_or_default().to_string();
             let image = last_value(source, "Image", "ImageTag").or(last_value(source, "Image", "Image"));
             if let Some(image) = image {
-                let podman = podman_prefix(&command, " image pull ")?;
+                let podman = text_before_subcommand(&command, " image pull ")?;
                 // If the `.image` file sets `Policy=`, always run the pull command and let podman apply that policy.
                 // The container's `Pull=never` does not apply to `.image` files.
                 let policy = match last_value(source, "Image", "Policy") {
@@ -119,7 +119,7 @@ impl QuadletFiles {
                 command = apply_pull_policy(policy, podman, image, &command);
                 pulls.push((image, command.clone()));
             }
-            entries.extend(service.into_iter().filter(|it| is_dependency(it) || is_environment(it)));
+            entries.extend(service.into_iter().filter(|it| is_dependency_entry(it) || is_environment_entry(it)));
             let (section, key) = ("Service".into(), "ExecStartPre".into());
             entries.push(UnitFileEntry { section, key, value: command, line: 0 });
         }
@@ -128,13 +128,13 @@ impl QuadletFiles {
             && !self.companions.contains_key(image)
         {
             let run = last_value(&service, "Service", "ExecStart").unwrap_or_default();
-            let podman = podman_prefix(run, " run --name")?;
+            let podman = text_before_subcommand(run, " run --name")?;
             let pull = format!("{podman} image pull {}{image}", self.pull_flags());
             pulls.push((image, apply_pull_policy(policy, podman, image, &pull)));
         }
         entries.extend(service);
         entries.retain_mut(|entry| self.remove_generator_references(entry));
-        let environment = entries.iter().filter(|entry| is_environment(entry));
+        let environment = entries.iter().filter(|entry| is_environment_entry(entry));
         let environment = environment.map(|entry| format!("{}={}\n", entry.key, entry.value));
         let commands = pulls.iter().map(|(_, command)| format!("ExecStart={command}\n"));
         Ok(ContainerService {
@@ -144,8 +144,8 @@ impl QuadletFiles {
         })
     }
 
-    /// Removes from `entry` all references to the Quadlet source files and to the generated volume, network and image
-    /// services, because none of them is installed. Returns false if the entry is then empty.
+    /// Edits `entry` so that it names no Quadlet source file and no generated volume, network or image service. Muster
+    /// does not install those. Returns false if the whole entry must be dropped.
     fn remove_generator_references(&self, entry: &mut UnitFileEntry) -> bool {
         let is_companion =
             |word: &str| self.companions.keys().any(|name| companion_service_name(name) == word);
@@ -161,7 +161,8 @@ impl QuadletFiles {
         entry.key != "SourcePath"
     }
 
-    /// Returns the words of the container's `PodmanArgs=` that affect a pull, each followed by a space.
+    /// Returns the flags in the container's `PodmanArgs=` that `podman pull` also needs. A non-empty result ends with a
+    /// space.
     fn pull_flags(&self) -> String {
         let arguments =
             self.container.iter().filter(|it| &*it.section == "Container" && it.key == "PodmanArgs");
@@ -190,8 +191,8 @@ fn companion_service_name(file: &str) -> String {
     format!("{stem}-{kind}.service")
 }
 
-/// Returns podman's path and global flags, which precede `subcommand` in a generated command line.
-fn podman_prefix<'a>(command: &'a str, subcommand: &str) -> Result<&'a str, String> {
+/// Returns the part of the podman command line `command` before `subcommand`: podman's path and its global flags.
+fn text_before_subcommand<'a>(command: &'a str, subcommand: &str) -> Result<&'a str, String> {
     let prefix = command.split_once(subcommand).map(|(prefix, _)| prefix);
     prefix.ok_or_else(|| format!("podman's generator wrote a command without \"{}\"", subcommand.trim()))
 }
@@ -209,11 +210,11 @@ fn apply_pull_policy(policy: &str, podman: &str, image: &str, pull: &str) -> Str
     format!("/bin/sh -c '{script}' {image} {pull}")
 }
 
-fn is_dependency(entry: &UnitFileEntry) -> bool {
+fn is_dependency_entry(entry: &UnitFileEntry) -> bool {
     &*entry.section == "Unit" && DEPENDENCY_KEYS.contains(&entry.key.as_str())
 }
 
-fn is_environment(entry: &UnitFileEntry) -> bool {
+fn is_environment_entry(entry: &UnitFileEntry) -> bool {
     &*entry.section == "Service" && ENVIRONMENT_KEYS.contains(&entry.key.as_str())
 }
 

@@ -66,7 +66,7 @@ pub struct RebootRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "member")]
     pub store_member_id: Option<String>,
-    /// Store index of the request that this reboot fulfills. A later request causes another reboot.
+    /// Store index of the reboot request that this reboot handles. A request with a higher index causes another reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_index: Option<u64>,
     /// The reboot triggers, such as `/run/reboot-required`, that were active at shutdown. A trigger that is unchanged
@@ -77,8 +77,8 @@ pub struct RebootRecord {
     /// Host name of the machine. It is stored here because the machine's info record expires while the machine is down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
-    /// Whether rebootd has acquired the reboot lock, or is about to. If this is false, rebootd does not release the
-    /// lock.
+    /// Whether rebootd itself acquired the reboot lock, or is about to. rebootd never releases a lock that a user or
+    /// another client took for this machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub took_lock: bool,
     /// Human-readable description of what blocks the reboot, if anything.
@@ -88,8 +88,8 @@ pub struct RebootRecord {
     /// Method used to reboot the machine; `None` until it is chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub method: Option<RebootMethod>,
-    /// Time at which systemd started userspace, as of when this record was written. If the current value differs, the
-    /// machine has rebooted. This also detects a soft-reboot, which does not change the boot id.
+    /// systemd's userspace start time when this record was written. If systemd now reports another value, the machine
+    /// has rebooted. Unlike the boot id, this value also changes with a soft-reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "userspace")]
     pub userspace_started_at: Option<u64>,
@@ -97,9 +97,10 @@ pub struct RebootRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "left")]
     pub shutdown_started_at: Option<RecordTime>,
-    /// Store index of the write that set this record's phase to `leaving`. If several machines are in that phase, the
-    /// one with the lowest index shuts down first. The field is `None` until the record is written again, and in records
-    /// from older versions.
+    /// Store index at which this record entered the `leaving` phase. Among machines in that phase, the lowest index
+    /// shuts down first.
+    ///
+    /// The index is known only after that write, so the next write fills it in. Older Muster versions never set it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaving_index: Option<u64>,
     /// Whether an update agent requested this reboot through the FleetLock protocol. That agent then reboots the machine
@@ -219,13 +220,13 @@ pub struct RebootRequest {
     pub via_fleetlock: bool,
 }
 
-/// Record of the last reboot that a local trigger caused, such as the file `/run/reboot-required`. It prevents a reboot
-/// loop if the trigger still exists after the reboot. It is stored at `/muster/reboot/GROUP/answered/ID`.
+/// Record of a machine's last automatic reboot, stored at `/muster/reboot/GROUP/answered/ID`. It prevents a reboot loop
+/// if a trigger, such as the file `/run/reboot-required`, still exists after the reboot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandledTriggers {
-    /// Boot id after the reboot.
+    /// Kernel boot id that the machine had after its last automatic reboot.
     pub boot_id: String,
-    /// Time at which the machine was healthy again.
+    /// Time at which the machine became healthy after its last automatic reboot.
     pub since: RecordTime,
     /// Reboot triggers, such as the file `/run/reboot-required`, that the reboot did not clear.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -241,11 +242,11 @@ pub struct HandledTriggers {
     pub recent_reboot_times: Vec<RecordTime>,
 }
 
-/// Identifies the cause of an automatic reboot: one version of a file such as `/run/reboot-required`, a check command,
-/// or one scheduled time.
+/// Identifies one occurrence of a reboot trigger, so that it causes only one reboot. A trigger is a file such as
+/// `/run/reboot-required`, a check command or a scheduled time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TriggerFingerprint {
-    /// Hex SHA-1 of the trigger's name and content. Long content is truncated.
+    /// Hex SHA-1 of the trigger's command line, its calendar expression, or its file's path and first bytes.
     #[serde(rename = "content")]
     pub content_hash: String,
     /// Modification time of a trigger file, or due time of a scheduled reboot, in nanoseconds since 1970. It is 0 for a

@@ -83,7 +83,7 @@ fn parse_calendar(text: &str, time_zone: &str) -> Option<CalendarSpec> {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RebootWindowRecord {
-    /// A systemd calendar expression.
+    /// Times at which the reboot window opens, as a systemd calendar expression.
     pub start: String,
     /// Length in seconds.
     #[serde(rename = "length")]

@@ -15,22 +15,22 @@ use crate::model::{assignments_dir, window};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
 use crate::reboot::lifecycle::RebootEvent;
-use crate::reboot::records::Indexed;
+use crate::reboot::records::WithStoreIndex;
 use crate::reboot::semaphore::RebootSemaphore;
 use crate::systemd::transient::TransientOutcome;
 
 /// Delay before the reboot windows are checked again, if the next opening time is unknown.
 const WINDOW_RECHECK_DELAY: Duration = Duration::from_secs(60 * 60);
 
-/// Selects which machines' reboot records are read to find a stuck machine. A machine is stuck if it stays unhealthy
-/// after its reboot. It then blocks all other reboots in its group.
+/// Selects which reboot records to read when looking for a stuck machine. A stuck machine has stayed unhealthy after
+/// its reboot, and blocks all other reboots in its group.
 #[derive(Clone, Copy)]
 pub(super) enum RebootRecordScope {
-    /// Read the reboot records of all machines in the group. This also finds an unhealthy machine that does not hold the
-    /// reboot lock. It is used before draining and before shutting down.
+    /// Read the reboot records of all machines in the group. Unlike `Holders`, this finds a stuck machine that no
+    /// longer holds the reboot lock. The full read is done before a drain and before a shutdown.
     AllMachines,
-    /// Read only the records of the lock holders and of a machine that is already known to be unhealthy. This is cheap
-    /// enough for polling.
+    /// Read only the reboot records of the lock holders and of the machine that was stuck at the last check. This is
+    /// cheap enough for polling.
     Holders,
 }
 
@@ -104,7 +104,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(None);
         }
         let (request, _) = self.records.read_request(&self.id).await?;
-        if request.is_none() && self.active_trigger().await?.is_none() {
+        if request.is_none() && self.due_trigger().await?.is_none() {
             return Ok(Some(RebootEvent::Withdrawn));
         }
         // Refresh `ignore_windows`. If a `--now` request was cancelled and only a trigger remains, the reboot windows
@@ -162,8 +162,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(None)
     }
 
-    /// Returns true if systemd confirms that no shutdown is in progress. systemd must be asked, because an earlier
-    /// rebootd process may have requested a shutdown.
+    /// Returns true if systemd confirms that no shutdown is in progress. rebootd's own state cannot tell, because
+    /// rebootd may have restarted since it requested a shutdown.
     pub(super) async fn no_shutdown_pending(&self) -> bool {
         self.host.system_state().await.is_ok_and(|state| state != "stopping")
     }
@@ -199,7 +199,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 // Sleep first, so that a short wait needs no watch and store errors cannot cause a busy loop.
                 tokio::time::sleep(self.settings.check_interval).await;
                 let Ok((request, index)) = self.records.read_request(&self.id).await else { continue };
-                if request.is_none() && matches!(self.active_trigger().await, Ok(None)) {
+                if request.is_none() && matches!(self.due_trigger().await, Ok(None)) {
                     return;
                 }
                 self.wait_for_request_change(index).await;
@@ -259,7 +259,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 /// Finds a machine other than `id` that stayed unhealthy after its reboot and so blocks the group's reboots. Returns
 /// that machine and a message for operators.
 pub(super) fn find_stuck_machine(
-    records: &BTreeMap<MachineId, Indexed<RebootRecord>>,
+    records: &BTreeMap<MachineId, WithStoreIndex<RebootRecord>>,
     semaphore: &RebootSemaphore,
     id: &MachineId,
 ) -> Option<(MachineId, String)> {

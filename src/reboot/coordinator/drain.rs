@@ -103,7 +103,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             let names = remaining.iter().map(UnitName::as_str).collect::<Vec<_>>().join(", ");
             if Instant::now() >= until {
-                tracing::warn!(units = %names, timeout = ?drain_timeout, "drain timed out; these units stop with the machine");
+                tracing::warn!(units = %names, timeout = ?drain_timeout, "drain timed out; the shutdown will stop the units that have not moved");
                 return Ok(None);
             }
             self.set_wait_reason(reboot, &format!("waiting for units to move: {names}")).await?;
@@ -119,9 +119,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Reserves capacity in the disruption budgets, which limit how many units or machines may be down at once.
-    /// `subjects` contains unit names or a machine id. On failure, releases the reboot lock and returns the event that
-    /// aborts the reboot.
+    /// Reserves a disruption budget slot for each of `subjects`, which are unit names or a machine id. If that fails,
+    /// releases the reboot lock and returns the event that aborts the reboot.
     async fn reserve_budget(
         &self,
         reboot: &mut ActiveReboot,
@@ -148,7 +147,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Returns the started units still assigned to this machine.
+    /// Returns the names of the units that are still assigned to this machine with the desired state `launched`.
     pub(super) async fn units_still_assigned(&self) -> Result<Vec<String>, RebootError> {
         let assignments = self.client.read_tree(&model::assignments_dir(&self.id)).await;
         let assignments = assignments.map_err(RebootError::store("read this machine's assignments"))?;
@@ -180,9 +179,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(remaining)
     }
 
-    /// Returns whether the scheduler has chosen a machine for `unit`. A drain waits only for such units.
-    ///
-    /// Returns false for global units, for units that fit on no other machine and for finished `oneshot` services.
+    /// Returns whether `unit` is placed on a machine and is not a finished `oneshot` service. A drain waits only for
+    /// such units. Global units have no placement, and neither do units that fit on no other machine.
     async fn has_active_placement(&self, unit: &UnitName) -> Result<bool, RebootError> {
         let found = self.client.get(&model::placement_key(unit), &GetOptions::linearizable()).await;
         let found = match found {

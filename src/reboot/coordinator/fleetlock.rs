@@ -40,7 +40,7 @@ pub(super) struct MachineCache {
 }
 
 impl MachineCache {
-    fn add(&mut self, id: &MachineId) {
+    fn add_machine(&mut self, id: &MachineId) {
         self.by_client_id.insert(id.clone(), id.clone());
         if let Some(alias) = zincati_id(id) {
             self.by_client_id.insert(alias, id.clone());
@@ -167,11 +167,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Handles a FleetLock client's request to release its machine's slot in the reboot lock.
     ///
-    /// If rebootd on the client's machine took the slot for a reboot of its own, succeeds without releasing it.
+    /// If the slot was taken by that machine's rebootd and not by the client, the slot stays held and the call
+    /// succeeds.
     ///
     /// # Errors
-    /// The store is unavailable, or the reboot group is unknown. Also fails if the client took the slot and rebootd is
-    /// now using it for a reboot; the client must retry afterwards.
+    /// The store is unavailable, or the reboot group is unknown. Also fails while rebootd uses the client's slot for a
+    /// reboot; the client must retry after that reboot.
     pub async fn release_client_lock(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
         let lock = self.client_group_lock(caller).await?;
         let id = self.resolve_client_machine_id(caller, &lock).await?;
@@ -236,18 +237,18 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(cache.clone());
         }
         let mut cache = MachineCache::default();
-        cache.add(&self.id);
+        cache.add_machine(&self.id);
         let store_error = RebootError::store("list the machines");
         let (machines, reboots) =
             tokio::try_join!(self.client.read_tree(MACHINES_DIR), self.client.read_tree(REBOOT_DIR))
                 .map_err(store_error)?;
         // Include machines that have a rebootd but no running agent.
-        reboots.files.keys().filter_map(|key| parse_rebootd_info_key(key)).for_each(|id| cache.add(&id));
+        reboots.files.keys().filter_map(|key| parse_rebootd_info_key(key)).for_each(|id| cache.add_machine(&id));
         for (key, file) in &machines.files {
             if let Some((_, MachineKey::Info)) = parse_machine_key(key)
                 && let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value)
             {
-                cache.add(&info.id);
+                cache.add_machine(&info.id);
                 cache.infos.push(info);
             }
         }

@@ -33,7 +33,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     pub(super) async fn run_post_hooks(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         let is_aborted = reboot.record.pre_hooks_started;
         loop {
-            let trigger = if is_aborted { self.active_trigger().await? } else { None };
+            let trigger = if is_aborted { self.due_trigger().await? } else { None };
             let run = async {
                 self.run_hooks(&self.list_hooks(hooks::POST_REBOOT_DIR)?, &reboot.record.reason, is_aborted)
                     .await
@@ -66,7 +66,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ) -> Result<(), RebootError> {
         // The hooks may have changed the result of `trigger_command`.
         self.check_results.lock().await.clear();
-        if self.active_trigger().await?.is_some() || self.records.read_request(&self.id).await?.0.is_some() {
+        if self.due_trigger().await?.is_some() || self.records.read_request(&self.id).await?.0.is_some() {
             return Ok(());
         }
         let request = RebootRequest {
@@ -77,16 +77,16 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.records.put_request(&self.id, &request).await?;
         tracing::warn!(
             reason,
-            "post-reboot.d removed the trigger of an aborted reboot; stored a request so that it is retried"
+            "reboot trigger is gone after an aborted reboot; stored a reboot request to retry the reboot"
         );
         Ok(())
     }
 
-    /// Undoes the `pre-reboot.d` hooks of an aborted reboot by running the `post-reboot.d` hooks. The reboot lock is
-    /// held until they finish, so that no other machine starts draining.
+    /// After an aborted reboot, runs the `post-reboot.d` hooks to undo the `pre-reboot.d` hooks. Keeps the reboot lock
+    /// until the hooks finish, so that no other machine starts draining.
     ///
-    /// The caller must first record the abort in the store. Otherwise rebootd could crash here and then resume a reboot
-    /// whose preparation is partly undone.
+    /// The caller must first record the abort in the store. Otherwise, after a crash during the hooks, rebootd would
+    /// resume a reboot whose preparation is partly undone.
     pub(super) async fn undo_pre_hooks_if_aborted(
         &self,
         reboot: &mut ActiveReboot,

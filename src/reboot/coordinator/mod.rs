@@ -51,9 +51,9 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Interval for refreshing this machine's `RebootdInfo` record, including its list of other reboot managers.
 const INFO_REFRESH_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// Time after startup during which rebootd checks whether the local agent has registered, in order to update
-/// `RebootdInfo::has_agent` promptly.
-const AGENT_START_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time after startup during which rebootd polls for the local agent's registration. The polling lets
+/// `RebootdInfo::has_agent` become true before the next periodic refresh.
+const AGENT_DETECTION_PERIOD: Duration = Duration::from_secs(120);
 
 pub struct RebootCoordinator<H> {
     client: Client,
@@ -62,7 +62,7 @@ pub struct RebootCoordinator<H> {
     host: H,
     id: MachineId,
     settings: RebootdSettings,
-    /// Start time of this coordinator; gives a lower bound for the uptime.
+    /// Time at which this coordinator started. The machine has been up at least since then.
     started_at: Instant,
     /// Cached results of the commands that check whether a reboot is needed. Maps a command's label, such as `trigger`,
     /// to the time of its last run and its exit status.
@@ -164,8 +164,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Runs the reboot state machine.
     ///
-    /// If `is_current_group` is true, it runs forever. Pass false to finish a reboot in a group that the machine has
-    /// left; the method then returns when that reboot is complete.
+    /// If `is_current_group` is true, the method runs forever. If it is false, the machine has left this coordinator's
+    /// group, and the method returns once the pending reboot in that group is complete.
     async fn run_phase_loop(&self, is_current_group: bool) -> Result<(), RebootError> {
         let boot_id = self.host.boot_id()?;
         // Wait while another machine uses this id, or until the registration from the previous boot has expired.
@@ -328,7 +328,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let is_current = published.required_reboot.map(|required| required.reason)
                 == self.manual_reboot_reason().await;
             let has_agent_started = !published.has_agent
-                && self.started_at.elapsed() < AGENT_START_TIMEOUT
+                && self.started_at.elapsed() < AGENT_DETECTION_PERIOD
                 && self.is_machine_registered(&self.id).await.is_ok_and(|is_present| is_present);
             if is_current && !has_agent_started && refreshed.elapsed() < INFO_REFRESH_INTERVAL {
                 continue;
@@ -339,7 +339,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 self.publish_rebootd_info(None).await
             };
             if let Err(error) = refresh.await {
-                tracing::warn!(%error, "cannot update this machine's rebootd record; reboot status may be stale");
+                tracing::warn!(%error, "cannot publish rebootd's settings and state; reboot status may be stale");
                 tokio::time::sleep(jitter(MAX_RETRY_DELAY)).await;
             }
         }
@@ -378,8 +378,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.write_wait_status(reboot, waits_for, false).await
     }
 
-    /// Marks the reboot as ready, which means that all its preconditions hold. `waits_for` is the status text, which
-    /// says whether the machine still waits for the reboot lock or for a FleetLock client.
+    /// Records in the store that all preconditions of the reboot hold. `waits_for` is the status text; it names what
+    /// the machine still waits for, such as the reboot lock.
     async fn mark_ready_to_reboot(
         &self,
         reboot: &mut ActiveReboot,

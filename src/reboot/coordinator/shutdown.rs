@@ -101,8 +101,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(())
     }
 
-    /// Updates the reboot record before the shutdown, and writes it to the store if needed. Adds the causes of the
-    /// reboot, and `leaving_index`, which decides the order in which machines shut down.
+    /// Adds the reboot's causes and `leaving_index` to the reboot record, and stores the record if it changed.
+    /// `leaving_index` decides the order in which machines shut down.
     async fn prepare_record_for_shutdown(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         let before = reboot.record.clone();
         self.record_reboot_causes(reboot).await?;

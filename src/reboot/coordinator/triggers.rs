@@ -150,7 +150,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Returns the first local trigger that should cause a reboot now. Skips triggers that already caused the last
     /// reboot, and triggers that the reboot rate limit postpones.
-    pub(super) async fn active_trigger(&self) -> Result<Option<RebootTrigger>, RebootError> {
+    pub(super) async fn due_trigger(&self) -> Result<Option<RebootTrigger>, RebootError> {
         let triggers = self.current_triggers().await;
         if triggers.is_empty() {
             return Ok(None);
@@ -232,7 +232,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Waits until all local reboot triggers, such as sentinel files, have disappeared. Waits forever if no trigger is
     /// active at the time of the call.
     pub(super) async fn wait_until_triggers_gone(&self) {
-        match self.active_trigger().await {
+        match self.due_trigger().await {
             Ok(Some(_)) => {}
             _ => return std::future::pending().await,
         }
@@ -241,8 +241,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Prevents a reboot loop by storing the time of this reboot and the triggers that survived it. Such a trigger, for
-    /// example a sentinel file that still exists, is ignored until it changes.
+    /// Stores the time of this reboot and the triggers that are still active after it, such as a sentinel file that
+    /// still exists. Those triggers are ignored until they change, which prevents a reboot loop.
     pub(super) async fn record_handled_triggers(&self, reboot: &ActiveReboot) -> Result<(), RebootError> {
         if reboot.record.triggers.is_empty() {
             return Ok(());

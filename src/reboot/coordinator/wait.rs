@@ -31,8 +31,8 @@ const MAX_WATCH_WAIT_WHILE_PAUSED: Duration = Duration::from_secs(10 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A machine far back in the reboot queue checks for offline lock holders only once in this many polls of the lock.
 const POLLS_BETWEEN_OFFLINE_CHECKS: u32 = 10;
-/// Maximum number of reboot records that are read one by one to find a machine that still waits ahead in the reboot
-/// queue. If none of these machines still waits, the whole queue is reloaded.
+/// Maximum number of reboot records to read one by one when looking for a waiting machine further ahead in the reboot
+/// queue. After that many, the whole queue is reloaded.
 const MAX_PREDECESSOR_READS: usize = 32;
 /// Status text that a machine stores while it waits in the reboot queue. The text names no other machine, so it needs no
 /// update when the queue advances.
@@ -80,7 +80,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             if let Some((request, index)) = request {
                 return Ok((request, Some(index)));
             }
-            if let Some(trigger) = self.active_trigger().await? {
+            if let Some(trigger) = self.due_trigger().await? {
                 return Ok((RebootRequest { reason: trigger.description, ..RebootRequest::default() }, None));
             }
             let key = self.records.group().request_key(&self.id);
@@ -98,7 +98,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ) -> Result<RebootEvent, RebootError> {
         loop {
             let (request, index) = self.records.read_request(&self.id).await?;
-            if request.is_none() && self.active_trigger().await?.is_none() {
+            if request.is_none() && self.due_trigger().await?.is_none() {
                 return Ok(RebootEvent::Withdrawn);
             }
             reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
@@ -157,7 +157,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 is_percentage_applied = true;
             }
             let (request, index) = self.records.read_request(&self.id).await?;
-            if request.is_none() && self.active_trigger().await?.is_none() {
+            if request.is_none() && self.due_trigger().await?.is_none() {
                 return Ok(RebootEvent::Withdrawn);
             }
             reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
@@ -211,7 +211,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         states: &[RebootQueueState],
     ) -> Result<(), RebootError> {
         let records = self.records.list_reboot_records().await?;
-        reboot.queue.load(&records, &(reboot.record.since, self.id.clone()), states);
+        reboot.queue.load_queue(&records, &(reboot.record.since, self.id.clone()), states);
         Ok(())
     }
 
@@ -227,7 +227,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(None);
         }
         let records = self.records.list_reboot_records().await?;
-        reboot.queue.load(&records, &(reboot.record.since, self.id.clone()), &[RebootQueueState::Queued]);
+        reboot.queue.load_queue(&records, &(reboot.record.since, self.id.clone()), &[RebootQueueState::Queued]);
         let snapshot = self.observe_lock(reboot).await?;
         if let Some((machine, _)) = find_stuck_machine(&records, &snapshot.semaphore, &self.id) {
             // Remember the unhealthy machine, so that the next `check_preconditions` reports it.
@@ -251,7 +251,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot: &mut ActiveReboot,
     ) -> Result<Option<QueuePredecessor>, RebootError> {
         for _ in 0..MAX_PREDECESSOR_READS {
-            let Some(key) = reboot.queue.predecessor() else { return Ok(None) };
+            let Some(key) = reboot.queue.predecessor_to_watch() else { return Ok(None) };
             let record = self.records.read_reboot_records(vec![key.1.clone()]).await?.into_values().next();
             let record = record.filter(|(record, _)| record.since == key.0);
             match record.map_or(RebootQueueState::Left, |(record, _)| RebootQueueState::from_record(&record))
@@ -266,7 +266,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
         }
         self.load_reboot_queue(reboot, &[RebootQueueState::Queued]).await?;
-        Ok(reboot.queue.predecessor().map(|key| QueuePredecessor { key, state: RebootQueueState::Queued }))
+        Ok(reboot.queue.predecessor_to_watch().map(|key| QueuePredecessor { key, state: RebootQueueState::Queued }))
     }
 
     /// Waits for the reboot queue to change after store index `index`.
@@ -370,8 +370,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Releases the reboot lock if this coordinator acquired it, and clears `took_lock` in the reboot record.
     ///
-    /// Even a reboot that is recorded as waiting may hold the lock. This happens if rebootd fails between taking the
-    /// lock and storing the next phase.
+    /// The machine may hold the lock even if its record is in a waiting phase: rebootd may have failed after it took
+    /// the lock and before it stored the next phase.
     pub(super) async fn release_lock_and_clear_flag(
         &self,
         reboot: &mut ActiveReboot,
