@@ -60,7 +60,8 @@ impl Client {
         Err(error)
     }
 
-    /// Adds the user, the operation and advice to the server's error.
+    /// Turns the server's error `refusal` into an `AccessDenied` error whose message names the user and the denied
+    /// operation, and suggests a fix.
     fn access_denied_error(&self, request: &EndpointRequest, refusal: ClientError) -> ClientError {
         let is_read = matches!(request.method, Method::GET | Method::HEAD);
         let operation = match request.path.strip_prefix(KEYS_PATH) {

@@ -101,7 +101,7 @@ pub enum ClientError {
     #[error("not an etcd v2 API response: {attempt}")]
     Malformed { attempt: FailedAttempt },
 
-    /// The current user may not read the client's key or one of its certificates.
+    /// The current Unix user lacks permission to read the client's TLS key file or certificate files.
     #[error("run this command as root, or pass your own --cert and --key: no permission to read {path}")]
     CredentialsUnreadable { path: String },
 

@@ -195,7 +195,7 @@ impl HttpReply {
         serde_json::from_slice(&self.body).map_err(|error| self.malformed_error(endpoint, &error.to_string()))
     }
 
-    /// Like `parse`, for a body of concatenated JSON documents.
+    /// Parses a 2xx response whose body is a sequence of JSON documents. Any other status becomes an error.
     pub fn parse_json_stream<T: serde::de::DeserializeOwned>(
         &self,
         endpoint: &Url,
@@ -276,8 +276,8 @@ pub(super) fn parse_numeric_header(headers: &HeaderMap, name: &str) -> u64 {
     headers.get(name).and_then(|value| value.to_str().ok()).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Converts a key to a percent-encoded absolute path. Like etcd's client, it drops empty components and resolves `.` and
-/// `..`. A trailing slash is kept, because access control checks the path as requested.
+/// Converts a key to a percent-encoded absolute URL path. Drops empty components and resolves `.` and `..`, as etcd's
+/// client does. Keeps a trailing slash, because the server's permission check distinguishes `/a` from `/a/`.
 fn encode_key_path(key: &str) -> String {
     let mut components: Vec<&str> = Vec::new();
     for component in key.split('/') {

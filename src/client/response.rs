@@ -77,7 +77,7 @@ pub struct MemberInfo {
 #[serde(rename_all = "lowercase")]
 pub enum ReportedMemberRole {
     Voter,
-    /// Becomes a voter once it has caught up.
+    /// A non-voting member that becomes a voter once it has caught up with the leader.
     Learner,
     /// Receives the log but never votes.
     Replica,
@@ -123,7 +123,7 @@ pub enum Reachability {
 pub struct MemberStatuses {
     /// All members, sorted by id.
     pub members: Vec<MemberStatus>,
-    /// Cluster version, which all members support.
+    /// Cluster version: the highest version that every member supports.
     #[serde(default)]
     pub version: Option<String>,
     /// Raft election timeout of the server that sent this response, in milliseconds.

@@ -31,14 +31,14 @@ fn get_reply(value: &str) -> ScriptedReply {
     ScriptedReply::Respond(200, 3, body)
 }
 
-fn event(index: u64) -> ScriptedReply {
+fn event_reply(index: u64) -> ScriptedReply {
     let body = format!(
         r#"{{"action":"set","node":{{"key":"/k","value":"v","modifiedIndex":{index},"createdIndex":{index}}}}}"#
     );
     ScriptedReply::Respond(200, index, body)
 }
 
-fn no_quorum() -> ScriptedReply {
+fn no_quorum_reply() -> ScriptedReply {
     let body = r#"{"errorCode":300,"message":"Raft Internal Error","cause":"etcdserver: request timed out","index":0}"#;
     ScriptedReply::Respond(500, 0, body.into())
 }
@@ -60,7 +60,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 #[tokio::test]
 async fn reads_fail_over_and_remember_the_working_endpoint() {
     let (isolated, healthy) = (
-        ScriptedServer::start([no_quorum()]).await,
+        ScriptedServer::start([no_quorum_reply()]).await,
         ScriptedServer::start([get_reply("1"), get_reply("2")]).await,
     );
     let client = client(&[&dead_endpoint().await, &isolated.url, &healthy.url], REQUEST_TIMEOUT);
@@ -107,7 +107,7 @@ async fn reads_fail_over_to_learned_endpoints() {
 
 #[tokio::test]
 async fn unavailable_error_lists_each_endpoint_failure() {
-    let (dead, isolated) = (dead_endpoint().await, ScriptedServer::start([no_quorum(), no_quorum()]).await);
+    let (dead, isolated) = (dead_endpoint().await, ScriptedServer::start([no_quorum_reply(), no_quorum_reply()]).await);
     let client = client(&[&dead, &isolated.url], REQUEST_TIMEOUT);
     let error = client.get("/k", &GetOptions::default()).await.expect_err("all endpoints fail");
     assert!(error.is_unavailable());
@@ -131,7 +131,7 @@ async fn writes_fail_over_if_unsent_or_without_leader() {
 
 #[tokio::test]
 async fn write_with_unknown_outcome_is_not_retried() {
-    for reply in [ScriptedReply::HangUp, ScriptedReply::NoResponse, no_quorum()] {
+    for reply in [ScriptedReply::HangUp, ScriptedReply::NoResponse, no_quorum_reply()] {
         let (bad, healthy) =
             (ScriptedServer::start([reply.clone()]).await, ScriptedServer::start([get_reply("v")]).await);
         let client = client(&[&bad.url, &healthy.url], Duration::from_millis(500));
@@ -187,7 +187,7 @@ async fn watch_without_index_skips_no_event_after_a_reconnect() {
         error_reply(404, 100),
         ScriptedReply::HangUp,
         ScriptedReply::AcceptThenHangUp(9),
-        event(12),
+        event_reply(12),
     ])
     .await;
     let mut watch = client(&[&server.url], REQUEST_TIMEOUT).watch("/k", true, None);
@@ -203,8 +203,8 @@ async fn watch_without_index_skips_no_event_after_a_reconnect() {
 #[tokio::test]
 async fn watch_resumes_on_another_endpoint_after_its_last_event() {
     let (first, second) = (
-        ScriptedServer::start([event(5), ScriptedReply::HangUp]).await,
-        ScriptedServer::start([event(8)]).await,
+        ScriptedServer::start([event_reply(5), ScriptedReply::HangUp]).await,
+        ScriptedServer::start([event_reply(8)]).await,
     );
     let mut watch = client(&[&first.url, &second.url], REQUEST_TIMEOUT).watch("/k", false, Some(4));
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 5);
@@ -217,8 +217,8 @@ async fn watch_resumes_on_another_endpoint_after_its_last_event() {
 
 #[tokio::test]
 async fn a_waiting_watch_leaves_an_endpoint_that_fails_other_requests() {
-    let partitioned = ScriptedServer::start([ScriptedReply::AcceptWatch(4), no_quorum()]).await;
-    let healthy = ScriptedServer::start([get_reply("v"), event(8)]).await;
+    let partitioned = ScriptedServer::start([ScriptedReply::AcceptWatch(4), no_quorum_reply()]).await;
+    let healthy = ScriptedServer::start([get_reply("v"), event_reply(8)]).await;
     let client = client(&[&partitioned.url, &healthy.url], REQUEST_TIMEOUT);
     let mut watch = client.watch("/k", false, Some(4));
     assert!(tokio::time::timeout(Duration::from_millis(200), watch.next()).await.is_err(), "it waits");
@@ -233,7 +233,7 @@ async fn idle_poll_is_renewed_unless_history_is_cleared() {
         error_reply(400, 401),
         ScriptedReply::AcceptWatch(90),
         ScriptedReply::AcceptThenHangUp(95),
-        event(100),
+        event_reply(100),
     ])
     .await;
     let mut client = client(&[&server.url], REQUEST_TIMEOUT);
@@ -323,7 +323,7 @@ async fn a_daemon_returns_to_its_home_endpoint_once_that_is_healthy() {
 #[tokio::test]
 async fn an_idle_event_advances_the_watch_and_is_not_reported() {
     let idle = ScriptedReply::Respond(200, 4, r#"{"action":"idle","node":{"modifiedIndex":70}}"#.into());
-    let server = ScriptedServer::start([idle, event(80)]).await;
+    let server = ScriptedServer::start([idle, event_reply(80)]).await;
     let mut watch = client(&[&server.url], Duration::from_secs(60)).watch("/k", false, Some(4));
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 80);
     assert!(matches!(&server.requests()[..], [_, second] if second.ends_with("waitIndex=71")));

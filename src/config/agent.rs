@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::capacity::{CapacitySettings, PerResource};
+use super::capacity::{CapacitySettings, PerResourceSetting};
 use super::listen::{ListenAddress, parse_listen};
-use super::lists::string_list;
+use super::lists::deserialize_string_list;
 use super::{
     ClientCertAuth, ConfigError, ConfigSection, HumanDuration, ListenerKind, ListenerTlsFragment,
     is_plaintext_remote,
@@ -37,9 +37,9 @@ pub struct AgentFragment {
     /// Maximum number of rebalancing moves per minute.
     pub rebalance_moves: Option<u32>,
     pub metadata: Option<BTreeMap<String, String>>,
-    pub reserve: Option<PerResource>,
-    pub overcommit: Option<PerResource>,
-    #[serde(default, deserialize_with = "string_list")]
+    pub reserve: Option<PerResourceSetting>,
+    pub overcommit: Option<PerResourceSetting>,
+    #[serde(default, deserialize_with = "deserialize_string_list")]
     pub beats: Option<Vec<String>>,
     pub listen: Option<String>,
     pub tls: Option<ListenerTlsFragment>,

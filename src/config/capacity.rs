@@ -7,10 +7,10 @@ use super::error::ConfigError;
 use crate::model::resources::{Resource, ResourceAmounts, scale_decimal};
 
 /// Scale of reserve shares and overcommit factors, which are stored in thousandths.
-const PER_MILLE: u64 = 1000;
+const THOUSANDTHS_PER_WHOLE: u64 = 1000;
 const MAX_OVERCOMMIT_FACTOR: u64 = 100;
-const DEFAULT_CPU_RESERVE: Reserve = Reserve::PerMille(50);
-const DEFAULT_MEMORY_RESERVE: Reserve = Reserve::PerMille(100);
+const DEFAULT_CPU_RESERVE: ReservedCapacity = ReservedCapacity::PerMille(50);
+const DEFAULT_MEMORY_RESERVE: ReservedCapacity = ReservedCapacity::PerMille(100);
 
 /// An unvalidated setting with one value for all resources, or a table with the keys `cpu` and `memory`.
 #[derive(Clone, Debug, Deserialize)]
@@ -19,7 +19,7 @@ const DEFAULT_MEMORY_RESERVE: Reserve = Reserve::PerMille(100);
     deny_unknown_fields,
     expecting = "expected a number, a percentage or { cpu = …, memory = … }"
 )]
-pub enum PerResource {
+pub enum PerResourceSetting {
     All(NumberOrText),
     Each { cpu: Option<NumberOrText>, memory: Option<NumberOrText> },
 }
@@ -32,14 +32,14 @@ pub enum NumberOrText {
     Text(String),
 }
 
-/// Deserializes an amount given as a string. Rejects a string that starts with `{`, so that an inline table in an
-/// environment variable is retried as TOML.
+/// Deserializes a resource amount from a string. Rejects a string that starts with `{`. Such a string is a TOML inline
+/// table from an environment variable, and the rejection makes the loader parse it as TOML.
 fn deserialize_amount_text<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let text = String::deserialize(deserializer)?;
     if text.starts_with('{') { Err(serde::de::Error::custom("expected an amount")) } else { Ok(text) }
 }
 
-impl PerResource {
+impl PerResourceSetting {
     fn value_text_for(&self, resource: Resource) -> Option<String> {
         let value = match (self, resource) {
             (Self::All(value), _) => value,
@@ -54,7 +54,7 @@ impl PerResource {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Reserve {
+enum ReservedCapacity {
     Amount(u64),
     /// A share of the machine's total.
     PerMille(u64),
@@ -63,18 +63,18 @@ enum Reserve {
 /// Validated `agent.reserve` and `agent.overcommit`. Both arrays are indexed by [`Resource`].
 #[derive(Clone, Debug)]
 pub struct CapacitySettings {
-    reserve: [Reserve; 2],
+    reserve: [ReservedCapacity; 2],
     overcommit_per_mille: [u64; 2],
 }
 
 impl CapacitySettings {
     pub(super) fn new(
-        reserve: Option<PerResource>,
-        overcommit: Option<PerResource>,
+        reserve: Option<PerResourceSetting>,
+        overcommit: Option<PerResourceSetting>,
     ) -> Result<Self, ConfigError> {
         let mut settings = Self {
             reserve: [DEFAULT_CPU_RESERVE, DEFAULT_MEMORY_RESERVE],
-            overcommit_per_mille: [PER_MILLE; 2],
+            overcommit_per_mille: [THOUSANDTHS_PER_WHOLE; 2],
         };
         for resource in Resource::ALL {
             if let Some(given) = &reserve
@@ -86,8 +86,8 @@ impl CapacitySettings {
                     })?;
             }
             if let Some(text) = overcommit.as_ref().and_then(|given| given.value_text_for(resource)) {
-                let factor = scale_decimal(&text, PER_MILLE)
-                    .filter(|factor| (PER_MILLE..=MAX_OVERCOMMIT_FACTOR * PER_MILLE).contains(factor));
+                let factor = scale_decimal(&text, THOUSANDTHS_PER_WHOLE)
+                    .filter(|factor| (THOUSANDTHS_PER_WHOLE..=MAX_OVERCOMMIT_FACTOR * THOUSANDTHS_PER_WHOLE).contains(factor));
                 let problem = format!("\"{text}\": expected a factor from 1 to {MAX_OVERCOMMIT_FACTOR}");
                 settings.overcommit_per_mille[resource as usize] =
                     factor.ok_or_else(|| ConfigError::for_key("agent", "overcommit", problem))?;
@@ -96,30 +96,31 @@ impl CapacitySettings {
         Ok(settings)
     }
 
-    /// Returns the amounts that units may claim on a machine that has `total`.
+    /// Returns the CPU and memory that units may claim: the machine's `total` minus the reserve, multiplied by the
+    /// overcommit factor.
     pub fn allocatable(&self, total: &ResourceAmounts) -> ResourceAmounts {
         ResourceAmounts::from_fn(|resource| {
             let total = total.get(resource);
             let reserved = match self.reserve[resource as usize] {
-                Reserve::Amount(amount) => amount,
-                Reserve::PerMille(share) => total.saturating_mul(share) / PER_MILLE,
+                ReservedCapacity::Amount(amount) => amount,
+                ReservedCapacity::PerMille(share) => total.saturating_mul(share) / THOUSANDTHS_PER_WHOLE,
             };
             total.saturating_sub(reserved).saturating_mul(self.overcommit_per_mille[resource as usize])
-                / PER_MILLE
+                / THOUSANDTHS_PER_WHOLE
         })
     }
 }
 
-fn parse_reserve(given: &PerResource, resource: Resource, text: &str) -> Result<Reserve, &'static str> {
+fn parse_reserve(given: &PerResourceSetting, resource: Resource, text: &str) -> Result<ReservedCapacity, &'static str> {
     match text.strip_suffix('%') {
         Some(percent) => {
-            let share = scale_decimal(percent, PER_MILLE / 100).filter(|share| *share <= PER_MILLE);
-            share.map(Reserve::PerMille).ok_or("expected a percentage from 0% to 100%")
+            let share = scale_decimal(percent, THOUSANDTHS_PER_WHOLE / 100).filter(|share| *share <= THOUSANDTHS_PER_WHOLE);
+            share.map(ReservedCapacity::PerMille).ok_or("expected a percentage from 0% to 100%")
         }
-        None if matches!(given, PerResource::All(_)) && text != "0" => {
+        None if matches!(given, PerResourceSetting::All(_)) && text != "0" => {
             Err("expected a percentage, or a table such as { cpu = 0.5, memory = \"2G\" }")
         }
-        None => resource.parse(text).map(Reserve::Amount),
+        None => resource.parse(text).map(ReservedCapacity::Amount),
     }
 }
 

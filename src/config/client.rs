@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use url::Url;
 
-use super::lists::string_list;
+use super::lists::deserialize_string_list;
 use super::store::urls::{host_and_port, parse_url, redact_userinfo};
 use super::{ClientTls, ClientTlsFragment, ConfigError, ConfigSection, HumanDuration};
 
@@ -40,7 +40,7 @@ fn deserialize_api_version<'de, D: serde::Deserializer<'de>>(
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientFragment {
-    #[serde(default, deserialize_with = "string_list")]
+    #[serde(default, deserialize_with = "deserialize_string_list")]
     pub endpoints: Option<Vec<String>>,
     #[serde(default, deserialize_with = "deserialize_api_version")]
     pub api: Option<ClientApi>,

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::lists::string_list;
+use super::lists::deserialize_string_list;
 use super::{ConfigError, ConfigSection, HumanDuration};
 
 /// Unvalidated `[dns]` settings; see [`DnsSettings`] for their meaning.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DnsFragment {
-    #[serde(default, deserialize_with = "string_list")]
+    #[serde(default, deserialize_with = "deserialize_string_list")]
     pub listen: Option<Vec<String>>,
     pub domain: Option<String>,
     pub ttl: Option<HumanDuration>,

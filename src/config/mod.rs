@@ -69,8 +69,8 @@ pub trait ConfigSection: DeserializeOwned + Default {
     /// Nested tables whose keys can be set by variables such as `MUSTER_STORE_PEER_TLS_CERT_FILE`.
     const TABLES: &'static [&'static str] = &[];
 
-    /// Returns more `(environment variable, configuration key)` pairs like those in [`Self::ALIASES`], but computed at
-    /// run time. If both lists set the same key, this list wins.
+    /// Returns `(environment variable, configuration key)` aliases that are computed at run time. They take precedence
+    /// over the constant [`Self::ALIASES`].
     fn derived_aliases() -> impl Iterator<Item = (String, &'static str)> {
         std::iter::empty()
     }

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use url::Url;
 
 use super::listen::{ListenAddress, parse_listen};
-use super::lists::{command_words, date_list, string_list};
+use super::lists::{deserialize_command, deserialize_date_list, deserialize_string_list};
 use super::{ConfigError, ConfigSection, HumanDuration, ListenerKind, ListenerTlsFragment};
 use crate::model::calendar::CalendarSpec;
 use crate::model::reboot::{RebootGroup, RebootMethod};
@@ -25,25 +25,25 @@ pub struct RebootdFragment {
     pub group: Option<String>,
     /// Policy for automatic reboots: `off`, `lock` or `reboot`.
     pub strategy: Option<String>,
-    #[serde(default, deserialize_with = "string_list")]
+    #[serde(default, deserialize_with = "deserialize_string_list")]
     pub sentinels: Option<Vec<String>>,
-    #[serde(default, deserialize_with = "command_words")]
+    #[serde(default, deserialize_with = "deserialize_command")]
     pub trigger_command: Option<Vec<String>>,
     /// Exit status of `trigger_command` that requests a reboot.
     pub trigger_status: Option<i32>,
     pub trigger_interval: Option<HumanDuration>,
     pub schedule: Option<String>,
     pub method: Option<String>,
-    #[serde(default, deserialize_with = "command_words")]
+    #[serde(default, deserialize_with = "deserialize_command")]
     pub method_command: Option<Vec<String>>,
     pub windows: Option<Vec<WindowFragment>>,
     /// Dates without reboots: calendar expressions without a time.
-    #[serde(default, deserialize_with = "date_list")]
+    #[serde(default, deserialize_with = "deserialize_date_list")]
     pub blackout_dates: Option<Vec<String>>,
     /// Start of a single window, for compatibility with locksmith. Requires `window_length`.
     pub window_start: Option<String>,
     pub window_length: Option<HumanDuration>,
-    #[serde(default, deserialize_with = "command_words")]
+    #[serde(default, deserialize_with = "deserialize_command")]
     pub block_command: Option<Vec<String>>,
     pub prometheus_url: Option<String>,
     pub prometheus_query: Option<String>,
@@ -53,11 +53,11 @@ pub struct RebootdFragment {
     pub drain: Option<bool>,
     pub drain_timeout: Option<HumanDuration>,
     pub hooks: Option<PathBuf>,
-    #[serde(default, deserialize_with = "command_words")]
+    #[serde(default, deserialize_with = "deserialize_command")]
     pub health_command: Option<Vec<String>>,
     pub health_timeout: Option<HumanDuration>,
     pub settle: Option<HumanDuration>,
-    #[serde(default, deserialize_with = "command_words")]
+    #[serde(default, deserialize_with = "deserialize_command")]
     pub notify_command: Option<Vec<String>>,
     /// Action to take if a machine holds the reboot lock and stays offline for the time `lost_after`. `hold` lets the
     /// machine keep the lock, and `release` frees the lock.
@@ -129,7 +129,7 @@ pub struct RebootdSettings {
     pub blackout_dates: Vec<CalendarSpec>,
     /// Command that must succeed before the machine may reboot.
     pub block_command: Option<Vec<String>>,
-    /// Prometheus server and a query that blocks the reboot while it returns any series.
+    /// URL of a Prometheus server, and a query. Reboots are blocked while the query returns any series.
     pub prometheus: Option<(Url, String)>,
     /// Whether the FleetLock listener also serves Prometheus metrics.
     pub serves_metrics: bool,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use url::{Host, Url};
 
-use super::lists::string_list;
+use super::lists::deserialize_string_list;
 use super::{ConfigError, HumanDuration, parse_bool};
 use crate::model::certificate::MAX_RENEWAL_GRACE_SECONDS;
 
@@ -43,7 +43,7 @@ pub struct ListenerTlsFragment {
     pub auto_tls: Option<bool>,
     /// Validity of the self-signed certificate, in years.
     pub self_signed_cert_validity: Option<u32>,
-    #[serde(default, deserialize_with = "string_list")]
+    #[serde(default, deserialize_with = "deserialize_string_list")]
     pub cipher_suites: Option<Vec<String>>,
     /// Oldest TLS version to accept: `1.2` or `1.3`.
     pub min_version: Option<String>,
@@ -53,7 +53,7 @@ pub struct ListenerTlsFragment {
 
 /// Whether clients must present a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "RawCertAuth")]
+#[serde(try_from = "RawClientCertAuth")]
 pub enum ClientCertAuth {
     Required,
     /// Clients may present a certificate; its common name is then the user name.
@@ -64,20 +64,20 @@ pub enum ClientCertAuth {
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum RawCertAuth {
+enum RawClientCertAuth {
     Switch(bool),
     Word(String),
 }
 
-impl TryFrom<RawCertAuth> for ClientCertAuth {
+impl TryFrom<RawClientCertAuth> for ClientCertAuth {
     type Error = String;
 
-    fn try_from(raw: RawCertAuth) -> Result<Self, String> {
+    fn try_from(raw: RawClientCertAuth) -> Result<Self, String> {
         match raw {
-            RawCertAuth::Switch(true) => Ok(Self::Required),
-            RawCertAuth::Switch(false) => Ok(Self::Off),
-            RawCertAuth::Word(word) if word == "optional" => Ok(Self::Optional),
-            RawCertAuth::Word(word) => match parse_bool(&word) {
+            RawClientCertAuth::Switch(true) => Ok(Self::Required),
+            RawClientCertAuth::Switch(false) => Ok(Self::Off),
+            RawClientCertAuth::Word(word) if word == "optional" => Ok(Self::Optional),
+            RawClientCertAuth::Word(word) => match parse_bool(&word) {
                 Ok(true) => Ok(Self::Required),
                 Ok(false) => Ok(Self::Off),
                 Err(_) => Err(format!("\"{word}\" must be true, false or \"optional\"")),
@@ -90,7 +90,7 @@ impl std::str::FromStr for ClientCertAuth {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        RawCertAuth::Word(text.into()).try_into()
+        RawClientCertAuth::Word(text.into()).try_into()
     }
 }
 

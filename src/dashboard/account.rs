@@ -15,8 +15,8 @@ use crate::model::{
 };
 use crate::store::http::dashboard::{DashboardCaller, DelegatedUser, PrivateConnection};
 
-/// Directories whose contents the event stream shows. A user must be allowed to read all of them, the reboot locks of
-/// all groups, and the scheduler's lease.
+/// Store directories whose contents the dashboard's event stream shows. A user needs read permission on all of them to
+/// open the stream.
 const STREAMED_DIRS: [&str; 10] = [
     HEARTBEATS_DIR,
     UNITS_DIR,
@@ -29,8 +29,8 @@ const STREAMED_DIRS: [&str; 10] = [
     ADMISSIONS_DIR,
     REVOCATIONS_DIR,
 ];
-/// Time that `muster ui` waits for the store to report a permission.
-const PERMISSION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the request with which `muster ui` asks the store for the user's permissions on a key.
+const PERMISSION_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How the dashboard reaches the store.
 pub enum Backend {
@@ -53,7 +53,7 @@ pub enum SignInMethod {
 #[derive(Clone)]
 pub enum Account {
     Delegated(DelegatedUser, SignInMethod),
-    /// The identity with which `muster ui` was started.
+    /// An account that uses the client credentials with which `muster ui` was started.
     Configured {
         client: Client,
         user: Option<String>,
@@ -83,7 +83,7 @@ impl StoreConnection {
     }
 }
 
-async fn open_private_connection(
+async fn connect_to_local_store(
     caller: &DashboardCaller,
     user: &DelegatedUser,
 ) -> Result<StoreConnection, ApiError> {
@@ -102,16 +102,17 @@ impl Backend {
 
     pub async fn connect(&self, account: &Account) -> Result<StoreConnection, ApiError> {
         match (self, account) {
-            (Self::Node(caller), Account::Delegated(user, _)) => open_private_connection(caller, user).await,
+            (Self::Node(caller), Account::Delegated(user, _)) => connect_to_local_store(caller, user).await,
             (_, Account::Configured { client, .. }) => Ok(StoreConnection::Remote(client.clone())),
             (Self::Remote(_), Account::Delegated(..)) => Err(ApiError::unauthorized("sign in first")),
         }
     }
 
-    /// Opens the connection that reads the cluster state shared by all open pages. A store node uses its own identity.
+    /// Opens the store connection that reads the cluster state for all open dashboard pages. In a store node, the
+    /// connection authenticates as the node, not as a signed-in user.
     pub async fn connect_for_shared_state(&self) -> Result<StoreConnection, ApiError> {
         match self {
-            Self::Node(caller) => open_private_connection(caller, &caller.node_identity()).await,
+            Self::Node(caller) => connect_to_local_store(caller, &caller.node_identity()).await,
             Self::Remote(client) => Ok(StoreConnection::Remote(client.clone())),
         }
     }
@@ -139,8 +140,8 @@ impl Account {
         }
     }
 
-    /// Returns the user's permissions on `key`. If the store does not report them, `muster ui` assumes full access.
-    /// That is safe, because its requests carry the user's own credentials.
+    /// Returns the user's permissions on `key`. `muster ui` assumes full access if the store does not report the
+    /// permissions. This is safe, because the store still checks each request against the user's credentials.
     pub async fn permissions(&self, key: &str) -> UnitPermissions {
         match self {
             Self::Delegated(user, _) => UnitPermissions {
@@ -148,7 +149,7 @@ impl Account {
                 write: user.may_access_key(key, false, true),
             },
             Self::Configured { client, .. } => {
-                match tokio::time::timeout(PERMISSION_TIMEOUT, client.own_permissions(key)).await {
+                match tokio::time::timeout(PERMISSION_QUERY_TIMEOUT, client.own_permissions(key)).await {
                     Ok(Ok(Some(permissions))) => permissions,
                     _ => UnitPermissions { read: true, write: true },
                 }
@@ -156,7 +157,7 @@ impl Account {
         }
     }
 
-    pub async fn require_write(&self, key: &str) -> Result<(), ApiError> {
+    pub async fn require_write_access(&self, key: &str) -> Result<(), ApiError> {
         match self.permissions(key).await.write {
             true => Ok(()),
             false => Err(ApiError::forbidden(format!(
@@ -166,9 +167,9 @@ impl Account {
         }
     }
 
-    /// Returns whether the user may read all keys that the event stream shows. Unlike [`Self::may_read_cluster`], it
-    /// sends no request to the store, so in `muster ui` it always returns `true`.
-    pub fn may_see_shared_data(&self) -> bool {
+    /// Returns whether the user may read all keys that the dashboard's event stream shows. Sends no request to the
+    /// store. `muster ui` cannot know the permissions without a request, so there the result is always `true`.
+    pub fn may_read_streamed_keys(&self) -> bool {
         let Self::Delegated(user, _) = self else { return true };
         STREAMED_DIRS.iter().all(|dir| user.may_access_key(dir, true, false))
             && user.may_access_key(&RebootGroup::default().semaphore_key(), false, false)
@@ -177,7 +178,7 @@ impl Account {
     }
 
     pub async fn may_read_cluster(&self) -> bool {
-        self.may_see_shared_data() && self.permissions(UNITS_DIR).await.read
+        self.may_read_streamed_keys() && self.permissions(UNITS_DIR).await.read
     }
 
     pub async fn rights(&self) -> Rights {

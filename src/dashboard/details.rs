@@ -25,9 +25,9 @@ use crate::registry;
 use crate::schedule::budget;
 
 /// How far the reboot plan looks ahead, as in `muster reboot plan`.
-const PLAN_HORIZON: Duration = Duration::from_secs(7 * 86_400);
+const REBOOT_PLAN_LOOKAHEAD: Duration = Duration::from_secs(7 * 86_400);
 /// Time that an agent has to report its machine's usage.
-const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
+const USAGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn state_json(machine: &MachineId, state: &UnitState) -> Value {
     json!({
@@ -101,7 +101,7 @@ pub async fn read_revision(
     Ok(registry::read_revision(client, unit, &revision).await?)
 }
 
-pub async fn unit_text(call: &ApiCall, client: &Client) -> ApiResult {
+pub async fn show_unit_text(call: &ApiCall, client: &Client) -> ApiResult {
     let (name, number) = (call.required_param::<UnitName>("name")?, call.required_param("revision")?);
     let record = registry::require_record(client, &name).await?;
     json_response(json!({ "text": read_revision(client, &name, &record, number).await? }))
@@ -151,14 +151,14 @@ pub async fn show_machine(call: &ApiCall, client: &Client) -> ApiResult {
     }))
 }
 
-pub async fn machine_usage(call: &ApiCall, client: &Client) -> ApiResult {
+pub async fn show_machine_usage(call: &ApiCall, client: &Client) -> ApiResult {
     let machine = require_present_machine(client, &call.required_param("id")?).await?;
     let agents = call.dashboard.agent_client(&machine)?;
     let request = async {
         let line = agents.get(&machine.id, "usage", &[]).await?.next().await?.unwrap_or_default();
         serde_json::from_slice::<ResourceAmounts>(&line).map_err(|error| error.to_string())
     };
-    let usage = tokio::time::timeout(USAGE_TIMEOUT, request).await;
+    let usage = tokio::time::timeout(USAGE_REQUEST_TIMEOUT, request).await;
     let usage = usage.unwrap_or_else(|_| Err("its agent did not respond in time".into()));
     json_response(
         usage
@@ -166,9 +166,9 @@ pub async fn machine_usage(call: &ApiCall, client: &Client) -> ApiResult {
     )
 }
 
-pub async fn reboot_plan(call: &ApiCall, client: &Client) -> ApiResult {
+pub async fn show_reboot_plan(call: &ApiCall, client: &Client) -> ApiResult {
     let group: RebootGroup = call.optional_param("group")?.unwrap_or_default();
-    let until = wall_time().checked_add(PLAN_HORIZON).map_err(ApiError::unavailable)?;
+    let until = wall_time().checked_add(REBOOT_PLAN_LOOKAHEAD).map_err(ApiError::unavailable)?;
     let RebootForecast { reboots, blocked, .. } =
         RebootForecast::read(client, &RebootRecords::new(client.clone(), group), false, until).await?;
     if reboots.is_empty() {

@@ -40,7 +40,7 @@ pub async fn show_timeline(call: &ApiCall, client: &Client) -> ApiResult {
 }
 
 #[derive(Serialize)]
-struct WhyResponse {
+struct ExplanationResponse {
     lines: Vec<String>,
     times: Vec<Option<RecordTime>>,
 }
@@ -60,12 +60,12 @@ pub async fn explain_unit_or_machine(call: &ApiCall, client: &Client) -> ApiResu
     let notes = found.notes.into_iter().map(|note| (note, None));
     let (lines, times) =
         [(found.summary, found.since.map(RecordTime::new))].into_iter().chain(causes).chain(notes).unzip();
-    json_response(WhyResponse { lines, times })
+    json_response(ExplanationResponse { lines, times })
 }
 
-/// Converts `events` to rows for the event stream, which all viewers share. Omits changes to users, roles and records
-/// such as tokens. Only the timeline shows those, because it checks each user's rights.
-fn shared_rows(events: Vec<TimelineEvent>) -> Vec<EventRow> {
+/// Converts `events` to rows for the event stream that all dashboard users receive. Omits changes to users, roles and
+/// records such as join tokens, because not every user may read them.
+fn rows_visible_to_all_users(events: Vec<TimelineEvent>) -> Vec<EventRow> {
     let is_shared =
         |event: &TimelineEvent| !matches!(event.kind, EventKind::AccessChanged | EventKind::RecordChanged);
     events.into_iter().filter(is_shared).map(EventRow::from).collect()
@@ -77,7 +77,7 @@ pub async fn follow_timeline(client: Client, publish: impl Fn(Result<Vec<EventRo
     let mut feed = loop {
         match Box::pin(timeline::fetch(&client, &query)).await {
             Ok(latest) => {
-                publish(Ok(shared_rows(latest.events)));
+                publish(Ok(rows_visible_to_all_users(latest.events)));
                 break TimelineFeed::after(client.clone(), query, latest.position);
             }
             Err(error) => publish(Err(ApiError::from(error).message)),
@@ -96,7 +96,7 @@ pub async fn follow_timeline(client: Client, publish: impl Fn(Result<Vec<EventRo
             }
         };
         let delay = if result.is_ok() { MIN_READ_INTERVAL } else { RETRY_DELAY };
-        publish(result.map(shared_rows).map_err(|error| ApiError::from(error).message));
+        publish(result.map(rows_visible_to_all_users).map_err(|error| ApiError::from(error).message));
         tokio::time::sleep(delay).await;
     }
 }

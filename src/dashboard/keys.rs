@@ -9,18 +9,18 @@ use super::{ApiCall, ApiResult, json_response};
 use crate::client::{Client, GetOptions, KeyNode};
 use crate::model::reboot::RebootGroup;
 
-const MAX_CHILDREN: usize = 1000;
+const MAX_LISTED_CHILD_KEYS: usize = 1000;
 const MAX_PREVIEW_CHARS: usize = 200;
 /// Timeout of the linearizable read that tests whether the store has a quorum.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the value of a metric without labels in Prometheus's text format.
+/// Returns the value of the unlabeled metric `name` from `text`, which is in Prometheus's text format.
 fn metric_value(text: &str, name: &str) -> Option<u64> {
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
     value.parse::<f64>().ok().map(|number| number as u64)
 }
 
-pub async fn store_status(client: &Client) -> ApiResult {
+pub async fn show_store_status(client: &Client) -> ApiResult {
     let (key, options) = (RebootGroup::default().semaphore_key(), GetOptions::linearizable());
     // Fetch the metrics first, so that connecting does not count toward the latency measured below.
     let mut metrics = String::new();
@@ -63,8 +63,8 @@ pub async fn list_keys(call: &ApiCall, client: &Client, account: &Account) -> Ap
     let writable = account.permissions(&target).await.write;
     let mut listing = entry_json(&node, usize::MAX);
     listing["children"] =
-        node.nodes.iter().take(MAX_CHILDREN).map(|it| entry_json(it, MAX_PREVIEW_CHARS)).collect();
-    listing["omitted"] = node.nodes.len().saturating_sub(MAX_CHILDREN).into();
+        node.nodes.iter().take(MAX_LISTED_CHILD_KEYS).map(|it| entry_json(it, MAX_PREVIEW_CHARS)).collect();
+    listing["omitted"] = node.nodes.len().saturating_sub(MAX_LISTED_CHILD_KEYS).into();
     listing["writable"] = writable.into();
     json_response(listing)
 }

@@ -29,19 +29,19 @@ use crate::schedule::UnitMirrors;
 /// Maximum number of updates queued for a dashboard page. A page that falls further behind gets a full snapshot.
 const MAX_QUEUED_DELTAS: usize = 16;
 /// Minimum time between two recomputations of the dashboard's tables, so that a burst of changes becomes one update.
-const MIN_COMPUTE_INTERVAL: Duration = Duration::from_millis(20);
+const MIN_TABLE_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which the unit rows are recomputed even if nothing has changed, because they contain relative times such
 /// as "next run in 5m".
-const NOTE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+const UNIT_ROW_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a linearizable read counts as failed. It is longer than an election.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval at which the reboot locks are polled. Polling is needed because only root may watch them.
+const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval at which the reboot locks are polled. Only the root user may watch these keys, so other users need polling.
 const REBOOT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Limit on the reboot groups that are shown. Each costs a few reads per refresh.
 const MAX_REBOOT_GROUPS: usize = 64;
 /// Time that a page waits for a complete first snapshot.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
+const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The mirrored cluster state that all open pages share. Dropping it stops all watches and tasks.
 pub struct LiveCluster {
@@ -90,8 +90,8 @@ impl LiveCluster {
         });
         let (client, mut tasks) = (connection.client(), JoinSet::new());
         let mirrors = ClusterMirrors::open(client);
-        tasks.spawn(follow_reboots(client.clone(), mirrors.units.machines.clone(), publisher.clone()));
-        tasks.spawn(follow_cluster(mirrors, publisher.clone()));
+        tasks.spawn(publish_reboot_tables(client.clone(), mirrors.units.machines.clone(), publisher.clone()));
+        tasks.spawn(publish_cluster_tables(mirrors, publisher.clone()));
         tasks.spawn(poll_members(client.clone(), publisher.clone()));
         tasks.spawn(poll_quorum(client.clone(), publisher.clone()));
         let events = publisher.clone();
@@ -101,11 +101,12 @@ impl LiveCluster {
         Self { publisher, _tasks: tasks, _connection: connection }
     }
 
-    /// Returns a snapshot event and a receiver of exactly the deltas that follow it.
+    /// Returns the current tables as a `snapshot` event, and a receiver for all later changes. No change is missed or
+    /// repeated between the two.
     pub async fn subscribe(&self) -> (Bytes, broadcast::Receiver<Bytes>) {
         let mut is_ready = self.publisher.is_ready.subscribe();
         // On timeout, send an incomplete snapshot; it tells the page which data is missing.
-        let _ = timeout(LOAD_TIMEOUT, is_ready.wait_for(|is_ready| *is_ready)).await.is_ok();
+        let _ = timeout(FIRST_SNAPSHOT_TIMEOUT, is_ready.wait_for(|is_ready| *is_ready)).await.is_ok();
         let (tables, snapshot) = &mut *self.publisher.tables();
         (
             snapshot.get_or_insert_with(|| encode_event("snapshot", tables)).clone(),
@@ -131,13 +132,13 @@ impl ClusterMirrors {
         Self { units: UnitMirrors::open(client), settings, refused, admissions, revocations }
     }
 
-    fn all(&self) -> Vec<Mirror> {
+    fn to_vec(&self) -> Vec<Mirror> {
         let others = [&self.settings, &self.refused, &self.admissions, &self.revocations];
         self.units.all().into_iter().chain(others).cloned().collect()
     }
 
-    /// Returns the cluster view, or `None` until the directories have loaded. If the user may not read the certificate
-    /// records, the view omits offline machines, as `muster status` does.
+    /// Returns the cluster view, or `None` until the mirrored directories have loaded. Offline machines are known from
+    /// their certificate records, so the view omits them if the user may not read those records.
     fn view(&self) -> Option<ClusterView> {
         let copy = |mirror: &Mirror| mirror.read(DirectoryTree::clone);
         let (settings, refused) = (copy(&self.settings)?, copy(&self.refused)?);
@@ -160,15 +161,15 @@ fn take_visible_changes(feeds: &[ChangeFeed]) -> bool {
     feeds.iter().filter(is_visible).count() > 0
 }
 
-async fn follow_cluster(mirrors: ClusterMirrors, publisher: Arc<TablePublisher>) {
-    let mut all = mirrors.all();
+async fn publish_cluster_tables(mirrors: ClusterMirrors, publisher: Arc<TablePublisher>) {
+    let mut all = mirrors.to_vec();
     let feeds: Vec<ChangeFeed> = all.iter().map(Mirror::change_feed).collect();
     let (mut computed_at, mut has_jobs) = (Instant::now(), false);
     loop {
-        let _ = timeout(NOTE_REFRESH_INTERVAL, select_all(all.iter_mut().map(|it| Box::pin(it.changed()))))
+        let _ = timeout(UNIT_ROW_REFRESH_INTERVAL, select_all(all.iter_mut().map(|it| Box::pin(it.changed()))))
             .await
             .is_ok();
-        let has_old_notes = has_jobs && computed_at.elapsed() >= NOTE_REFRESH_INTERVAL;
+        let has_old_notes = has_jobs && computed_at.elapsed() >= UNIT_ROW_REFRESH_INTERVAL;
         if !take_visible_changes(&feeds) && !has_old_notes {
             continue;
         }
@@ -186,11 +187,11 @@ async fn follow_cluster(mirrors: ClusterMirrors, publisher: Arc<TablePublisher>)
             }
         }
         // Sleeping for half the computation time limits this loop to two thirds of one thread.
-        sleep((computed_at.elapsed() / 2).max(MIN_COMPUTE_INTERVAL)).await;
+        sleep((computed_at.elapsed() / 2).max(MIN_TABLE_UPDATE_INTERVAL)).await;
     }
 }
 
-async fn follow_reboots(client: Client, machines: Mirror, publisher: Arc<TablePublisher>) {
+async fn publish_reboot_tables(client: Client, machines: Mirror, publisher: Arc<TablePublisher>) {
     let (mut records, mut locks) = (Mirror::open(&client, REBOOT_DIR), Mirror::open(&client, LOCKSMITH_DIR));
     let mut loading = machines.clone();
     while loading.read(|_| ()).is_none() {
@@ -198,7 +199,7 @@ async fn follow_reboots(client: Client, machines: Mirror, publisher: Arc<TablePu
     }
     loop {
         if let Some(tree) = records.read(|tree| Arc::new(tree.clone())) {
-            match Box::pin(read_groups(&client, tree, &machines)).await {
+            match Box::pin(read_reboot_groups(&client, tree, &machines)).await {
                 Ok(groups) => {
                     let (groups, problems) = rows::reboot_rows(groups);
                     publisher.publish(TableUpdate::Reboots(groups, problems));
@@ -211,7 +212,7 @@ async fn follow_reboots(client: Client, machines: Mirror, publisher: Arc<TablePu
                 }
             }
         }
-        sleep(MIN_COMPUTE_INTERVAL).await;
+        sleep(MIN_TABLE_UPDATE_INTERVAL).await;
         tokio::select! {
             () = records.changed() => {}
             () = locks.changed() => {}
@@ -220,7 +221,7 @@ async fn follow_reboots(client: Client, machines: Mirror, publisher: Arc<TablePu
     }
 }
 
-async fn read_groups(
+async fn read_reboot_groups(
     client: &Client,
     tree: Arc<DirectoryTree>,
     machines: &Mirror,
@@ -263,7 +264,7 @@ async fn poll_members(client: Client, publisher: Arc<TablePublisher>) {
 async fn poll_quorum(client: Client, publisher: Arc<TablePublisher>) {
     let (key, options) = (RebootGroup::default().semaphore_key(), GetOptions::linearizable());
     loop {
-        let error = match timeout(QUORUM_TIMEOUT, client.get(&key, &options)).await {
+        let error = match timeout(QUORUM_CHECK_TIMEOUT, client.get(&key, &options)).await {
             Ok(Ok(_)) => None,
             Ok(Err(error)) if error.is_not_found() => None,
             Ok(Err(error)) => Some(super::error::ApiError::from(error).message),

@@ -15,7 +15,7 @@ use super::details::require_present_machine;
 use super::error::ApiError;
 use super::live::encode_event;
 use super::sign_in::Session;
-use super::stream::{RECHECK_INTERVAL, event_stream};
+use super::stream::{ACCESS_CHECK_INTERVAL, event_stream};
 use super::{ApiCall, ApiResult};
 use crate::client::{Client, ResponseLines};
 use crate::ids::{MachineId, UnitName};
@@ -33,7 +33,7 @@ const MAX_LINE_BYTES: usize = 16 << 10;
 const MAX_BATCH_BYTES: usize = 64 << 10;
 /// Time to wait for further log lines before a batch is sent.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
-/// syslog's priority `info`, for entries without one.
+/// Priority shown for a log entry that has none: syslog's `info`.
 const DEFAULT_PRIORITY: u8 = 6;
 
 #[derive(Serialize)]
@@ -62,8 +62,8 @@ impl From<JournalEntry> for LogLine {
     }
 }
 
-/// Fails unless the user may read the logs of `units`. Write permission on a unit always suffices. Read permission
-/// suffices only if the unit is a cluster unit and the user is not a machine or store node.
+/// Fails unless the user may read the logs of `units`. This requires write permission on each unit. For cluster units,
+/// read permission is enough, unless the user is the account of a machine or store node.
 async fn require_access(
     session: &Session,
     units: &[UnitName],
@@ -81,7 +81,7 @@ async fn require_access(
     Ok(())
 }
 
-async fn has_record(client: &Client, unit: &UnitName) -> Result<bool, ApiError> {
+async fn has_unit_or_template_record(client: &Client, unit: &UnitName) -> Result<bool, ApiError> {
     for name in [Some(unit.clone()), unit.template()].into_iter().flatten() {
         if registry::read_raw_record(client, &name).await?.is_some() {
             return Ok(true);
@@ -97,7 +97,7 @@ pub async fn open_log_stream(call: &ApiCall, client: &Client, session: Session) 
         return Err(ApiError::bad_request(format!("at most {MAX_LINES} earlier lines can be shown")));
     }
     let (is_cluster_unit, units) = match unit {
-        Some(unit) => (has_record(client, &unit).await?, vec![unit]),
+        Some(unit) => (has_unit_or_template_record(client, &unit).await?, vec![unit]),
         None => (false, MUSTER_SERVICES.iter().filter_map(|name| name.parse().ok()).collect()),
     };
     require_access(&session, &units, is_cluster_unit).await?;
@@ -111,7 +111,7 @@ pub async fn open_log_stream(call: &ApiCall, client: &Client, session: Session) 
     event_stream(permit, |events| async move {
         let access_lost = async {
             loop {
-                sleep(RECHECK_INTERVAL).await;
+                sleep(ACCESS_CHECK_INTERVAL).await;
                 if let Err(error) = require_access(&session, &units, is_cluster_unit).await {
                     return error;
                 }

@@ -59,7 +59,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct DashboardOptions {
     /// Name of the member or machine that serves the page.
     pub node_name: String,
-    /// Client settings for requests to agents. Their certificate authenticates the dashboard.
+    /// Client settings for requests to agents. The dashboard authenticates with the client certificate in these
+    /// settings.
     pub agent_settings: ClientSettings,
     /// Id of the local machine, whose agent may be reachable through its Unix socket.
     pub local_machine: Option<MachineId>,
@@ -70,7 +71,8 @@ pub struct Dashboard {
     sessions: Mutex<Sessions<Account>>,
     /// Failed sign-ins by address. Locked during a password check, so that parallel guesses cannot exceed the limit.
     failed_sign_ins: tokio::sync::Mutex<FailedSignIns>,
-    /// The shared cluster mirror. The open event streams own it, so it stops when the last one closes.
+    /// Mirrored cluster state that all open event streams share. The reference is weak, so that mirroring stops when
+    /// the last stream closes.
     live: tokio::sync::Mutex<Weak<LiveCluster>>,
     request_permits: Semaphore,
     compute_permit: Arc<Semaphore>,
@@ -102,8 +104,8 @@ impl Dashboard {
         })
     }
 
-    /// Returns a one-time sign-in token, valid for [`LINK_LIFETIME`]. The session that the token opens reaches the
-    /// store through `client` and shows `user` as its user name.
+    /// Returns a one-time sign-in token, valid for [`LINK_LIFETIME`]. Signing in with the token creates a session that
+    /// sends its store requests through `client`. The page shows `user` as the session's user name.
     pub fn create_link_token(&self, client: Client, user: Option<String>) -> std::io::Result<String> {
         let token = sign_in::random_token()?;
         self.sessions().add_link(&token, Account::Configured { client, user }, Instant::now());
@@ -187,11 +189,11 @@ async fn route(call: &ApiCall) -> ApiResult {
     let (client, account) = (connection.client(), &session.account);
     match route {
         ("GET", "unit") => Box::pin(details::show_unit(call, client, account)).await,
-        ("GET", "unit-text") => details::unit_text(call, client).await,
+        ("GET", "unit-text") => details::show_unit_text(call, client).await,
         ("GET", "machine") => Box::pin(details::show_machine(call, client)).await,
-        ("GET", "machine-usage") => Box::pin(details::machine_usage(call, client)).await,
-        ("GET", "reboot-plan") => Box::pin(details::reboot_plan(call, client)).await,
-        ("GET", "store") => keys::store_status(client).await,
+        ("GET", "machine-usage") => Box::pin(details::show_machine_usage(call, client)).await,
+        ("GET", "reboot-plan") => Box::pin(details::show_reboot_plan(call, client)).await,
+        ("GET", "store") => keys::show_store_status(client).await,
         ("GET", "keys") => keys::list_keys(call, client, account).await,
         ("GET", "timeline") => Box::pin(history::show_timeline(call, client)).await,
         ("GET", "why") => Box::pin(history::explain_unit_or_machine(call, client)).await,

@@ -5,15 +5,16 @@ use url::{Host, Url};
 
 use super::error::ApiError;
 
-/// Header that every change must carry. Another site cannot set it without a CORS preflight, which is never granted.
+/// Header that every request other than `GET` and `HEAD` must carry, to prevent CSRF. Another site could set it only
+/// after a CORS preflight, which the dashboard never approves.
 const CSRF_HEADER: &str = "muster-dashboard";
 
 fn header<'a, B>(request: &'a Request<B>, name: &str) -> Option<&'a str> {
     request.headers().get(name).map(|value| value.to_str().unwrap_or("invalid"))
 }
 
-/// Rejects a cross-site request. `is_plain_loopback` means that the request came over loopback without TLS, so no
-/// certificate has verified its host name.
+/// Rejects a cross-site request. Set `is_plain_loopback` if the request came over loopback without TLS. Its `Host` must
+/// then be `localhost` or an IP address, to prevent DNS rebinding.
 pub fn reject_cross_site<B>(request: &Request<B>, is_plain_loopback: bool) -> Result<(), ApiError> {
     let host =
         header(request, "host").or(request.uri().authority().map(|it| it.as_str())).unwrap_or_default();
@@ -44,7 +45,8 @@ pub fn reject_cross_site<B>(request: &Request<B>, is_plain_loopback: bool) -> Re
     Ok(())
 }
 
-/// Returns whether the request's origin is plain HTTP on a non-loopback host, where browsers drop `Secure` cookies.
+/// Returns whether the request's `Origin` is a non-loopback `http://` URL. Browsers discard the `Secure` session cookie
+/// for such origins.
 pub fn is_insecure_origin<B>(request: &Request<B>) -> bool {
     let origin = header(request, "origin").and_then(|origin| Url::parse(origin).ok());
     origin.filter(|url| url.scheme() == "http").is_some_and(|url| match url.host() {

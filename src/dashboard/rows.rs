@@ -223,7 +223,7 @@ fn machine_row(
     }
 }
 
-/// Returns the members and their problems.
+/// Returns a table row for each store member, and the members' health problems to show on the dashboard.
 pub fn member_rows(statuses: &MemberStatuses) -> (Table<MemberRow>, Vec<Problem>) {
     let row = |status: &MemberStatus| {
         let MemberInfo { id, name, client_urls, peer_urls, .. } = status.member.clone();
@@ -260,7 +260,7 @@ pub fn member_rows(statuses: &MemberStatuses) -> (Table<MemberRow>, Vec<Problem>
     )
 }
 
-/// Returns the reboot groups and their problems.
+/// Returns a table row for each reboot group, and a `Problem` for each stuck reboot.
 pub fn reboot_rows(groups: Vec<RebootGroupStatus>) -> (Table<RebootGroupRow>, Vec<Problem>) {
     let advice = "Repair the machine, or free its slot of the lock so that the others continue.";
     let stuck = groups.iter().flat_map(problems::stuck_reboot_problems);

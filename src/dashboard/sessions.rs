@@ -12,10 +12,10 @@ pub const LINK_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_SESSIONS: usize = 4096;
 /// Limit on one user's sessions. A sign-in beyond it ends that user's oldest session.
 const MAX_SESSIONS_PER_USER: usize = 256;
-/// Number of failed sign-ins within [`FAILURE_WINDOW`] after which an address is temporarily blocked.
+/// Number of failed sign-ins within [`FAILED_SIGN_IN_WINDOW`] after which an address is temporarily blocked.
 const MAX_FAILED_SIGN_INS: u32 = 10;
-const FAILURE_WINDOW: Duration = Duration::from_secs(60);
-const MAX_FAILING_ADDRESSES: usize = 4096;
+const FAILED_SIGN_IN_WINDOW: Duration = Duration::from_secs(60);
+const MAX_TRACKED_CLIENT_ADDRESSES: usize = 4096;
 
 /// Hash of a token. Only hashes are stored and compared, so that lookup timing reveals nothing about the tokens.
 pub type TokenHash = [u8; 32];
@@ -86,7 +86,7 @@ pub struct FailedSignIns(BTreeMap<IpAddr, (u32, Instant)>);
 
 /// Returns the key for counting failed sign-ins: an IPv4 address, or the /64 prefix of an IPv6 address, because one
 /// host may use a whole /64.
-fn network_of(address: IpAddr) -> IpAddr {
+fn rate_limit_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address => address,
@@ -95,16 +95,16 @@ fn network_of(address: IpAddr) -> IpAddr {
 
 impl FailedSignIns {
     /// Returns how long `address` must wait before its next sign-in attempt, or `None` if it may try now.
-    pub fn required_delay(&mut self, address: IpAddr, now: Instant) -> Option<Duration> {
+    pub fn remaining_lockout(&mut self, address: IpAddr, now: Instant) -> Option<Duration> {
         self.0.retain(|_, (_, window_end)| *window_end > now);
-        match self.0.get(&network_of(address)) {
+        match self.0.get(&rate_limit_key(address)) {
             Some((count, window_end)) => (*count >= MAX_FAILED_SIGN_INS).then(|| *window_end - now),
-            None => (self.0.len() >= MAX_FAILING_ADDRESSES).then_some(FAILURE_WINDOW),
+            None => (self.0.len() >= MAX_TRACKED_CLIENT_ADDRESSES).then_some(FAILED_SIGN_IN_WINDOW),
         }
     }
 
     pub fn record(&mut self, address: IpAddr, now: Instant) {
-        self.0.entry(network_of(address)).or_insert((0, now + FAILURE_WINDOW)).0 += 1;
+        self.0.entry(rate_limit_key(address)).or_insert((0, now + FAILED_SIGN_IN_WINDOW)).0 += 1;
     }
 }
 
@@ -166,11 +166,11 @@ mod tests {
         let (mut failures, now) = (FailedSignIns::default(), Instant::now());
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         for number in 0..MAX_FAILED_SIGN_INS {
-            assert_eq!(failures.required_delay(address("fd00::1"), now), None);
+            assert_eq!(failures.remaining_lockout(address("fd00::1"), now), None);
             failures.record(address(&format!("fd00::{number}")), now);
         }
-        assert_eq!(failures.required_delay(address("fd00::ff"), now + SECOND * 20), Some(SECOND * 40));
-        assert_eq!(failures.required_delay(address("fd00:1::1"), now), None);
-        assert_eq!(failures.required_delay(address("fd00::1"), now + FAILURE_WINDOW), None);
+        assert_eq!(failures.remaining_lockout(address("fd00::ff"), now + SECOND * 20), Some(SECOND * 40));
+        assert_eq!(failures.remaining_lockout(address("fd00:1::1"), now), None);
+        assert_eq!(failures.remaining_lockout(address("fd00::1"), now + FAILED_SIGN_IN_WINDOW), None);
     }
 }

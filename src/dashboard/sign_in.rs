@@ -141,7 +141,7 @@ pub async fn sign_in(call: &ApiCall) -> ApiResult {
     if let Backend::Node(caller) = &call.backend {
         tracing::info!(user, peer = %caller.address(), method = ?account.method(), "user signed in to the dashboard");
     }
-    with_cookie(call, session_response(call, Some(&account)).await, &token, SESSION_LIFETIME.as_secs())
+    with_session_cookie(call, session_response(call, Some(&account)).await, &token, SESSION_LIFETIME.as_secs())
 }
 
 async fn check_password(
@@ -151,7 +151,7 @@ async fn check_password(
     password: &str,
 ) -> Result<Account, ApiError> {
     let (mut failures, peer) = (dashboard.failed_sign_ins.lock().await, caller.address());
-    if let Some(delay) = failures.required_delay(peer.ip(), Instant::now()) {
+    if let Some(delay) = failures.remaining_lockout(peer.ip(), Instant::now()) {
         return Err(ApiError::too_many_requests(format!(
             "too many failed sign-ins; try again in {} s",
             delay.as_secs() + 1
@@ -168,7 +168,7 @@ async fn check_password(
 
 pub async fn sign_out(call: &ApiCall) -> ApiResult {
     end_session(call);
-    with_cookie(call, show_session(call).await, "", 0)
+    with_session_cookie(call, show_session(call).await, "", 0)
 }
 
 fn end_session(call: &ApiCall) {
@@ -177,8 +177,9 @@ fn end_session(call: &ApiCall) {
     }
 }
 
-/// Sets the session cookie. Chromium and Firefox accept a `Secure` cookie from loopback without TLS.
-fn with_cookie(call: &ApiCall, response: ApiResult, token: &str, max_age_seconds: u64) -> ApiResult {
+/// Adds the session cookie to `response`. The cookie is always `Secure`; Chromium and Firefox accept that even over
+/// plain HTTP on loopback.
+fn with_session_cookie(call: &ApiCall, response: ApiResult, token: &str, max_age_seconds: u64) -> ApiResult {
     let name = cookie_name(&call.request);
     let cookie =
         format!("{name}={token}; Path=/ui/; Max-Age={max_age_seconds}; HttpOnly; Secure; SameSite=Strict");

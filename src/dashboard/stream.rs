@@ -18,13 +18,13 @@ use crate::serve::HttpBody;
 
 /// Interval between ping events. They tell the page that the stream is alive, and a failed write reveals a closed page.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval at which an idle stream checks its session and rights.
-pub const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which an open stream checks that the user is still signed in and still has permission to read it.
+pub const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for sending the final `end` event, which tells the page why its stream is closing.
 const END_EVENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Responds with the server-sent events that `produce` sends. The stream ends when the page closes, or when `produce`
-/// returns its reason for stopping.
+/// Returns a response that streams the server-sent events from `produce`. The stream ends when the browser disconnects
+/// or when `produce` returns. The error that `produce` returns is sent as the final event.
 pub fn event_stream<F>(
     permit: OwnedSemaphorePermit,
     produce: impl FnOnce(mpsc::Sender<Bytes>) -> F,
@@ -79,7 +79,7 @@ pub async fn open_cluster_stream(call: &ApiCall, session: Session) -> ApiResult 
     event_stream(permit, |events| async move {
         let access_lost = async {
             loop {
-                sleep(RECHECK_INTERVAL).await;
+                sleep(ACCESS_CHECK_INTERVAL).await;
                 if let Err(error) = require_access(&session).await {
                     return error;
                 }
@@ -98,7 +98,7 @@ async fn send_changes(live: &LiveCluster, session: &Session, events: &mpsc::Send
         if let Err(error) = session.require_active() {
             return error;
         }
-        if !session.account.may_see_shared_data() {
+        if !session.account.may_read_streamed_keys() {
             return cluster_read_denied_error(session);
         }
         // Send errors can be ignored: if the page has closed, `event_stream` drops this future.

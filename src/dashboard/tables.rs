@@ -29,7 +29,7 @@ pub enum TableUpdate {
     Events(Result<Vec<EventRow>, String>),
 }
 
-/// The current data of the event stream. Its serialized form is the snapshot that a new page receives.
+/// The dashboard's current tables. A page receives them as a JSON snapshot when it opens the event stream.
 #[derive(Default, Serialize)]
 pub struct Tables {
     summary: HealthSummary,
@@ -39,13 +39,13 @@ pub struct Tables {
     reboots: Table<RebootGroupRow>,
     events: Vec<EventRow>,
     #[serde(skip)]
-    sources: SourceStates,
+    sources: LatestTableInputs,
 }
 
-/// Latest data from each source, from which the summary and the machine rows are computed. A list of problems is `None`
-/// until its source has reported.
+/// Latest results of the tasks that watch or poll the store. The health summary and the machine rows are computed from
+/// these results. Each `*_problems` field is `None` until its task has first reported.
 #[derive(Default)]
-struct SourceStates {
+struct LatestTableInputs {
     /// Machine rows before the reboot state is merged in.
     machines: Table<MachineRow>,
     cluster_problems: Option<Vec<Problem>>,
@@ -120,7 +120,7 @@ impl Tables {
 
     /// Returns whether the first snapshot can be sent: all sources have reported, or an error explains what is missing.
     pub fn is_ready(&self) -> bool {
-        let SourceStates { cluster_problems, member_problems, reboot_problems, quorum_error, .. } =
+        let LatestTableInputs { cluster_problems, member_problems, reboot_problems, quorum_error, .. } =
             &self.sources;
         quorum_error.is_some()
             || cluster_problems.is_some() && member_problems.is_some() && reboot_problems.is_some()
@@ -138,7 +138,7 @@ impl Tables {
     }
 }
 
-impl SourceStates {
+impl LatestTableInputs {
     fn summary(&self) -> HealthSummary {
         let store_problem = match (&self.quorum_error, &self.cluster_problems) {
             (Some(error), _) => Some(Problem {

@@ -33,7 +33,7 @@ pub struct GeneratedConfig {
 pub enum MachineRole {
     FirstMember(FirstMemberConfig),
     Member(JoiningMemberConfig),
-    /// Runs the daemons but no store node.
+    /// A machine that runs the agent and the other daemons, but no store node.
     Helper,
 }
 
@@ -44,7 +44,7 @@ pub struct FirstMemberConfig {
     pub host: String,
     /// Distinguishes this cluster from others bootstrapped at the same address.
     pub cluster_token: String,
-    /// Listen for clients only on loopback, because access control is not enabled yet.
+    /// Whether the store listens for clients only on loopback, as it does until access control is enabled.
     pub is_local_only: bool,
 }
 
@@ -56,7 +56,8 @@ pub struct JoiningMemberConfig {
     pub host: String,
     /// Client URLs of the other members.
     pub join_urls: Vec<String>,
-    /// Whether this node joins as a non-voting read replica. It does so while the store has fewer than three members.
+    /// Whether this node joins as a non-voting read replica. `muster join` sets this flag. It is cleared once the store
+    /// has three members.
     pub is_read_replica: bool,
 }
 

@@ -48,7 +48,7 @@ pub enum EnrollmentFile {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FileAccess {
     All,
-    /// root and the unprivileged daemons.
+    /// The file is readable by root and by Muster's unprivileged daemons.
     Daemons,
     /// Only the store's system user, which owns the file, can read it.
     Store,
@@ -79,7 +79,7 @@ impl EnrollmentFile {
         Self::Config,
     ];
 
-    /// Returns the key file for a certificate, or `self` for other files.
+    /// If `self` is a certificate file, returns the file with its private key. Otherwise returns `self`.
     pub fn key_file(self) -> Self {
         match self {
             Self::Authority => Self::AuthorityKey,
@@ -115,8 +115,7 @@ impl EnrollmentDir {
         Ok(Self { config_dir: CONFIG_DIR.into(), daemon_ids: Some((user.uid.as_raw(), group.gid.as_raw())) })
     }
 
-    /// Creates an enrollment directory handle for the path `etc`. Files written through it are owned by the current
-    /// user.
+    /// Uses the directory `etc` instead of `/etc/muster`, for tests. The current user owns all files written there.
     pub fn at(etc: impl Into<PathBuf>) -> Self {
         Self { config_dir: etc.into(), daemon_ids: None }
     }
@@ -198,7 +197,8 @@ impl EnrollmentDir {
             .map_err(|cause| EnrollmentError::Write { path: path.into(), cause })
     }
 
-    /// Blocks until it holds the exclusive lock on the local CA keys. Dropping the returned file releases the lock.
+    /// Takes the exclusive lock on the local CA keys, blocking until it is free. Dropping the returned file releases
+    /// the lock.
     pub fn lock_ca_keys(&self) -> Result<fs::File, EnrollmentError> {
         let path = self.path(EnrollmentFile::Authority).parent().unwrap_or(&self.config_dir).to_path_buf();
         let locked = fs::File::open(&path).and_then(|directory| directory.lock().map(|()| directory));

@@ -127,9 +127,9 @@ pub async fn renew(
     }
 }
 
-/// Returns the private key for the renewed certificate.
+/// Returns a new private key for renewing a certificate.
 ///
-/// The new key is saved in the key file next to the current key. The file therefore works with both the old and the new
+/// The key file then holds both the current key and the new key, so that it works with the old and the renewed
 /// certificate.
 fn prepare_renewal_key(
     directory: &EnrollmentDir,

@@ -18,7 +18,8 @@ const CREDENTIAL_NAME_ARG: &str = "--name=muster-authority.key";
 /// update.
 const DISABLE_TPM_PCRS_ARG: &str = "--tpm2-pcrs=";
 
-/// File from which the store node reads the decrypted CA keys. systemd removes its directory when the node stops.
+/// File from which the store node reads the decrypted CA keys. systemd deletes `/run/muster-store` when the store node
+/// stops.
 const RUNTIME_KEY_PATH: &str = "/run/muster-store/authority.key";
 
 impl EnrollmentDir {

@@ -53,11 +53,11 @@ async fn update_trusted_cas(directory: &EnrollmentDir, endpoints: &[Url]) -> Res
     Ok(trusted)
 }
 
-/// Fetches the CA private keys that this store member lacks from the other `members`. `certificates` lists the trusted
-/// CAs as PEM. Keys of all other CAs are dropped.
+/// Fetches missing CA private keys from the other store `members`. Keeps only the keys of the trusted CAs, which
+/// `certificates` lists as PEM.
 ///
-/// Returns `(held, missing)`. `held` has the fingerprints of the CAs whose keys this member now has. `missing` is the
-/// error for a key that could not be fetched, if any.
+/// Returns the fingerprints of the CAs whose keys this member now has. If a key could not be fetched, also returns the
+/// reason.
 ///
 /// # Errors
 /// The keys cannot be saved. The previous keys then remain.

@@ -103,7 +103,8 @@ impl HttpServer {
         Self { listener, max_connections: MAX_CONNECTIONS, max_body_bytes: MAX_BODY_BYTES }
     }
 
-    /// Raises the body size limit and lowers the connection limit.
+    /// Accepts request bodies up to `MAX_LARGE_BODY_BYTES`. Also allows fewer concurrent connections, to bound memory
+    /// use.
     pub fn allow_large_bodies(self) -> Self {
         Self { max_connections: MAX_LARGE_BODY_CONNECTIONS, max_body_bytes: MAX_LARGE_BODY_BYTES, ..self }
     }
@@ -207,8 +208,8 @@ impl AcceptedConnection {
     }
 }
 
-/// Like [`TcpListener::bind`], but with a large backlog, because a dropped connection attempt is retried only after
-/// seconds or minutes. Falls back from `[::]` to `0.0.0.0` on hosts without IPv6.
+/// Like [`TcpListener::bind`], but with a large backlog. If the backlog overflows, clients wait seconds or minutes for
+/// a SYN retransmission. Falls back from `[::]` to `0.0.0.0` on hosts without IPv6.
 async fn bind_tcp(target: impl ToSocketAddrs) -> io::Result<TcpListener> {
     let mut last_error = None;
     let ipv4_fallback = |address: &SocketAddr| {

@@ -37,8 +37,8 @@ const KEY_PAIR_METHODS: [(&str, SignatureScheme, Option<usize>); 10] = [
 
 const DER_INTEGER: u8 = 0x02;
 const DER_SEQUENCE: u8 = 0x30;
-/// DER prefix for a length that is stored in the next byte. Lengths of 128 or more need it.
-const DER_LONG_LENGTH: u8 = 0x81;
+/// First byte of a DER length from 128 to 255. The length itself follows in the next byte.
+const DER_LONG_LENGTH_PREFIX: u8 = 0x81;
 
 pub struct JwtKeys {
     method: String,
@@ -162,7 +162,7 @@ fn public_key_from_spki(info: &[u8]) -> Option<Vec<u8>> {
 
 /// Converts an ECDSA signature from DER to JWT's format: `r` and `s`, each `size` bytes long (RFC 7518, 3.4).
 fn ecdsa_from_der(der: &[u8], size: usize) -> Option<Vec<u8>> {
-    let mut rest = der.get(if *der.get(1)? == DER_LONG_LENGTH { 3 } else { 2 }..)?;
+    let mut rest = der.get(if *der.get(1)? == DER_LONG_LENGTH_PREFIX { 3 } else { 2 }..)?;
     let mut numbers = Vec::with_capacity(2 * size);
     while let [DER_INTEGER, length, after @ ..] = rest {
         let (number, next) = after.split_at_checked(usize::from(*length))?;
@@ -186,7 +186,7 @@ fn ecdsa_to_der(numbers: &[u8], size: usize) -> Option<Vec<u8>> {
         content.extend(sign.iter().chain(number));
     }
     let length = u8::try_from(content.len()).ok()?;
-    let long_form: &[u8] = if length >= 0x80 { &[DER_LONG_LENGTH] } else { &[] };
+    let long_form: &[u8] = if length >= 0x80 { &[DER_LONG_LENGTH_PREFIX] } else { &[] };
     Some([&[DER_SEQUENCE], long_form, &[length], &content].concat())
 }
 

@@ -159,7 +159,7 @@ impl RestoreUpload {
         EndpointRequest::get(&format!("/muster/v1/restore/{:x}{path}", self.id))
     }
 
-    /// Sends one restore step with retries and returns the store index.
+    /// Sends one request of a backup restore, with retries. Returns the store index from the response.
     async fn send_with_retries(
         &self,
         method: Method,
@@ -168,7 +168,7 @@ impl RestoreUpload {
         body: Option<Bytes>,
     ) -> Result<u64, BackupTransferError> {
         #[derive(Deserialize)]
-        struct StepResponse {
+        struct RestoreResponse {
             index: u64,
         }
         let request = EndpointRequest { method, query, raw_body: body, ..self.build_request(path) };
@@ -176,7 +176,7 @@ impl RestoreUpload {
         loop {
             match self.client.send_idempotent(&request).await {
                 Ok((reply, _)) if reply.status == 200 => {
-                    let page: Result<StepResponse, _> = serde_json::from_slice(&reply.body);
+                    let page: Result<RestoreResponse, _> = serde_json::from_slice(&reply.body);
                     return page
                         .map(|page| page.index)
                         .map_err(|e| BackupTransferError::Refused(e.to_string()));
@@ -184,7 +184,7 @@ impl RestoreUpload {
                 Ok((reply, from)) => return Err(rejection_error(&reply, &from)),
                 // Retrying does not help if access is denied.
                 Err(error) if error.is_denied() || Instant::now() >= until => return Err(error.into()),
-                Err(error) => tracing::debug!(%error, "restore step failed; retrying"),
+                Err(error) => tracing::debug!(%error, "a request of the backup restore failed; retrying"),
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }

@@ -68,7 +68,8 @@ impl RemoteDirectory {
         self.put(subpath, "prevExist=false", value).await
     }
 
-    /// Writes a key unconditionally. After [`ClientError::Unavailable`] the write may still have been applied.
+    /// Writes a key unconditionally. The write may have been applied even if the call fails with
+    /// [`ClientError::Unavailable`].
     pub async fn set(&self, subpath: &str, value: &str) -> Result<KeyResponse, ClientError> {
         self.put(subpath, "", value).await
     }

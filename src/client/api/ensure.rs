@@ -10,7 +10,8 @@ use crate::model::builtin_roles::{self, BuiltinRole, UnitPermissions};
 /// Maximum number of attempts to update a user or role while other clients are changing it too.
 const MAX_ATTEMPTS: u32 = 8;
 
-/// Number of random bytes in a generated password. Their hex encoding stays just below bcrypt's input limit.
+/// Number of random bytes in a generated password. The password is these bytes in hex, and must fit bcrypt's limit of
+/// 72 bytes.
 const PASSWORD_BYTES: usize = 32;
 
 impl Client {
@@ -36,8 +37,8 @@ impl Client {
 
     /// Creates or repairs the roles `machine`, `operator` and `viewer`. Returns the names of the roles that changed.
     ///
-    /// This does not create the `guest` role. If access control is enabled without that role, anonymous clients get full
-    /// access. To prevent this, first pass `guest_role()` to [`Client::ensure_role`].
+    /// The caller must create the `guest` role separately, with [`Client::ensure_role`], before it enables access
+    /// control. Without a `guest` role, anonymous clients have full access.
     pub async fn ensure_shared_roles(&self) -> Result<Vec<String>, ClientError> {
         let mut changed = Vec::new();
         for role in builtin_roles::shared_roles() {

@@ -10,7 +10,7 @@ use crate::client::request::{EndpointRequest, HttpReply};
 use crate::model::journal::{JOURNAL_PATH, JournalPage, JournalQuery, JournalSelector};
 
 /// HTTP status that a store node returns if its journal is disabled or cannot be written.
-const JOURNAL_UNAVAILABLE: u16 = 409;
+const JOURNAL_UNAVAILABLE_STATUS: u16 = 409;
 
 const NOT_FOUND: u16 = 404;
 
@@ -78,7 +78,7 @@ fn parse_page(reply: &HttpReply, endpoint: &Url) -> Result<JournalPage, JournalE
         NOT_FOUND => Err(JournalError::NoJournal(format!(
             "the store at {address} keeps no journal: it is etcd or an earlier release of Muster"
         ))),
-        JOURNAL_UNAVAILABLE => {
+        JOURNAL_UNAVAILABLE_STATUS => {
             Err(JournalError::NoJournal(format!("{address}: {}", reply.to_error(endpoint))))
         }
         _ => Ok(reply.parse(endpoint)?),

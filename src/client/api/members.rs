@@ -39,7 +39,7 @@ struct MemberChangeBody<'a> {
 /// A reason why a store may expire a key before its TTL has passed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EarlyExpiryRisk {
-    /// etcd measures v2 TTLs with the wall clock.
+    /// A jump of the wall clock can expire keys early, because etcd measures v2 TTLs with that clock.
     ClockJump,
     /// Before etcd 3.4.31 and 3.5.13, a stalled former leader can revoke leases that the new leader has renewed. The
     /// string names a member that may be affected.
@@ -59,7 +59,7 @@ impl Client {
     /// Returns why the store could expire a key before its TTL has passed, or `None` if it cannot.
     pub async fn early_expiry_risk(&self) -> Result<Option<EarlyExpiryRisk>, ClientError> {
         Ok(match &self.v3_backend {
-            Some(backend) => backend.member_with_early_expiry().await?.map(EarlyExpiryRisk::StalledLeader),
+            Some(backend) => backend.find_member_with_lease_expiry_bug().await?.map(EarlyExpiryRisk::StalledLeader),
             None => self.member_statuses().await?.is_none().then_some(EarlyExpiryRisk::ClockJump),
         })
     }
@@ -197,8 +197,8 @@ impl Client {
     }
 }
 
-/// Rewrites the error of a request that only Muster servers support. Other servers reply with a body that is not JSON.
-/// That parse error is replaced with a 404 error saying that the server is not Muster.
+/// Replaces a `Malformed` error with a 404 error that says that the server is not Muster. Use it for Muster-only
+/// routes, which other servers answer with a body that is not JSON.
 fn explain_unsupported_route(error: ClientError) -> ClientError {
     match error {
         ClientError::Malformed { attempt } => {

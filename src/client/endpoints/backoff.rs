@@ -29,11 +29,10 @@ impl Backoff {
         Self::new(INITIAL_DELAY, max_delay)
     }
 
-    /// Returns a backoff for retrying the refresh of a key with the given `ttl`. The delay is capped at `ttl / 7`, so
-    /// that the key survives a store outage of `ttl / 2`.
+    /// Returns a backoff for retrying a failed TTL refresh, so that the key survives a store outage of `ttl / 2`.
     ///
-    /// In the worst case, the outage begins when the refresh is due, after `ttl / 3`. When the outage ends, the key has
-    /// `ttl / 6` left. The retry delay must be shorter than that.
+    /// A refresh is due after `ttl / 3`. If the outage begins just then, the key has `ttl / 6` left when the outage
+    /// ends. The retry delay is therefore capped at `ttl / 7`.
     pub fn for_ttl_refresh(ttl: Duration) -> Self {
         Self::with_max_delay((ttl / 7).min(MAX_DELAY))
     }
@@ -58,8 +57,8 @@ impl Backoff {
         tokio::time::sleep(self.next_delay()).await;
     }
 
-    /// Counts a failure and returns the delay before the next attempt. The delay doubles up to the maximum; jitter
-    /// removes up to half of it.
+    /// Counts a failure and returns the delay before the next attempt. The delay doubles with each failure, up to
+    /// `max_delay`, and is then shortened by a random 0 to 50 %.
     pub fn next_delay(&mut self) -> Duration {
         let max_delay =
             self.initial_delay.saturating_mul(2_u32.saturating_pow(self.failures)).min(self.max_delay);

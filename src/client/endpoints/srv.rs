@@ -65,7 +65,8 @@ pub async fn lookup(
     if found.is_empty() { Err(lookup_error(&"the DNS response contains none")) } else { Ok(found) }
 }
 
-/// Extracts and sorts the SRV targets. Hosts are validated because DNS names may contain bytes that URLs may not.
+/// Returns the sorted targets of the SRV `records`. Fails if a target is not a valid URL host, because DNS allows more
+/// characters than URLs do.
 fn parse_targets(name: &str, records: &[Record]) -> Result<Vec<SrvTarget>, SrvError> {
     let mut found = Vec::new();
     for record in records {

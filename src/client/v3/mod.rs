@@ -148,7 +148,8 @@ impl V3Client {
         Self { endpoints: Arc::new(Endpoints::new(vec![endpoint])), ..self.clone() }
     }
 
-    /// Returns a clone that uses the shared list `endpoints`. A failover by any client of that list applies to all.
+    /// Returns a clone that shares the list `endpoints` with other clients. If one of these clients fails over to
+    /// another endpoint, all of them use that endpoint.
     pub(super) fn with_shared_endpoints(&self, endpoints: Arc<Endpoints>) -> Self {
         Self { endpoints, ..self.clone() }
     }
@@ -167,7 +168,8 @@ impl V3Client {
         self.endpoints.urls()
     }
 
-    /// Sends a request and returns its response. A transaction counts as a write; see [`V3Client::call_idempotent`].
+    /// Sends a request and returns its response. Every transaction is treated as a write, which is unsafe to resend.
+    /// Use [`V3Client::call_idempotent`] for a read-only transaction.
     pub async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, V3ClientError> {
         let is_idempotent = R::PATH.rsplit('/').next().is_some_and(|name| IDEMPOTENT_METHODS.contains(&name));
         let kind = if is_idempotent { CallKind::Read } else { CallKind::Write };
@@ -264,8 +266,8 @@ impl<R: Rpc> V3Stream<R> {
         self.raw.send(Bytes::from(request.encode_to_vec())).await;
     }
 
-    /// Waits for the next response without a timeout; `None` if the server ended the stream without an error. A lost
-    /// connection is `Unavailable`. Cancel safe.
+    /// Waits for the next response, without a timeout. Returns `None` if the server ended the stream normally. Fails
+    /// with `Unavailable` if the connection is lost. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<R::Response>, V3ClientError> {
         let message = self.raw.next().await.map_err(|failure| failure.into_error(self.raw.endpoint()))?;
         message

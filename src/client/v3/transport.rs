@@ -46,8 +46,8 @@ impl CallFailure {
         Self::Transport(RequestFailure { text: text.into(), may_be_applied: true, connection_failed: false })
     }
 
-    /// Classifies this failure: `Ok` holds a definitive error from the server, and `Err` a failure that is specific to
-    /// this endpoint.
+    /// Returns `Ok` with the server's error if that error is final. Returns `Err` if only this endpoint failed, so that
+    /// another endpoint might serve the call.
     pub fn into_server_error(self) -> Result<V3Error, RequestFailure> {
         let error = match self {
             Self::Status(error) => error,
@@ -148,7 +148,8 @@ fn transport_failure(error: reqwest::Error) -> CallFailure {
     CallFailure::Transport(failure)
 }
 
-/// Reads the gRPC status in `headers`. Returns `true` for OK, `false` if there is no status, and otherwise the error.
+/// Returns `true` if `headers` contain the gRPC status OK, and `false` if they contain no gRPC status. Any other status
+/// becomes an error.
 fn has_ok_status(headers: &HeaderMap) -> Result<bool, CallFailure> {
     match tonic::Status::from_header_map(headers) {
         Some(status) if status.code() != Code::Ok => Err(CallFailure::Status(status.into())),

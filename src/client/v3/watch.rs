@@ -24,8 +24,8 @@ pub struct V3Watch {
 }
 
 impl V3Client {
-    /// Creates a watch without connecting. With `start_revision` 0, it starts at the first call of
-    /// [`V3Watch::connect`] or [`V3Watch::next`].
+    /// Creates a watch without connecting. If `start_revision` is 0, the watch reports only the events that happen
+    /// after it first connects, in [`V3Watch::connect`] or [`V3Watch::next`].
     pub fn watch(&self, request: WatchCreateRequest) -> V3Watch {
         // Disable fragments, so that each response holds whole revisions and the watch can resume after any response.
         let request = WatchCreateRequest { fragment: false, ..request };
@@ -51,7 +51,7 @@ impl V3Watch {
         self.last_header.as_ref()
     }
 
-    /// Ensures that a server has created the watch.
+    /// Opens the watch on a server, unless the watch is already open.
     pub async fn connect(&mut self) -> Result<(), V3ClientError> {
         if self.stream.is_some() {
             return Ok(());

@@ -86,8 +86,8 @@ impl MirrorState {
         self.change_counter.send_modify(|count| *count += 1);
     }
 
-    /// Applies one key change to the local copy of the directory. `is_in_order` means that all earlier changes have
-    /// already been applied. In that case the copy is also marked as up to date as of this change's store index.
+    /// Applies one key change to the local copy of the directory. Set `is_in_order` if all earlier changes have been
+    /// applied; the copy's store index then advances to the index of `change`.
     fn apply(&self, change: &KeyChange<'_>, is_in_order: bool) {
         let mut copy = self.tree();
         let Some(tree) = &mut *copy else { return };
@@ -147,20 +147,21 @@ impl Mirror {
         self.shared.tree().as_ref().map(reader)
     }
 
-    /// Locks the contents. The guard blocks updates, so hold it only briefly.
+    /// Locks the local copy of the directory. Hold the guard only briefly, because it blocks updates to the copy.
     pub fn lock(&self) -> MirrorGuard<'_> {
         MirrorGuard(self.shared.tree())
     }
 
-    /// Returns a feed that collects the keys that change in the mirrored directory. Any change that is visible through
-    /// [`Mirror::read`] is already in the feed.
+    /// Returns a feed that collects the keys that change in the mirrored directory. A change reaches the feed before
+    /// [`Mirror::read`] can see it.
     pub fn change_feed(&self) -> ChangeFeed {
         let feed = ChangeFeed::new();
         self.shared.feeds.lock().expect("feeds lock poisoned").push(Arc::downgrade(&feed.0));
         feed
     }
 
-    /// Applies the result of the caller's own write without waiting for the watch event.
+    /// Updates the local copy from the `response` to a write, so that the writer sees its change before the watch event
+    /// arrives.
     pub fn apply_response(&self, response: &KeyResponse) {
         self.shared.apply(&to_key_change(&response.action, &response.node), false);
     }

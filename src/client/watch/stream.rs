@@ -333,8 +333,8 @@ impl WatchSpec {
     }
 }
 
-/// Returns how long the client waits before it replaces an idle long-poll request. The result is `interval` plus a
-/// random delay, which gives the server time to end the request first.
+/// Returns the idle time after which the client replaces a long-poll request. A Muster server ends an idle request
+/// itself after `interval`. The client waits a random amount longer, so that the server acts first.
 fn poll_renewal_delay(interval: Duration) -> Duration {
     interval + jitter(interval / 8)
 }

@@ -11,7 +11,7 @@ use crate::config::ConfigError;
 /// Source from which a node without data learns the initial members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapMethod {
-    /// The members in `initial_cluster`, or this node alone.
+    /// The initial members are those listed in `initial_cluster`. Without that setting, this node is the only member.
     Static,
     /// A directory in an etcd v2 store where the initial members register.
     DiscoveryUrl(UrlDiscovery),

@@ -7,7 +7,7 @@ use super::declare::EtcdSyntax::{Choice, Number, Switch, Text, Urls};
 use super::declare::{SettingDeclaration, declare_store_settings};
 use super::retention::Retention;
 use super::{AuditScope, AuthorityFragment};
-use crate::config::lists::string_list;
+use crate::config::lists::deserialize_string_list;
 use crate::config::{ClientCertAuth, ConfigSection, ListenerTlsFragment, MillisDuration, parse_bool};
 
 declare_store_settings! {
@@ -18,19 +18,19 @@ declare_store_settings! {
         data_dir: PathBuf, "Data directory [default: ./NAME.muster]", etcd: Text;
 
         #[arg(value_name = "URLS", value_delimiter = ',')]
-        #[serde(default, deserialize_with = "string_list")]
+        #[serde(default, deserialize_with = "deserialize_string_list")]
         listen_client_urls: Vec<String> = "http://localhost:2379", "URLs to listen on for clients", etcd: Urls;
 
         #[arg(value_name = "URLS", value_delimiter = ',')]
-        #[serde(default, deserialize_with = "string_list")]
+        #[serde(default, deserialize_with = "deserialize_string_list")]
         advertise_client_urls: Vec<String> = "http://localhost:2379", "URLs to advertise to clients", etcd: Urls;
 
         #[arg(value_name = "URLS", value_delimiter = ',')]
-        #[serde(default, deserialize_with = "string_list")]
+        #[serde(default, deserialize_with = "deserialize_string_list")]
         listen_peer_urls: Vec<String> = "http://localhost:2380", "URLs to listen on for other members", etcd: Urls;
 
         #[arg(value_name = "URLS", value_delimiter = ',')]
-        #[serde(default, deserialize_with = "string_list")]
+        #[serde(default, deserialize_with = "deserialize_string_list")]
         initial_advertise_peer_urls: Vec<String> = "http://localhost:2380",
             "Peer URLs to advertise to other members", etcd: Urls;
 
@@ -91,7 +91,7 @@ declare_store_settings! {
         legacy_ports: bool, "Also listen on etcd's legacy ports: 4001 for clients, 7001 for peers";
 
         #[arg(value_name = "URLS", value_delimiter = ',', conflicts_with = "initial_cluster")]
-        #[serde(default, deserialize_with = "string_list")]
+        #[serde(default, deserialize_with = "deserialize_string_list")]
         join: Vec<String>,
             "Join the cluster at these client URLs, as --username or as USER:PASSWORD@ in a URL. Waits until the \
              cluster is reachable. Ignored if the node has data";

@@ -5,7 +5,8 @@ use url::{Url, form_urlencoded};
 use super::urls::{parse_urls, setting_error};
 use crate::config::{ConfigError, Credentials};
 
-/// Parses the URLs and extracts their `user:password@`. All URLs that contain credentials must contain the same ones.
+/// Parses the URLs of the `join` setting. Removes any `user:password@` from them and returns it as the credentials.
+/// Fails if two URLs contain different credentials.
 pub(super) fn parse_join_urls(given: Vec<String>) -> Result<(Vec<Url>, Option<Credentials>), ConfigError> {
     let mut urls = parse_urls("join", given)?;
     let mut found: Option<Credentials> = None;
@@ -36,7 +37,7 @@ fn parse_credentials(url: &Url) -> Result<Option<Credentials>, ConfigError> {
     Ok(Some(Credentials { username, password: percent_decode(url.password().unwrap_or_default()) }))
 }
 
-/// Percent-decodes `text`. `+` and `&` are escaped first so that the form decoder keeps them.
+/// Percent-decodes `text`. Unlike form decoding, this leaves `+` and `&` unchanged.
 fn percent_decode(text: &str) -> String {
     let form = format!("={}", text.replace('+', "%2B").replace('&', "%26"));
     form_urlencoded::parse(form.as_bytes()).map(|(_, value)| value.into_owned()).collect()

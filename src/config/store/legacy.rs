@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use url::{Host, Url};
 
 use super::StoreFragment;
-use super::urls::{same_urls, setting_error};
+use super::urls::{url_lists_match, setting_error};
 use crate::config::{ConfigError, ListenerTlsFragment};
 
 /// Default client port of etcd before version 2.0.
@@ -91,7 +91,7 @@ fn set_url_from_legacy_setting(
 ) -> Result<(), ConfigError> {
     let url = vec![url];
     match current {
-        Some(existing) if !same_urls(existing, &url) => {
+        Some(existing) if !url_lists_match(existing, &url) => {
             let (existing, url) = (existing.join(","), url.join(","));
             Err(setting_error(
                 legacy_key,

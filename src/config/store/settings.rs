@@ -9,7 +9,7 @@ use url::Url;
 use super::bootstrap::{self, BootstrapMethod};
 use super::fragment::setting_default;
 use super::journal::{JournalLimits, parse_journal_limits};
-use super::urls::{format_urls, parse_urls, same_urls, setting_error};
+use super::urls::{format_urls, parse_urls, url_lists_match, setting_error};
 use super::{AuditScope, AuthTokenSettings, AuthorityFiles, StoreFragment, V3Settings, join, legacy};
 use crate::config::{
     ClientTls, ConfigError, Credentials, ListenerKind, ListenerTls, ListenerTlsFragment, MillisDuration,
@@ -107,7 +107,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
         }
         let tls = listener_tls(f.tls, ListenerKind::Clients, &data_dir, &listen_client)?;
         let peer_tls = listener_tls(f.peer_tls, ListenerKind::Peers, &data_dir, &listen_peer)?;
-        let peer_tls = peer_tls.map(|tls| require_certificate_for_domain(tls, f.discovery_srv));
+        let peer_tls = peer_tls.map(|tls| with_required_peer_domain(tls, f.discovery_srv));
         let (heartbeat, election) = validate_raft_timing(f.heartbeat_interval, f.election_timeout)?;
         let cluster_token =
             f.initial_cluster_token.unwrap_or_else(|| setting_default("initial_cluster_token"));
@@ -157,14 +157,13 @@ fn validate_name(name: Option<String>) -> Result<String, ConfigError> {
 
 /// Requires the certificates of peers to be valid for `domain`, the domain used for SRV discovery. As in etcd, this
 /// protects against forged DNS records. Changes nothing if a trusted CA file or a server name is configured.
-fn require_certificate_for_domain(tls: ListenerTls, domain: Option<String>) -> ListenerTls {
+fn with_required_peer_domain(tls: ListenerTls, domain: Option<String>) -> ListenerTls {
     let domain = domain.filter(|_| tls.trusted_ca_file.is_none());
     ListenerTls { server_name: tls.server_name.or(domain), ..tls }
 }
 
-/// Derives the client TLS settings for discovering and joining a cluster from the peer TLS settings `tls`. Drops the
-/// required certificate name (`allowed_name`), because it applies only to peer ports and these requests go to other
-/// ports.
+/// Returns the TLS settings for discovery and join requests, based on the peer TLS settings `tls`. These requests do
+/// not go to peer ports, so the name required of peer certificates (`allowed_name`) is not checked.
 fn client_tls_for_join(tls: &ListenerTls) -> ClientTls {
     ClientTls { allowed_name: None, ..tls.client_tls() }
 }
@@ -266,7 +265,7 @@ fn check_self_in_initial_cluster(
     let Some(listed) = cluster.get(name) else {
         return Err(setting_error("initial_cluster", format!("does not list this member's name \"{name}\"")));
     };
-    if !same_urls(listed, advertised) {
+    if !url_lists_match(listed, advertised) {
         let (listed, advertised) = (listed.join(","), advertised.join(","));
         return Err(setting_error(
             "initial_cluster",

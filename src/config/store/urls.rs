@@ -88,7 +88,7 @@ pub fn redact_userinfo(text: &str) -> String {
 }
 
 /// Compares two URL lists, ignoring order and trailing slashes.
-pub(super) fn same_urls(one: &[String], other: &[String]) -> bool {
+pub(super) fn url_lists_match(one: &[String], other: &[String]) -> bool {
     let sorted = |urls: &[String]| {
         let mut urls: Vec<String> = urls.iter().map(|url| url.trim_end_matches('/').to_string()).collect();
         urls.sort();

@@ -8,8 +8,9 @@ use super::retention::Retention;
 use super::urls::setting_error;
 use crate::config::{ConfigError, MillisDuration};
 
-/// Largest v3 request that fits in a log entry, a snapshot and a backup. It equals the limit on a v2 value.
-const MAX_REQUEST_BYTES_LIMIT: u64 = 10 << 20;
+/// Upper bound for the `max_request_bytes` setting. A larger v3 request would not fit in a log entry, a snapshot or a
+/// backup.
+const MAX_V3_REQUEST_BYTES: u64 = 10 << 20;
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
@@ -39,11 +40,11 @@ impl V3Settings {
         let nonzero = |given: Option<u64>| given.filter(|number| *number > 0);
         let limit = |key, given| nonzero(given).unwrap_or_else(|| setting_default(key));
         let max_request_bytes = limit("max_request_bytes", fragment.max_request_bytes);
-        if max_request_bytes > MAX_REQUEST_BYTES_LIMIT {
+        if max_request_bytes > MAX_V3_REQUEST_BYTES {
             // Warn instead of failing: etcd accepts a larger limit, so an existing etcd configuration must still start.
             tracing::warn!(
                 max_request_bytes,
-                "max_request_bytes is above 10 MiB; larger v3 requests are still refused"
+                "max_request_bytes exceeds the supported maximum; v3 requests are limited to 10 MiB"
             );
         }
         let progress_interval = fragment.watch_progress_interval.filter(|interval| !interval.0.is_zero());
@@ -51,7 +52,7 @@ impl V3Settings {
             progress_interval.unwrap_or_else(|| setting_default("watch_progress_interval"));
         Ok(Self {
             quota_bytes: nonzero(fragment.quota_backend_bytes).unwrap_or(DEFAULT_QUOTA_BYTES),
-            max_request_bytes: max_request_bytes.min(MAX_REQUEST_BYTES_LIMIT) as usize,
+            max_request_bytes: max_request_bytes.min(MAX_V3_REQUEST_BYTES) as usize,
             max_txn_ops: limit("max_txn_ops", fragment.max_txn_ops).try_into().unwrap_or(usize::MAX),
             watch_progress_interval: progress_interval.clamp(MIN_PROGRESS_INTERVAL, MAX_PROGRESS_INTERVAL),
             auto_compaction: parse_auto_compaction(fragment)?,

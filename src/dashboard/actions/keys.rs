@@ -12,7 +12,7 @@ fn is_muster_key(key: &str) -> bool {
 }
 
 /// Checks that the user may write `key`, and returns its current state.
-async fn writable_node(context: ActionContext<'_>, key: &str) -> Result<Option<KeyNode>, ApiError> {
+async fn read_key_for_write(context: ActionContext<'_>, key: &str) -> Result<Option<KeyNode>, ApiError> {
     // The store would normalize `..` and empty segments, and so change a key that the dry run did not show.
     if !key.strip_prefix('/').is_some_and(|path| path.split('/').all(|part| !matches!(part, "" | "." | "..")))
     {
@@ -20,7 +20,7 @@ async fn writable_node(context: ActionContext<'_>, key: &str) -> Result<Option<K
             "invalid key \"{key}\": expected a path such as /app/setting"
         )));
     }
-    context.account.require_write(key).await?;
+    context.account.require_write_access(key).await?;
     match context.client.get(key, &GetOptions::linearizable()).await {
         Ok(response) => Ok(Some(response.node)),
         Err(error) if error.is_not_found() => Ok(None),
@@ -33,7 +33,7 @@ pub async fn prepare_set(
     key: String,
     value: String,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    let node = writable_node(context, &key).await?;
+    let node = read_key_for_write(context, &key).await?;
     let line = match &node {
         None => format!("create {key} with {} bytes", value.len()),
         Some(node) if node.dir => return Err(ApiError::conflict(format!("{key} is a directory"))),
@@ -65,7 +65,7 @@ pub async fn prepare_set(
 }
 
 pub async fn prepare_delete(context: ActionContext<'_>, key: String) -> Result<PreparedChange<'_>, ApiError> {
-    let node = writable_node(context, &key)
+    let node = read_key_for_write(context, &key)
         .await?
         .ok_or_else(|| ApiError::not_found(format!("key {key} not found")))?;
     if !node.nodes.is_empty() {

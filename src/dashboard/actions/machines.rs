@@ -31,13 +31,13 @@ impl MachineFlag {
     }
 }
 
-pub async fn set_flag(
+pub async fn prepare_flag_change(
     context: ActionContext<'_>,
     id: MachineId,
     flag: MachineFlag,
     value: bool,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    context.account.require_write(&machine_settings_key(&id)).await?;
+    context.account.require_write_access(&machine_settings_key(&id)).await?;
     let view = ClusterView::load(context.client).await?;
     if !view.machines.contains_key(&id)
         && !view.absent_machines.contains_key(&id)
@@ -89,7 +89,7 @@ pub async fn pause_reboots(
             "a pause needs a reason of at most {MAX_REASON_BYTES} bytes"
         )));
     }
-    context.account.require_write(&group.pause_key()).await?;
+    context.account.require_write_access(&group.pause_key()).await?;
     let status = RebootGroupStatus::read(context.client, &group).await?;
     let change = PreparedChange::new(format!("pause the reboots of group {group}: {reason}"), async move {
         let pause = RebootPause { since: RecordTime::new(wall_time()), reason, until: None };
@@ -107,7 +107,7 @@ pub async fn resume_reboots(
     group: String,
 ) -> Result<PreparedChange<'_>, ApiError> {
     let group = parse_group(&group)?;
-    context.account.require_write(&group.pause_key()).await?;
+    context.account.require_write_access(&group.pause_key()).await?;
     let status = RebootGroupStatus::read(context.client, &group).await?;
     let Some(reason) = &status.pause_reason else { return Ok(PreparedChange::default()) };
     let change = PreparedChange::new(
@@ -123,13 +123,13 @@ pub async fn resume_reboots(
     ))
 }
 
-pub async fn free_lock(
+pub async fn prepare_lock_release(
     context: ActionContext<'_>,
     group: String,
     id: MachineId,
 ) -> Result<PreparedChange<'_>, ApiError> {
     let (client, group) = (context.client, parse_group(&group)?);
-    context.account.require_write(&group.semaphore_key()).await?;
+    context.account.require_write_access(&group.semaphore_key()).await?;
     let status = RebootGroupStatus::read(client, &group).await?;
     let holder = status.machines.into_iter().find(|it| it.machine == id && it.holds_lock);
     let holder =

@@ -63,7 +63,7 @@ struct ActionContext<'a> {
 struct PreparedChange<'a> {
     lines: Vec<String>,
     warnings: Vec<String>,
-    /// Makes the change when awaited, and returns further warnings. `None` if nothing would change.
+    /// Future that makes the change and returns any additional warnings; `None` if there is nothing to change.
     apply: Option<BoxFuture<'a, Result<Vec<String>, ApiError>>>,
 }
 
@@ -77,7 +77,8 @@ impl<'a> PreparedChange<'a> {
         self
     }
 
-    /// Adds the placement changes that the scheduler would make after `change`.
+    /// Simulates the scheduler on the cluster state as modified by `change`, and adds the resulting placement changes
+    /// to the preview.
     async fn with_placement_preview(
         mut self,
         context: ActionContext<'_>,
@@ -106,19 +107,19 @@ fn prepare_change(
         Action::Scale { unit, replicas } => Box::pin(units::prepare_scale(context, unit, replicas)),
         Action::Update { unit, text } => Box::pin(units::prepare_update(context, unit, text)),
         Action::Rollback { unit, revision } => Box::pin(units::prepare_rollback(context, unit, revision)),
-        Action::Drain { machine } => Box::pin(machines::set_flag(context, machine, MachineFlag::Drain, true)),
+        Action::Drain { machine } => Box::pin(machines::prepare_flag_change(context, machine, MachineFlag::Drain, true)),
         Action::Undrain { machine } => {
-            Box::pin(machines::set_flag(context, machine, MachineFlag::Drain, false))
+            Box::pin(machines::prepare_flag_change(context, machine, MachineFlag::Drain, false))
         }
         Action::Cordon { machine } => {
-            Box::pin(machines::set_flag(context, machine, MachineFlag::Cordon, true))
+            Box::pin(machines::prepare_flag_change(context, machine, MachineFlag::Cordon, true))
         }
         Action::Uncordon { machine } => {
-            Box::pin(machines::set_flag(context, machine, MachineFlag::Cordon, false))
+            Box::pin(machines::prepare_flag_change(context, machine, MachineFlag::Cordon, false))
         }
         Action::PauseReboots { group, reason } => Box::pin(machines::pause_reboots(context, group, reason)),
         Action::ResumeReboots { group } => Box::pin(machines::resume_reboots(context, group)),
-        Action::FreeLock { group, machine } => Box::pin(machines::free_lock(context, group, machine)),
+        Action::FreeLock { group, machine } => Box::pin(machines::prepare_lock_release(context, group, machine)),
         Action::SetKey { key, value } => Box::pin(keys::prepare_set(context, key, value)),
         Action::DeleteKey { key } => Box::pin(keys::prepare_delete(context, key)),
     }

@@ -33,8 +33,8 @@ impl UnitCommand {
     }
 }
 
-async fn writable_record(context: ActionContext<'_>, unit: &UnitName) -> Result<UnitRecord, ApiError> {
-    context.account.require_write(&unit_record_key(unit)).await?;
+async fn read_record_for_write(context: ActionContext<'_>, unit: &UnitName) -> Result<UnitRecord, ApiError> {
+    context.account.require_write_access(&unit_record_key(unit)).await?;
     Ok(registry::require_record(context.client, unit).await?)
 }
 
@@ -46,8 +46,9 @@ fn replicas_or_self(unit: &UnitName, record: &UnitRecord) -> Vec<UnitName> {
     }
 }
 
-/// Describes where `units` run now, as in `web@1.service: stopped on m1/1a2b3c4d`.
-fn describe_running(view: &ClusterView, units: &[UnitName], effect: &str) -> Vec<String> {
+/// Returns a preview line `UNIT: EFFECT on MACHINE` for each machine on which one of `units` is running. An example of
+/// `effect` is "stopped".
+fn describe_effect_on_running_units(view: &ClusterView, units: &[UnitName], effect: &str) -> Vec<String> {
     let mut lines = Vec::new();
     for unit in units {
         let running =
@@ -57,9 +58,9 @@ fn describe_running(view: &ClusterView, units: &[UnitName], effect: &str) -> Vec
     lines
 }
 
-/// Returns a function that sets the record of `unit` to `next` in a cluster state. For a template, it also removes the
-/// replicas, so that they are derived from the new record.
-fn record_replacer(
+/// Returns a closure that replaces the record of `unit` with `next` in a simulated cluster state. If `unit` is a
+/// template, the closure also regenerates its replicas from the new record.
+fn simulate_record_change(
     view: &ClusterView,
     unit: UnitName,
     next: UnitRecord,
@@ -90,7 +91,7 @@ pub async fn prepare_state_change(
     unit: UnitName,
     request: UnitCommand,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    let (client, mut record) = (context.client, writable_record(context, &unit).await?);
+    let (client, mut record) = (context.client, read_record_for_write(context, &unit).await?);
     let view = ClusterView::load_units(client).await?;
     if request != UnitCommand::Stop {
         if unit.is_template() && replicas::count(&unit, &record).is_none() {
@@ -106,7 +107,7 @@ pub async fn prepare_state_change(
         UnitCommand::Stop => ("stop", Some("stopped")),
         UnitCommand::Restart => ("restart", Some("restarted")),
     };
-    let running = effect.map(|effect| describe_running(&view, &units, effect)).unwrap_or_default();
+    let running = effect.map(|effect| describe_effect_on_running_units(&view, &units, effect)).unwrap_or_default();
     if effect.is_some() {
         check_budgets(client, &units).await?;
     }
@@ -121,7 +122,7 @@ pub async fn prepare_state_change(
     change.lines.extend(running);
     request.apply(&mut record);
     record.generation += 1;
-    change.with_placement_preview(context, record_replacer(&view, unit, record)).await
+    change.with_placement_preview(context, simulate_record_change(&view, unit, record)).await
 }
 
 pub async fn prepare_scale(
@@ -132,7 +133,7 @@ pub async fn prepare_scale(
     if count > MAX_REPLICAS {
         return Err(ApiError::bad_request(format!("a template can have at most {MAX_REPLICAS} replicas")));
     }
-    let (client, record) = (context.client, writable_record(context, &template).await?);
+    let (client, record) = (context.client, read_record_for_write(context, &template).await?);
     let before = replicas::count(&template, &record).ok_or_else(|| {
         ApiError::conflict(format!("{template} is not a template with Replicas= in [X-Muster]"))
     })?;
@@ -159,10 +160,10 @@ pub async fn prepare_update(
     unit: UnitName,
     text: String,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    let record = writable_record(context, &unit).await?;
+    let record = read_record_for_write(context, &unit).await?;
     lint::check_unit_file(&text).map_err(|error| ApiError::bad_request(format!("{unit}: {error}")))?;
     let text = registry::parse_unit(&unit, text).map_err(ApiError::bad_request)?;
-    replace_file(context, unit, record, text, "the new text".into()).await
+    prepare_file_replacement(context, unit, record, text, "the new text".into()).await
 }
 
 pub async fn prepare_rollback(
@@ -170,7 +171,7 @@ pub async fn prepare_rollback(
     unit: UnitName,
     to: Option<u64>,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    let record = writable_record(context, &unit).await?;
+    let record = read_record_for_write(context, &unit).await?;
     let number = match to {
         Some(number) => number,
         None => {
@@ -185,14 +186,14 @@ pub async fn prepare_rollback(
         &record,
         read_revision(context.client, &unit, &record, number).await?,
     )?;
-    replace_file(context, unit, record, text, format!("that of revision {number}")).await
+    prepare_file_replacement(context, unit, record, text, format!("that of revision {number}")).await
 }
 
 fn current_revision(record: &UnitRecord) -> u64 {
     registry::revisions(record).last().map_or(1, |current| current.revision)
 }
 
-async fn replace_file(
+async fn prepare_file_replacement(
     context: ActionContext<'_>,
     unit: UnitName,
     record: UnitRecord,
@@ -212,7 +213,7 @@ async fn replace_file(
         (false, false) => "restarted",
     };
     let view = ClusterView::load_units(client).await?;
-    let running = describe_running(&view, &units, effect);
+    let running = describe_effect_on_running_units(&view, &units, effect);
     if loses_replicas {
         check_budgets(client, &units).await?;
     }
@@ -238,5 +239,5 @@ async fn replace_file(
         restarts_all,
         "All copies restart at once. Replicas with Update=rolling restart in steps.",
     );
-    change.with_placement_preview(context, record_replacer(&view, unit, next)).await
+    change.with_placement_preview(context, simulate_record_change(&view, unit, next)).await
 }

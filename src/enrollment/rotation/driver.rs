@@ -130,8 +130,8 @@ impl CaRotation {
         Ok(held_keys.iter().any(|authority| status.ca_fingerprints.get(1) == Some(&authority.to_string())))
     }
 
-    /// Updates the CA record in the store by compare-and-swap. Also returns `Ok` after a conflict or an unknown outcome.
-    /// The caller finds out what happened when it next reads the record.
+    /// Updates the CA record in the store by compare-and-swap. `Ok` does not prove that the write was applied: a
+    /// conflict and a lost response also return `Ok`. The caller must read the record again.
     async fn write_ca_record(
         &self,
         status: &RotationStatus,

@@ -11,7 +11,7 @@ use crate::ids::MachineId;
 /// address.
 pub const STORE_DNS_NAME: &str = "store.muster.internal";
 
-/// Maximum non-loopback addresses in a node's certificate. Further addresses are omitted.
+/// Maximum number of non-loopback IP addresses in a store node's certificate. Further addresses are omitted.
 pub const MAX_CERTIFICATE_ADDRESSES: usize = 64;
 
 /// Longest common name (X.520, ub-common-name), in bytes.
@@ -108,7 +108,8 @@ impl CertificateSubject {
         }
     }
 
-    /// Returns the subject alternative names, under which the holder may act as a server.
+    /// Returns the certificate's subject alternative names: the DNS names and IP addresses for which it is valid as a
+    /// server certificate.
     pub(super) fn alternative_names(&self) -> Result<Vec<SanType>, AuthorityError> {
         let mut hosts: Vec<String> = Vec::new();
         let mut ip_addresses: Vec<IpAddr> = Vec::new();

@@ -56,7 +56,7 @@ pub fn is_cluster_ca(text: &str) -> bool {
         .is_ok_and(|first| first.common_name.is_some_and(|name| name.starts_with(CA_COMMON_NAME_PREFIX)))
 }
 
-/// Returns the issuer's common name if it is a CA created by Muster.
+/// Returns the common name of the CA that issued `certificate`, or `None` if Muster did not create that CA.
 fn muster_issuer_name(certificate: &Certificate) -> Option<&String> {
     certificate.issuer.as_ref().filter(|issuer| issuer.starts_with(CA_COMMON_NAME_PREFIX))
 }

@@ -32,9 +32,10 @@ pub struct TlsMaterial {
 }
 
 impl TlsMaterial {
-    /// Loads the key pair, CAs and CRLs. `now` is in Unix seconds. If a file is unusable, keeps its contents from
-    /// `previous`, the last load, and adds the error to the returned list. Without `previous`, an unusable file makes
-    /// the call fail.
+    /// Loads the key pair, CAs and CRLs. `now` is in Unix seconds. `previous` is the result of the last load, if any.
+    ///
+    /// If a file is unusable, its contents are taken from `previous` and its error is added to the returned list.
+    /// Without `previous`, the call fails instead.
     pub fn read(
         paths: TlsPaths<'_>,
         now: i64,

@@ -14,7 +14,8 @@ use tokio_rustls::rustls::{SupportedCipherSuite, SupportedProtocolVersion, versi
 use crate::config::MinTlsVersion;
 use crate::trust::TrustError;
 
-/// Returns the provider with all supported cipher suites, fastest first as in Go.
+/// Returns the rustls crypto provider with all supported cipher suites. The fastest suites are preferred, as in Go's
+/// TLS library.
 pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     let quickest_first = || {

@@ -141,8 +141,8 @@ impl TlsServer {
         }
     }
 
-    /// Performs the TLS handshake and checks the client's certificate. If an alert was sent, the error includes the
-    /// socket, so the caller can close it gracefully.
+    /// Performs the TLS handshake and checks the client's certificate. If the handshake itself fails, the socket is
+    /// returned with the error, so that the caller can let the client read the TLS alert before closing.
     async fn handshake(
         &self,
         stream: TcpStream,

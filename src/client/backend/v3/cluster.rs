@@ -60,7 +60,7 @@ impl V3Backend {
     }
 
     /// Describes a member that could revoke a lease before its TTL has passed; `None` if there is no such member.
-    pub async fn member_with_early_expiry(&self) -> Result<Option<String>, ClientError> {
+    pub async fn find_member_with_lease_expiry_bug(&self) -> Result<Option<String>, ClientError> {
         let members = self.members().await?;
         if members.len() == 1 {
             return Ok(None);

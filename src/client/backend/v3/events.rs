@@ -7,10 +7,11 @@ use super::state::to_v2_node;
 use crate::client::response::{KeyNode, WatchEvent};
 use crate::proto::{Event, EventType};
 
-/// Returns the events that a watch on `watched` reports for `events`, which must be all events of one revision.
+/// Converts all v3 `events` of one revision to the v2 events for a watch on the path `watched`.
 ///
-/// The removal of a directory is one event. A leased key that is removed without a tombstone has expired.
-pub(super) fn translate_revision(watched: &KeyPath, recursive: bool, events: &[Event]) -> Vec<WatchEvent> {
+/// Removing a directory yields a single v2 event. Removing a key that has a lease counts as an expiry, unless the same
+/// revision writes a tombstone key to mark an explicit deletion.
+pub(super) fn to_v2_events(watched: &KeyPath, recursive: bool, events: &[Event]) -> Vec<WatchEvent> {
     let changes = events.iter().filter_map(|event| {
         let entry = event.kv.as_ref()?;
         Some((std::str::from_utf8(&entry.key).ok()?, entry, event))

@@ -17,8 +17,9 @@ use crate::proto::{KeyValue, RangeRequest, TxnRequest, TxnResponse, TxnResult, V
 
 /// Maximum number of keys in one response of a listing.
 const MAX_KEYS_PER_PAGE: i64 = 1000;
-/// Maximum number of keys that a write reads below its target path, to tell whether the path is a non-empty directory.
-const WRITE_PROBE_KEY_COUNT: i64 = 8;
+/// Maximum number of keys below a path that are read before the path is written. These keys show whether the path is a
+/// non-empty directory.
+const MAX_CHILDREN_READ_BEFORE_WRITE: i64 = 8;
 /// Maximum number of times that a listing starts over because its revision was compacted.
 const MAX_READ_ATTEMPTS: u32 = 5;
 /// Maximum number of times that a write starts over because other clients changed the same keys.
@@ -115,7 +116,7 @@ impl V3Backend {
         options: &PutOptions,
     ) -> Result<Option<KeyResponse>, ClientError> {
         let failed = |error| self.pre_write_error(error, path);
-        let mut state = self.read_state(path, WRITE_PROBE_KEY_COUNT, false).await.map_err(failed)?;
+        let mut state = self.read_state(path, MAX_CHILDREN_READ_BEFORE_WRITE, false).await.map_err(failed)?;
         let mut checked = plan::check_put(&state, options)?;
         if let (true, Some(ttl), Some(id)) = (options.refresh, options.ttl, state.own_lease()) {
             match self.renew_lease(id, ttl, &state).await.map_err(failed)? {
@@ -201,7 +202,7 @@ impl V3Backend {
     ) -> Result<KeyResponse, ClientError> {
         let path = KeyPath::parse(key)?;
         for _ in 0..MAX_WRITE_ATTEMPTS {
-            let state = self.read_state(&path, WRITE_PROBE_KEY_COUNT, false).await;
+            let state = self.read_state(&path, MAX_CHILDREN_READ_BEFORE_WRITE, false).await;
             let state = state.map_err(|error| self.pre_write_error(error, &path))?;
             let checked = plan::check_delete(&state, options)?;
             let Some(response) = self.commit(checked.txn, &path).await? else { continue };

@@ -27,7 +27,8 @@ pub(super) enum LeaseRenewalOutcome {
     Renewed(i64),
     /// The lease's TTL differs from the requested one. A lease's TTL cannot be changed, so the key needs a new lease.
     OtherTtl,
-    /// The key must be read again: its lease no longer exists, or a deposed leader may have handled the renewal.
+    /// The caller must read the key again. Either the key's lease no longer exists, or the renewal is unreliable
+    /// because a deposed leader may have answered it.
     ReadAgain,
 }
 
@@ -37,7 +38,8 @@ pub(super) fn set_remaining_ttl(node: &mut KeyNode, seconds: i64) {
     node.ttl = Some(seconds);
 }
 
-/// Returns the remaining TTL rounded up, as the v2 API reports it. The v3 API rounds down, and reports -1 after expiry.
+/// Returns a lease's remaining TTL in seconds, rounded up as in the v2 API, or 0 if the lease has expired. The v3 value
+/// in `lease` is rounded down.
 pub(super) fn remaining_seconds(lease: &LeaseTimeToLiveResponse) -> i64 {
     lease.ttl.saturating_add(1).min(lease.granted_ttl).max(0)
 }
@@ -55,11 +57,11 @@ impl V3Backend {
         Ok(granted)
     }
 
-    /// Renews the lease `id`. `state` is the result of the linearizable read that found this lease on the key.
+    /// Renews the lease `id`. `state` comes from a linearizable read of the key that has this lease.
     ///
-    /// A leader renews a lease without asking a quorum, so a deposed leader could report success. A renewal from a term
-    /// older than that of `state` is therefore not trusted. A later election is harmless, because a new leader resets
-    /// every lease to its full TTL.
+    /// A leader renews a lease without asking a quorum, so a deposed leader could falsely report success. The reply is
+    /// therefore trusted only if its Raft term is at least the term in `state`. A leader that is elected after that
+    /// read resets every lease to its full TTL, so the lease cannot expire early.
     pub(super) async fn renew_lease(
         &self,
         id: i64,

@@ -4,24 +4,26 @@ use crate::client::error::ClientError;
 use crate::model::LOCKSMITH_DIR;
 use crate::proto::{Bytes, RangeRequest};
 
-/// Top-level directories that hold all of Muster's keys. They always count as existing and need no marker key, so a
-/// user needs permissions only for the prefixes `ROOT/`.
-const ROOTS: [&str; 2] = [MUSTER_ROOT, LOCKSMITH_DIR];
+/// Top-level directories that hold all of Muster's keys. They always count as existing, so no v3 key is stored to
+/// represent them.
+const TOP_LEVEL_DIRS: [&str; 2] = [MUSTER_ROOT, LOCKSMITH_DIR];
 pub(super) const MUSTER_ROOT: &str = "/muster";
 
 /// Maximum number of components in a path. A write makes two comparisons per component, and etcd allows 128 comparisons
 /// per transaction.
 const MAX_DEPTH: usize = 24;
 
-/// Suffix of a tombstone key. A tombstone is written when a leased key is deleted, so that watchers can tell the
-/// deletion from an expiry. It is removed right afterwards. `KEY#deleted` sorts between `KEY` and `KEY/`.
+/// Suffix of a tombstone key. In the v3 API, deleting a key and the expiry of its lease cause the same watch event. A
+/// client that deletes such a key therefore also writes `KEY#deleted` briefly, so that watchers can tell the
+/// difference. The suffix makes the tombstone sort between `KEY` and `KEY/`.
 pub(super) const TOMBSTONE_SUFFIX: &str = "#deleted";
 
-/// Value of the marker key `DIR/` of an explicitly written directory. An implicitly created parent directory has an
-/// empty marker, which causes no watch event.
-pub(super) const EXPLICIT_MARKER_VALUE: &str = r#"{"dir":true}"#;
+/// Value of the v3 key `DIR/` if a client wrote the directory `DIR` explicitly. If `DIR` was only created as the parent
+/// of another key, the value is empty and watches report no event for `DIR`.
+pub(super) const EXPLICIT_DIR_VALUE: &str = r#"{"dir":true}"#;
 
-/// An absolute path at or below one of the roots, without a trailing slash.
+/// A v2 key path within one of Muster's top-level directories, such as `/muster`. It is absolute and has no trailing
+/// slash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct KeyPath {
     text: String,
@@ -45,9 +47,9 @@ impl KeyPath {
             status: 400,
             message: format!("cannot use the key {text} with client.api = 3: {reason}"),
         };
-        let Some(root) = ROOTS.iter().find(|root| text == **root || relative_path(&text, root).is_some())
+        let Some(root) = TOP_LEVEL_DIRS.iter().find(|root| text == **root || relative_path(&text, root).is_some())
         else {
-            return Err(invalid(format!("it is not below {}", ROOTS.join(" or "))));
+            return Err(invalid(format!("it is not below {}", TOP_LEVEL_DIRS.join(" or "))));
         };
         if names.len() > MAX_DEPTH {
             return Err(invalid(format!("it has more than {MAX_DEPTH} levels")));
@@ -66,13 +68,13 @@ impl KeyPath {
         self.text.len() == self.root_bytes
     }
 
-    /// Returns the directories between the root and this path, outermost first.
+    /// Returns this path's parent directories, outermost first, without the top-level directory such as `/muster`.
     pub fn parents(&self) -> impl Iterator<Item = &str> {
         let slashes = self.text.match_indices('/').filter(|(position, _)| *position > self.root_bytes);
         slashes.map(|(position, _)| &self.text[..position])
     }
 
-    /// Returns the range of the directory's marker and everything below it.
+    /// Returns a request for all v3 keys that start with `PATH/`, including `PATH/` itself.
     pub fn contents_range(&self) -> RangeRequest {
         RangeRequest {
             key: dir_marker_key(&self.text),
@@ -98,7 +100,8 @@ pub(super) fn dir_marker_key(dir: &str) -> Bytes {
     format!("{dir}/").into()
 }
 
-/// Returns the first key after the contents of `dir`. `0` follows `/` in ASCII.
+/// Returns the exclusive end of the v3 key range with the prefix `DIR/`. The end is `DIR0`, because `0` follows `/` in
+/// ASCII.
 pub(super) fn dir_range_end(dir: &str) -> Bytes {
     format!("{dir}0").into()
 }
@@ -116,8 +119,8 @@ pub(super) fn relative_path<'a>(key: &'a str, dir: &str) -> Option<&'a str> {
     key.strip_prefix(dir)?.strip_prefix('/')
 }
 
-/// Returns whether directory listings and watches omit the key with this relative path. They omit the v2 API's hidden
-/// keys, and v3 keys that are not valid paths.
+/// Returns whether listings and watches of a directory omit the key at the path `relative` within it. A key is omitted
+/// if a path component is empty, or starts with `_` (a hidden key in the v2 API).
 pub(super) fn is_hidden(relative: &str) -> bool {
     relative.starts_with(['_', '/']) || relative.contains("/_") || relative.contains("//")
 }

@@ -2,7 +2,7 @@
 //!
 //! Each transaction succeeds only if the keys that the decision depends on are unchanged.
 
-use super::path::{self, EXPLICIT_MARKER_VALUE};
+use super::path::{self, EXPLICIT_DIR_VALUE};
 use super::state::{self, PathState, V2ErrorCode, to_request_op};
 use crate::client::error::ClientError;
 use crate::client::options::{DeleteOptions, PutOptions};
@@ -11,11 +11,11 @@ use crate::proto::{
     TxnOperation, TxnRequest,
 };
 
-/// Number of puts in one nested transaction. By default, etcd allows 128 operations in total for an outer transaction
-/// and any one transaction nested in it.
+/// Maximum number of puts in one nested transaction. etcd's default limit is 128 operations, and a nested transaction
+/// shares that limit with its outer transaction.
 const PUTS_PER_NESTED_TXN: usize = 64;
 /// Maximum number of keys that can be moved to a new lease when their directory's TTL changes.
-pub(super) const MAX_MOVED_KEYS: usize = 3840;
+pub(super) const MAX_KEYS_PER_DIR_TTL_CHANGE: usize = 3840;
 
 /// A write whose v2 preconditions, such as `prevExist`, have been checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub(super) fn check_put(state: &PathState, options: &PutOptions) -> Result<Check
         ("set", options.dir)
     };
     let (key, value) = match state.file() {
-        _ if is_dir => (path::dir_marker_key(state.path.as_str()), path::to_bytes(EXPLICIT_MARKER_VALUE)),
+        _ if is_dir => (path::dir_marker_key(state.path.as_str()), path::to_bytes(EXPLICIT_DIR_VALUE)),
         Some(file) if options.refresh => (file.key.clone(), file.value.clone()),
         _ => (path::to_bytes(state.path.as_str()), path::to_bytes(value)),
     };
@@ -78,8 +78,11 @@ fn check_conditions(state: &PathState, value: Option<&str>, index: Option<u64>) 
     }
 }
 
-/// Builds the transaction that applies the put `checked`. `own_lease` is the lease for the put's TTL, if it has one. If
-/// the path is an existing directory, `state` must hold all keys below it, because they move to the new lease.
+/// Builds the v3 transaction that performs the write `checked`. `own_lease` is the lease that implements the write's
+/// TTL, or `None` for a write without a TTL.
+///
+/// Writing an existing directory attaches its keys to the directory's new lease. In that case `state` must contain all
+/// keys below the directory.
 pub(super) fn put_txn(
     state: &PathState,
     checked: &CheckedPut,
@@ -88,20 +91,21 @@ pub(super) fn put_txn(
     let lease = own_lease.unwrap_or_else(|| state.inherited_lease());
     let mut txn = TxnRequest { compare: compare_entries_unchanged(state), ..Default::default() };
     if checked.creates_parents {
-        txn.success.extend(put_missing_markers(state));
+        txn.success.extend(parent_dir_creation_ops(state));
     }
     if let Some(file) = state.file().filter(|file| file.key != checked.key) {
         txn.success.push(delete_op(DeleteRangeRequest { key: file.key.clone(), ..Default::default() }));
     }
     txn.success.push(put_op(checked.key.clone(), checked.value.clone(), lease));
     if checked.key.ends_with(b"/") {
-        txn.compare.push(compare_no_new_contents(state));
+        txn.compare.push(compare_no_child_written(state));
         txn.success.extend(reattach_contents_to_lease(state, lease)?);
     }
     Ok(txn)
 }
 
-/// Attaches the directory's contents to `lease`, except for keys with a TTL of their own.
+/// Returns the operations that attach the keys below a directory to `lease`. Keys that have their own TTL keep their
+/// lease.
 fn reattach_contents_to_lease(state: &PathState, lease: i64) -> Result<Vec<RequestOp>, ClientError> {
     let old_lease = state.own_lease().unwrap_or_else(|| state.inherited_lease());
     let moved =
@@ -110,9 +114,9 @@ fn reattach_contents_to_lease(state: &PathState, lease: i64) -> Result<Vec<Reque
         to_request_op(TxnOperation::Put(PutRequest { key, lease, ignore_value: true, ..Default::default() }))
     };
     let puts: Vec<RequestOp> = moved.map(|entry| attach(entry.key.clone())).collect();
-    if puts.len() > MAX_MOVED_KEYS {
+    if puts.len() > MAX_KEYS_PER_DIR_TTL_CHANGE {
         let dir = state.path.as_str();
-        let message = format!("cannot change the TTL of {dir}: it has more than {MAX_MOVED_KEYS} keys");
+        let message = format!("cannot change the TTL of {dir}: it has more than {MAX_KEYS_PER_DIR_TTL_CHANGE} keys");
         return Err(ClientError::Http { status: 400, message });
     }
     let nested = |puts: &[RequestOp]| TxnRequest { success: puts.to_vec(), ..Default::default() };
@@ -148,7 +152,7 @@ pub(super) fn check_delete(state: &PathState, options: &DeleteOptions) -> Result
         if state.has_keys_below() {
             return Err(state.v2_error(V2ErrorCode::DirectoryNotEmpty));
         }
-        txn.compare.push(compare_no_new_contents(state));
+        txn.compare.push(compare_no_child_written(state));
     }
     txn.success.push(delete_op(DeleteRangeRequest { key, range_end, prev_kv: true }));
     let lease = state.entry().map_or(0, |entry| entry.lease);
@@ -157,12 +161,12 @@ pub(super) fn check_delete(state: &PathState, options: &DeleteOptions) -> Result
         // Attach the tombstone to the deleted key's lease, so that it expires if this client fails to remove it.
         Some(tombstone) => txn.success.push(put_op(tombstone.clone(), Bytes::new(), lease)),
         // Create missing markers for the parent directories, so that they still exist after their last key is deleted.
-        None => txn.success.extend(put_missing_markers(state)),
+        None => txn.success.extend(parent_dir_creation_ops(state)),
     }
     Ok(CheckedDelete { action: if is_conditional { "compareAndDelete" } else { "delete" }, txn, tombstone })
 }
 
-fn put_missing_markers(state: &PathState) -> Vec<RequestOp> {
+fn parent_dir_creation_ops(state: &PathState) -> Vec<RequestOp> {
     let (mut puts, mut lease) = (Vec::new(), 0);
     for parent in state.path.parents() {
         match state.dir_marker_entry(parent) {
@@ -182,7 +186,7 @@ fn compare_entries_unchanged(state: &PathState) -> Vec<Compare> {
     state::file_and_marker_keys(&state.path).map(unchanged).collect()
 }
 
-fn compare_no_new_contents(state: &PathState) -> Compare {
+fn compare_no_child_written(state: &PathState) -> Compare {
     let contents = state.path.contents_range();
     let compare = compare_mod_revision(contents.key, CompareResult::Less, state.header.revision + 1);
     Compare { range_end: contents.range_end, ..compare }

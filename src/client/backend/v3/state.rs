@@ -10,7 +10,7 @@ use crate::proto::{
     TxnResult,
 };
 
-/// The v2 errors that the back end reports.
+/// Error codes of etcd's v2 API that the v3 backend emulates.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum V2ErrorCode {
     KeyNotFound = 100,
@@ -27,11 +27,11 @@ pub(super) enum V2ErrorCode {
 pub(super) struct PathState {
     pub path: KeyPath,
     pub header: ResponseHeader,
-    /// The v3 entries that exist for the path and its parents, as files or as directory markers.
+    /// The v3 keys that represent `path` and its parent directories: `KEY` for a file, and `KEY/` for a directory.
     pub entries: BTreeMap<Bytes, KeyValue>,
     /// Keys read so far below the path, excluding the directory marker and tombstones.
     pub contents: Vec<KeyValue>,
-    /// Last key of the latest page of `contents`; `None` if there are no more pages.
+    /// Last key read into `contents` if the server has more keys to list; `None` once the listing is complete.
     pub more_after: Option<Bytes>,
 }
 
@@ -50,7 +50,8 @@ pub(super) fn to_request_op(request: TxnOperation) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-/// Converts a v3 file key or directory marker to a v2 node without TTL and children.
+/// Converts a v3 key to a v2 node. A key that ends in `/` becomes a directory. The node's TTL and children are left
+/// unset.
 pub(super) fn to_v2_node(entry: &KeyValue) -> KeyNode {
     let key = String::from_utf8_lossy(&entry.key);
     let dir = key.strip_suffix('/');
@@ -105,7 +106,8 @@ impl PathState {
             .extend(page.into_iter().filter(|entry| entry.key != marker && !path::is_tombstone(&entry.key)));
     }
 
-    /// Returns the key at which the next page starts. Without `recursive`, it skips the rest of a subdirectory.
+    /// Returns the first key of the next page of a directory listing, or `None` if the listing is complete. A
+    /// non-recursive listing skips the remaining keys of the subdirectory in which the previous page ended.
     pub fn next_page_start(&self, recursive: bool) -> Option<Bytes> {
         let last = self.more_after.as_ref().filter(|_| self.file().is_none())?;
         let name_start = self.path.as_str().len() + 1;
@@ -133,25 +135,27 @@ impl PathState {
         !self.contents.is_empty() || self.more_after.is_some()
     }
 
-    /// Returns whether the path is a directory: it has a marker key or keys below it. Other tools write keys without
-    /// markers.
+    /// Returns whether the path is a directory. The key `PATH/` normally marks a directory. Other v3 clients do not
+    /// write that key, so any key below the path also counts.
     pub fn is_dir(&self) -> bool {
         self.file().is_none() && (self.path.is_root() || self.entry().is_some() || self.has_keys_below())
     }
 
-    /// Returns the lease of the innermost parent that has one, or 0.
+    /// Returns the lease id of the nearest parent directory that has a lease, or 0 if no parent has one.
     pub fn inherited_lease(&self) -> i64 {
         let leases =
             self.path.parents().filter_map(|parent| self.dir_marker_entry(parent)).map(|marker| marker.lease);
         leases.filter(|lease| *lease != 0).last().unwrap_or(0)
     }
 
-    /// Returns the path's lease, unless it has none or inherits it from a parent directory.
+    /// Returns the id of the lease attached to this path. Returns `None` if there is no lease, or if the lease is
+    /// inherited from a parent directory.
     pub fn own_lease(&self) -> Option<i64> {
         self.entry().map(|entry| entry.lease).filter(|lease| ![0, self.inherited_lease()].contains(lease))
     }
 
-    /// Returns the path's node without TTL and children, or `None` if the path does not exist.
+    /// Returns the v2 node for this path, or `None` if the path does not exist. The node's TTL and children are left
+    /// unset.
     pub fn node(&self) -> Option<KeyNode> {
         let unmarked = || KeyNode { key: self.path.as_str().into(), dir: true, ..KeyNode::default() };
         self.entry().map(to_v2_node).or_else(|| self.is_dir().then(unmarked))
@@ -187,7 +191,8 @@ impl PathState {
         ClientError::Api(EtcdError { code, message: message.into(), cause: cause.into(), index })
     }
 
-    /// Returns the path's node with its children, sorted by name. Calls `on_lease` for each node with a TTL of its own.
+    /// Returns the v2 node for this path, with its children sorted by name. Calls `on_lease` with each node that has
+    /// its own lease, so that the caller can fill in the TTL.
     pub fn node_with_children(
         &self,
         recursive: bool,
@@ -214,7 +219,8 @@ impl PathState {
 /// Maximum depth of a recursive listing. It bounds the recursion if other tools have written deeply nested keys.
 const MAX_LISTING_DEPTH: usize = 32;
 
-/// Builds the children of `dir` from the keys below it, which are in key order and paired with their relative paths.
+/// Builds the v2 child nodes of `dir`. `entries` holds the v3 keys below `dir` in key order, each with its path
+/// relative to `dir`.
 fn build_child_nodes(
     dir: &str,
     mut entries: &[(&str, &KeyValue)],

@@ -1,10 +1,10 @@
 //! Tests of the translation between the two APIs, without a server.
 
 use super::cluster::ignores_stale_revocations;
-use super::events::translate_revision;
+use super::events::to_v2_events;
 use super::leases::remaining_seconds;
 use super::path::{KeyPath, to_bytes};
-use super::plan::{MAX_MOVED_KEYS, check_delete, check_put, put_txn};
+use super::plan::{MAX_KEYS_PER_DIR_TTL_CHANGE, check_delete, check_put, put_txn};
 use super::state::{PathState, file_and_marker_keys};
 use crate::client::{ClientError, DeleteOptions, KeyNode, PutOptions};
 use crate::proto::{
@@ -26,7 +26,7 @@ fn entry(key: &str, lease: i64) -> KeyValue {
     }
 }
 
-/// Returns the state of `key` in a store with these keys and leases.
+/// Returns the `PathState` of `key` in a store that contains the `(key, lease id)` pairs in `stored`.
 fn state(key: &str, stored: &[(&str, i64)]) -> PathState {
     let path = path(key);
     let stored = || stored.iter().map(|(key, lease)| entry(key, *lease));
@@ -96,8 +96,8 @@ fn a_new_ttl_moves_the_contents_that_have_none_of_their_own() {
     let written = put(&state("/muster/m", &stored), &refresh, Some(9)).unwrap();
     assert_eq!(written, ["put /muster/m/ 9", "put /muster/m/a 9", "put /muster/m/c 9"]);
     let full = |keys| put(&state("/muster/m", &vec![("/muster/m/a", 0); keys]), &refresh, Some(9));
-    assert!(full(MAX_MOVED_KEYS).is_ok());
-    assert!(full(MAX_MOVED_KEYS + 1).unwrap_err().to_string().contains("more than 3840 keys"));
+    assert!(full(MAX_KEYS_PER_DIR_TTL_CHANGE).is_ok());
+    assert!(full(MAX_KEYS_PER_DIR_TTL_CHANGE + 1).unwrap_err().to_string().contains("more than 3840 keys"));
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn events_of_one_revision_become_v2_events() {
         ..Default::default()
     };
     let seen = |events: &[Event]| {
-        let events = translate_revision(&path("/muster/m"), true, events).into_iter();
+        let events = to_v2_events(&path("/muster/m"), true, events).into_iter();
         events.map(|event| format!("{} {}", event.action, event.node.key)).collect::<Vec<_>>()
     };
     let machine =

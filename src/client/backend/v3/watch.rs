@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::V3Backend;
-use super::events::translate_revision;
+use super::events::to_v2_events;
 use super::path::KeyPath;
 use super::state::revision_to_index;
 use crate::client::backend::{BackendFuture, BackendWatch};
@@ -205,7 +205,7 @@ impl StreamReader {
         let revisions = response.events.chunk_by(|a, b| revision_of(a) == revision_of(b));
         let events = revisions
             .filter(|events| events.iter().any(|event| revision_of(event) > after))
-            .flat_map(|events| translate_revision(&self.path, self.recursive, events))
+            .flat_map(|events| to_v2_events(&self.path, self.recursive, events))
             .collect();
         // Use the header's revision only for a progress notification, which guarantees that no older event follows.
         let progress =
