@@ -11,7 +11,7 @@ use crate::client::{Backoff, Client, ClientError, GetOptions, KeyNode, PutOption
 use crate::config::ClientApi;
 use crate::ids::MachineId;
 use crate::model;
-use crate::model::duplicate_id::{DuplicateIdDetector, PresenceObservation, PresenceOwner, presence_owner};
+use crate::model::duplicate_id::{DuplicateIdDetector, MachineIdOwner, RegistrationSample, machine_id_owner};
 use crate::model::machine::RefusedMachineRecord;
 use crate::repeats::LogThrottle;
 
@@ -38,7 +38,7 @@ pub struct DuplicateMachineId {
 /// Snapshot of the store directory in which a machine registers itself.
 #[derive(Clone, Debug)]
 pub struct StoredRegistration {
-    pub owner: PresenceOwner,
+    pub owner: MachineIdOwner,
     /// The machine's directory in the store. It includes the unit states only if it was read recursively.
     pub dir: KeyNode,
     /// Store index at which the machine's `info` key was last written, or `None` if the key is missing.
@@ -53,15 +53,15 @@ impl StoredRegistration {
         let info_index = file.map(|file| file.modified_index);
         let description = file.and_then(|file| serde_json::from_str(file.value.as_deref()?).ok());
         let expires = dir.ttl.is_some() || dir.expiration.is_some();
-        Self { owner: presence_owner(description, expires, boot_id), info_index, dir, raft_term }
+        Self { owner: machine_id_owner(description, expires, boot_id), info_index, dir, raft_term }
     }
 
     /// Returns the fields of this registration that the duplicate id detector needs. `boot_id` is the registered boot
     /// id.
-    fn to_presence_observation<'a>(&'a self, boot_id: &'a str) -> PresenceObservation<'a> {
+    fn to_presence_observation<'a>(&'a self, boot_id: &'a str) -> RegistrationSample<'a> {
         let remaining_seconds = self.dir.ttl.and_then(|seconds| seconds.try_into().ok()).unwrap_or_default();
         let expires = self.dir.expiration.as_deref().unwrap_or_default();
-        PresenceObservation { boot_id, remaining_ttl: Duration::from_secs(remaining_seconds), expires }
+        RegistrationSample { boot_id, remaining_ttl: Duration::from_secs(remaining_seconds), expires }
     }
 }
 
@@ -133,8 +133,8 @@ pub async fn wait_until_id_available(
         let began = epoch.elapsed();
         match read_registration(client, id, boot_id, with_units).await {
             Ok(Some(found)) => match &found.owner {
-                PresenceOwner::Unowned | PresenceOwner::ThisBoot => return Ok(Some(found)),
-                PresenceOwner::OtherBoot(other) => {
+                MachineIdOwner::Unowned | MachineIdOwner::ThisBoot => return Ok(Some(found)),
+                MachineIdOwner::OtherBoot(other) => {
                     // A v3 lease reports no fixed expiry time, so a refresh is detected only when the lease outlives
                     // its TTL. A Raft election also extends leases, so restart the detection in each new term.
                     let is_lease = client.api() == ClientApi::V3;

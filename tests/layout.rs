@@ -302,7 +302,9 @@ fn all_output_passes_the_control_character_filter() {
                 .any(|word| contains_word(line, word));
             let is_unfiltered = prints
                 || opens && !is_query && !OUTPUT_WRITERS.contains(&path)
-                || ["verbatim", "say::data", "say::binary_data"].iter().any(|word| contains_word(line, word))
+                || ["verbatim", "say::print_data", "say::print_binary_data"]
+                    .iter()
+                    .any(|word| contains_word(line, word))
                     && !VERBATIM_WRITERS.contains(&path);
             let filters_json = contains_word(line, "outln!")
                 && (contains_word(line, "serde_json") || contains_word(line, "json!"));

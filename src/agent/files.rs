@@ -268,7 +268,7 @@ impl AgentFiles {
         let file = self.unit_path(unit);
         let source = || std::fs::read_to_string(&file).map_err(file_error("cannot read", &file));
         if unit.suffix() == "timer" {
-            text.push_str(&trigger::first_elapse_directives(&source()?));
+            text.push_str(&trigger::initial_timer_directives(&source()?));
         }
         if stop_within.is_some() {
             // Add an `ExecCondition=` that asks the store for permission before every start, even one by a timer or an
@@ -419,7 +419,10 @@ mod tests {
         assert_eq!(files.scan_units().unwrap(), BTreeMap::from([(unit.clone(), whole)]));
         // A local edit does not change the recorded hash.
         std::fs::write(files.unit_path(&unit), "edited").unwrap();
-        assert!(files.scan_units().unwrap()[&unit].hash == half.hash && files.is_unit_file_modified(&unit, &half.hash));
+        assert!(
+            files.scan_units().unwrap()[&unit].hash == half.hash
+                && files.is_unit_file_modified(&unit, &half.hash)
+        );
         let drop_in = std::fs::read_to_string(systemd.join("a@1.service.d/50-muster.conf")).unwrap();
         let expected = "[Service]\nEnvironment=MUSTER_GENERATION=42\n\
             Environment=MUSTER_MACHINE=m1 MUSTER_ENDPOINTS=https://10.0.0.1:2379,https://m2:2379\n";
@@ -438,7 +441,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let files = AgentFiles::open(directory.path(), directory.path()).unwrap();
         let unit: UnitName = "a.service".parse().unwrap();
-        let is_unit_file_modified = |source: &str| files.is_unit_file_modified(&unit, &unitfile::hash(source));
+        let is_unit_file_modified =
+            |source: &str| files.is_unit_file_modified(&unit, &unitfile::hash(source));
         files.write_quadlet_service(&unit, "quadlet", "service").unwrap();
         assert!(files.read_source(&unit).unwrap() == "quadlet" && !is_unit_file_modified("quadlet"));
         std::fs::write(files.unit_path(&unit), "edited").unwrap();

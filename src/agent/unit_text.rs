@@ -13,7 +13,7 @@ pub(super) async fn fetch_unit_file(client: &Client, unit: &UnitName, hash: &str
     let (text, record) =
         tokio::join!(read_value(client, model::unit_file_key(hash)), read_unit_record(client, unit));
     let (text, record) = (text?, record?);
-    if !record.runnable_hashes().any(|allowed| allowed == hash) {
+    if !record.file_hashes_in_use().any(|allowed| allowed == hash) {
         return Err(format!("the unit file has changed: its hash is now {}, not {hash}", record.hash));
     }
     if unitfile::hash(&text) != hash {

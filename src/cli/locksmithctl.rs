@@ -191,7 +191,8 @@ fn reboot_lock_and_records(flags: &LocksmithFlags) -> Result<(RebootLock, Reboot
             ..ClientTlsFragment::default()
         }),
     };
-    let (username, password) = (flags.last_flag_value("etcd-username"), flags.last_flag_value("etcd-password"));
+    let (username, password) =
+        (flags.last_flag_value("etcd-username"), flags.last_flag_value("etcd-password"));
     let fragment = ClientFragment {
         tls,
         username: username.or(fragment.username.clone()),
@@ -342,7 +343,10 @@ mod tests {
         assert_eq!(flags.flag_values("endpoint"), ["http://a:1", "http://b:1", "http://c:1"]);
         assert_eq!((flags.last_flag_value("group").as_deref(), rest), (Some("g"), &words("lock -x")[..]));
         let comma = words("-etcd-password=a,b status");
-        assert_eq!(parse_global_flags(&comma).unwrap().0.last_flag_value("etcd-password").as_deref(), Some("a,b"));
+        assert_eq!(
+            parse_global_flags(&comma).unwrap().0.last_flag_value("etcd-password").as_deref(),
+            Some("a,b")
+        );
         for bad in ["-nope lock", "-group"] {
             assert_eq!(
                 parse_global_flags(&words(bad)).map(drop).unwrap_err().code,

@@ -157,7 +157,7 @@ pub fn main() -> ExitCode {
         let _ = terminal::say::print_text(format_args!("{help}"));
         return ExitCode::from(EX_USAGE);
     }
-    if kv_v3::native::is_selected(std::env::args_os()) {
+    if kv_v3::native::is_v3_kv_command(std::env::args_os()) {
         return match kv_v3::native::clap_command().try_get_matches() {
             Ok(matches) => exit_code(kv_v3::native::run(&matches)),
             Err(error) => match kv_v3::native::explain_v2_command(&error, &Cli::command()) {

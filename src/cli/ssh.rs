@@ -59,7 +59,7 @@ fn resolve_target(view: &ClusterView, target: &str) -> Result<MachineId, Failure
     if !view.units.contains_key(&unit) {
         return Err(lookup_error);
     }
-    let unit_machine = view.running_on(&unit).or_else(|| view.placed_on(&unit)).cloned();
+    let unit_machine = view.machine_running_unit(&unit).or_else(|| view.placed_on(&unit)).cloned();
     unit_machine.ok_or_else(|| Failure::new(format!("{unit} is not placed on any machine")))
 }
 

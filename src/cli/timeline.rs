@@ -110,7 +110,8 @@ impl TimelineArgs {
             print_events(&past.events, context.output)?;
             match self.follow {
                 true => {
-                    follow_events(TimelineFeed::after(client, query, past.position), context.output).await
+                    follow_events(TimelineFeed::from_position(client, query, past.position), context.output)
+                        .await
                 }
                 false => Ok(()),
             }

@@ -107,7 +107,8 @@ async fn reads_fail_over_to_learned_endpoints() {
 
 #[tokio::test]
 async fn unavailable_error_lists_each_endpoint_failure() {
-    let (dead, isolated) = (dead_endpoint().await, ScriptedServer::start([no_quorum_reply(), no_quorum_reply()]).await);
+    let (dead, isolated) =
+        (dead_endpoint().await, ScriptedServer::start([no_quorum_reply(), no_quorum_reply()]).await);
     let client = client(&[&dead, &isolated.url], REQUEST_TIMEOUT);
     let error = client.get("/k", &GetOptions::default()).await.expect_err("all endpoints fail");
     assert!(error.is_unavailable());

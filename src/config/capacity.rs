@@ -86,8 +86,9 @@ impl CapacitySettings {
                     })?;
             }
             if let Some(text) = overcommit.as_ref().and_then(|given| given.value_text_for(resource)) {
-                let factor = scale_decimal(&text, THOUSANDTHS_PER_WHOLE)
-                    .filter(|factor| (THOUSANDTHS_PER_WHOLE..=MAX_OVERCOMMIT_FACTOR * THOUSANDTHS_PER_WHOLE).contains(factor));
+                let factor = scale_decimal(&text, THOUSANDTHS_PER_WHOLE).filter(|factor| {
+                    (THOUSANDTHS_PER_WHOLE..=MAX_OVERCOMMIT_FACTOR * THOUSANDTHS_PER_WHOLE).contains(factor)
+                });
                 let problem = format!("\"{text}\": expected a factor from 1 to {MAX_OVERCOMMIT_FACTOR}");
                 settings.overcommit_per_mille[resource as usize] =
                     factor.ok_or_else(|| ConfigError::for_key("agent", "overcommit", problem))?;
@@ -111,10 +112,15 @@ impl CapacitySettings {
     }
 }
 
-fn parse_reserve(given: &PerResourceSetting, resource: Resource, text: &str) -> Result<ReservedCapacity, &'static str> {
+fn parse_reserve(
+    given: &PerResourceSetting,
+    resource: Resource,
+    text: &str,
+) -> Result<ReservedCapacity, &'static str> {
     match text.strip_suffix('%') {
         Some(percent) => {
-            let share = scale_decimal(percent, THOUSANDTHS_PER_WHOLE / 100).filter(|share| *share <= THOUSANDTHS_PER_WHOLE);
+            let share = scale_decimal(percent, THOUSANDTHS_PER_WHOLE / 100)
+                .filter(|share| *share <= THOUSANDTHS_PER_WHOLE);
             share.map(ReservedCapacity::PerMille).ok_or("expected a percentage from 0% to 100%")
         }
         None if matches!(given, PerResourceSetting::All(_)) && text != "0" => {

@@ -76,7 +76,7 @@ pub async fn show_unit(call: &ApiCall, client: &Client, account: &Account) -> Ap
         "placement": view.placements.get(&name).map(|it| json!({ "machine": it.machine, "since": it.since, "reason": it.reason })),
         "states": states,
         "revisions": source_record.map(revisions_json).unwrap_or_default(),
-        "update": UpdateStatus::of(&view, &source).map(|it| {
+        "update": UpdateStatus::latest_for_template(&view, &source).map(|it| {
             json!({ "state": it.state, "summary": it.summary(), "replicas": it.replicas, "updated": it.updated })
         }),
         "writable": writable && record.is_some(),

@@ -78,7 +78,7 @@ pub async fn follow_timeline(client: Client, publish: impl Fn(Result<Vec<EventRo
         match Box::pin(timeline::fetch(&client, &query)).await {
             Ok(latest) => {
                 publish(Ok(rows_visible_to_all_users(latest.events)));
-                break TimelineFeed::after(client.clone(), query, latest.position);
+                break TimelineFeed::from_position(client.clone(), query, latest.position);
             }
             Err(error) => publish(Err(ApiError::from(error).message)),
         }

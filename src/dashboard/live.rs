@@ -166,9 +166,10 @@ async fn publish_cluster_tables(mirrors: ClusterMirrors, publisher: Arc<TablePub
     let feeds: Vec<ChangeFeed> = all.iter().map(Mirror::change_feed).collect();
     let (mut computed_at, mut has_jobs) = (Instant::now(), false);
     loop {
-        let _ = timeout(UNIT_ROW_REFRESH_INTERVAL, select_all(all.iter_mut().map(|it| Box::pin(it.changed()))))
-            .await
-            .is_ok();
+        let _ =
+            timeout(UNIT_ROW_REFRESH_INTERVAL, select_all(all.iter_mut().map(|it| Box::pin(it.changed()))))
+                .await
+                .is_ok();
         let has_old_notes = has_jobs && computed_at.elapsed() >= UNIT_ROW_REFRESH_INTERVAL;
         if !take_visible_changes(&feeds) && !has_old_notes {
             continue;

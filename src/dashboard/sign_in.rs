@@ -141,7 +141,12 @@ pub async fn sign_in(call: &ApiCall) -> ApiResult {
     if let Backend::Node(caller) = &call.backend {
         tracing::info!(user, peer = %caller.address(), method = ?account.method(), "user signed in to the dashboard");
     }
-    with_session_cookie(call, session_response(call, Some(&account)).await, &token, SESSION_LIFETIME.as_secs())
+    with_session_cookie(
+        call,
+        session_response(call, Some(&account)).await,
+        &token,
+        SESSION_LIFETIME.as_secs(),
+    )
 }
 
 async fn check_password(

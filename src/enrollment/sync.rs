@@ -8,7 +8,7 @@ use url::Url;
 
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile, LocalCertificate, renew};
 use crate::client::{Client, MemberInfo};
-use crate::model::certificate::HolderCaState;
+use crate::model::certificate::CaFingerprints;
 use crate::trust::authority::{AuthorityError, PrivateKey, pair_cas_with_keys};
 use crate::trust::fingerprint::Fingerprint;
 
@@ -107,14 +107,14 @@ async fn fetch_ca_keys_from_member(
 }
 
 /// Returns the CAs that this machine trusts and those that signed its certificates.
-fn read_local_ca_state(directory: &EnrollmentDir) -> Result<HolderCaState, EnrollmentError> {
+fn read_local_ca_state(directory: &EnrollmentDir) -> Result<CaFingerprints, EnrollmentError> {
     let trusted = Fingerprint::all_in_pem(&directory.read(EnrollmentFile::Authority)?.unwrap_or_default());
     let signers = LocalCertificate::load_all(directory)?.into_iter().map(|local| match local.signed_by {
         Some(signer) => signer.to_string(),
         None => "unknown".into(),
     });
     let signed_by: BTreeSet<String> = signers.collect();
-    Ok(HolderCaState {
+    Ok(CaFingerprints {
         trusted_cas: Some(fingerprint_strings(&trusted)),
         signed_by: Some(signed_by.into_iter().collect()),
         held_ca_keys: None,

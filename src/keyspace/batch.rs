@@ -138,7 +138,8 @@ mod tests {
     fn next_version_command_requires_the_next_version() {
         use crate::format::SIMULATED_NEXT_VERSION;
         let remark = [Command::Remark { id: 1, text: "x".into() }];
-        let early = BatchError::ClusterVersionTooLow { needed: SIMULATED_NEXT_VERSION, cluster: CURRENT_VERSION };
+        let early =
+            BatchError::ClusterVersionTooLow { needed: SIMULATED_NEXT_VERSION, cluster: CURRENT_VERSION };
         assert_eq!(encode(&remark, CURRENT_VERSION), Err(early));
         let bytes = encode(&remark, SIMULATED_NEXT_VERSION).unwrap();
         assert!(matches!(decode(&bytes), Err(BatchError::TooNew { .. })));

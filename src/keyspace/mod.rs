@@ -259,8 +259,11 @@ impl Keyspace {
         let before = self.index;
         self.now = LogTimestamp { clock: at.clock.max(self.now.clock), wall: at.wall };
         self.advance_restore_timers();
-        let max_expired =
-            if matches!(command, Command::Expire) { MAX_EXPIRED_KEYS_PER_SWEEP } else { MAX_EXPIRED_KEYS_PER_COMMAND };
+        let max_expired = if matches!(command, Command::Expire) {
+            MAX_EXPIRED_KEYS_PER_SWEEP
+        } else {
+            MAX_EXPIRED_KEYS_PER_COMMAND
+        };
         self.expire_due_keys(max_expired, changes);
         self.v3.expire_leases(self.now.clock, max_expired);
         let (changes_before, index_after_expiry) = (changes.len(), self.index);

@@ -39,7 +39,8 @@ impl KeyspaceSnapshot {
             .filter(|_| self.history_state != HistoryState::default());
         let staging = self.staged_restore.iter().flat_map(|(head, snapshot)| {
             let head = KeyspaceRecord::Staging(head.clone());
-            let keys = snapshot.iter().flat_map(|snapshot| snapshot.key_and_auth_records(snapshot.now, false));
+            let keys =
+                snapshot.iter().flat_map(|snapshot| snapshot.key_and_auth_records(snapshot.now, false));
             std::iter::once(head)
                 .chain(keys.map(|record| KeyspaceRecord::Staged(encode_staged_record(&record))))
         });
@@ -55,7 +56,10 @@ impl KeyspaceSnapshot {
     /// Returns the records of a backup taken at cluster time `clock`. A backup contains only the `Head` record, the
     /// keys, the users and roles, and the v3 keyspace.
     pub fn backup_records(&self, clock: i64) -> impl Iterator<Item = KeyspaceRecord> {
-        self.key_and_auth_records(LogTimestamp { clock: clock.max(self.now.clock), wall: self.now.wall }, true)
+        self.key_and_auth_records(
+            LogTimestamp { clock: clock.max(self.now.clock), wall: self.now.wall },
+            true,
+        )
     }
 
     /// Returns the version needed to read the records.
@@ -93,7 +97,11 @@ impl KeyspaceSnapshot {
 
     /// Returns the records that snapshots and backups have in common: the header, all keys, the users and roles, and the v3
     /// keyspace.
-    fn key_and_auth_records(&self, now: LogTimestamp, is_backup: bool) -> impl Iterator<Item = KeyspaceRecord> {
+    fn key_and_auth_records(
+        &self,
+        now: LogTimestamp,
+        is_backup: bool,
+    ) -> impl Iterator<Item = KeyspaceRecord> {
         let head = KeyspaceRecord::Head { index: self.index, now, members: self.members.clone() };
         std::iter::once(head)
             .chain(self.tree.iter().map(|node| KeyspaceRecord::Node(node.clone())))

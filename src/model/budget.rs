@@ -95,7 +95,7 @@ pub struct BudgetMembers {
 
 impl BudgetMembers {
     /// Returns the units and machines that the disruption reserved by `slot` makes unavailable.
-    pub fn affected_by(&self, slot: &BudgetSlot) -> Vec<&String> {
+    pub fn members_disrupted_by(&self, slot: &BudgetSlot) -> Vec<&String> {
         let adopted = self.adopted.get(&slot.unit_or_machine).into_iter().flatten();
         self.members.get(&slot.unit_or_machine).into_iter().chain(adopted).collect()
     }
@@ -175,7 +175,7 @@ impl Budget {
     /// Returns the units and machines that count against the budget, because they are down or are reserved for a planned
     /// disruption.
     pub fn unavailable_members(&self, covered: &BudgetMembers) -> BTreeSet<String> {
-        let reserved = self.reserved_slots.iter().flat_map(|slot| covered.affected_by(slot));
+        let reserved = self.reserved_slots.iter().flat_map(|slot| covered.members_disrupted_by(slot));
         covered.down.iter().chain(reserved).cloned().collect()
     }
 
@@ -186,13 +186,13 @@ impl Budget {
     /// Returns a human-readable message if the limit would be exceeded. The budget is then unchanged.
     pub fn reserve_slots(&mut self, covered: &BudgetMembers, slots: &[BudgetSlot]) -> Result<bool, String> {
         let counted: Vec<&BudgetSlot> =
-            slots.iter().filter(|slot| !covered.affected_by(slot).is_empty()).collect();
+            slots.iter().filter(|slot| !covered.members_disrupted_by(slot).is_empty()).collect();
         if counted.is_empty() {
             return Ok(false);
         }
         let unavailable = self.unavailable_members(covered);
         let mut unavailable_after = unavailable.clone();
-        unavailable_after.extend(counted.iter().flat_map(|slot| covered.affected_by(slot)).cloned());
+        unavailable_after.extend(counted.iter().flat_map(|slot| covered.members_disrupted_by(slot)).cloned());
         let limit = self.max_unavailable.to_count(covered.members.len());
         // Allow a reservation that makes no further unit or machine unavailable, even above the limit.
         if unavailable_after.len() > limit && unavailable_after != unavailable {

@@ -103,7 +103,7 @@ pub fn roles_of_machine(id: &MachineId) -> [String; 2] {
 }
 
 /// Returns the roles `machine`, `operator` and `viewer`.
-pub fn shared_roles() -> [BuiltinRole; 3] {
+pub fn cluster_wide_roles() -> [BuiltinRole; 3] {
     [all_machines_role(), operator_role(), viewer_role()]
 }
 
@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn no_pattern_is_named_twice_or_covered_by_another() {
-        for role in shared_roles().into_iter().chain([machine_role(&id())]) {
+        for role in cluster_wide_roles().into_iter().chain([machine_role(&id())]) {
             for list in [&role.permissions.read, &role.permissions.write] {
                 for (place, pattern) in list.iter().enumerate() {
                     let others = list.iter().enumerate().filter(|(other, _)| *other != place);
@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn only_builtin_roles_have_descriptions() {
-        for role in shared_roles().into_iter().chain([machine_role(&id()), guest_role()]) {
+        for role in cluster_wide_roles().into_iter().chain([machine_role(&id()), guest_role()]) {
             assert!(role_description(&role.name).is_some(), "{}", role.name);
         }
         assert!(role_description(ROOT).is_some());

@@ -24,10 +24,10 @@ pub const MAX_RENEWAL_GRACE_SECONDS: u64 = 60 * 24 * 60 * 60;
 pub const ADMISSION_TTL_SECONDS: u64 = 30 * 24 * 60 * 60 + MAX_RENEWAL_GRACE_SECONDS;
 
 /// Revocation reason for a machine that an operator removed. The machine may still have its keys.
-pub const REASON_REMOVED: &str = "it was removed";
+pub const REVOCATION_REASON_REMOVED: &str = "it was removed";
 
 /// Revocation reason for a machine or user that was excluded from a CA rotation.
-pub const REASON_NOT_ROTATED: &str = "it was left out when the authority was changed";
+pub const REVOCATION_REASON_NOT_ROTATED: &str = "it was left out when the authority was changed";
 
 pub fn admission_record_key(admission: &AdmissionId) -> String {
     format!("{ADMISSIONS_DIR}/{admission}")
@@ -66,9 +66,9 @@ pub struct AdmissionRecord {
     /// Expiry time of the latest certificate.
     #[serde(rename = "until")]
     pub expires_at: RecordTime,
-    #[serde(default, skip_serializing_if = "HolderCaState::is_empty")]
+    #[serde(default, skip_serializing_if = "CaFingerprints::is_empty")]
     #[serde(rename = "holds")]
-    pub ca_state: HolderCaState,
+    pub ca_state: CaFingerprints,
 }
 
 /// Public keys for which certificates were issued.
@@ -142,7 +142,7 @@ impl AdmissionRecord {
 /// SHA-256 fingerprint. A field is `None` if unknown. This is also the body of `POST /muster/v1/certificates`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct HolderCaState {
+pub struct CaFingerprints {
     /// Fingerprints of the CAs that the machine or user trusts.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "trusts")]
@@ -156,7 +156,7 @@ pub struct HolderCaState {
     pub held_ca_keys: Option<Vec<String>>,
 }
 
-impl HolderCaState {
+impl CaFingerprints {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

@@ -19,7 +19,7 @@ const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(2);
 const MAX_READ_LATENCY: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PresenceOwner {
+pub enum MachineIdOwner {
     /// No machine is using this machine id. Its registration is missing or incomplete, or was left by an agent that
     /// stopped cleanly.
     Unowned,
@@ -30,17 +30,17 @@ pub enum PresenceOwner {
 }
 
 /// Determines whether a machine id is unowned, registered by the current boot `boot_id`, or registered by another boot.
-pub fn presence_owner(machine_info: Option<MachineInfo>, has_ttl: bool, boot_id: &str) -> PresenceOwner {
+pub fn machine_id_owner(machine_info: Option<MachineInfo>, has_ttl: bool, boot_id: &str) -> MachineIdOwner {
     match machine_info {
-        Some(info) if info.boot_id == boot_id => PresenceOwner::ThisBoot,
-        Some(info) if has_ttl && !info.agent_stopped => PresenceOwner::OtherBoot(Box::new(info)),
-        _ => PresenceOwner::Unowned,
+        Some(info) if info.boot_id == boot_id => MachineIdOwner::ThisBoot,
+        Some(info) if has_ttl && !info.agent_stopped => MachineIdOwner::OtherBoot(Box::new(info)),
+        _ => MachineIdOwner::Unowned,
     }
 }
 
 /// One read of a machine registration that has this machine's id but a different boot id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PresenceObservation<'a> {
+pub struct RegistrationSample<'a> {
     pub boot_id: &'a str,
     pub remaining_ttl: Duration,
     /// Expiration time as reported by the store. It changes only when the key is refreshed.
@@ -73,7 +73,7 @@ impl DuplicateIdDetector {
     /// the TTL alone proves nothing, because keys do not expire while the store has no leader.
     pub fn confirms_duplicate(
         &mut self,
-        observation: &PresenceObservation<'_>,
+        observation: &RegistrationSample<'_>,
         sent_at: Duration,
         now: Duration,
     ) -> bool {
@@ -120,24 +120,24 @@ mod tests {
 
     #[test]
     fn only_a_live_presence_belongs_to_another_boot() {
-        assert_eq!(presence_owner(Some(info("one")), true, "one"), PresenceOwner::ThisBoot);
-        assert_eq!(presence_owner(Some(info("one")), false, "one"), PresenceOwner::ThisBoot);
+        assert_eq!(machine_id_owner(Some(info("one")), true, "one"), MachineIdOwner::ThisBoot);
+        assert_eq!(machine_id_owner(Some(info("one")), false, "one"), MachineIdOwner::ThisBoot);
         assert_eq!(
-            presence_owner(Some(info("two")), true, "one"),
-            PresenceOwner::OtherBoot(Box::new(info("two")))
+            machine_id_owner(Some(info("two")), true, "one"),
+            MachineIdOwner::OtherBoot(Box::new(info("two")))
         );
-        assert_eq!(presence_owner(Some(info("two")), false, "one"), PresenceOwner::Unowned);
+        assert_eq!(machine_id_owner(Some(info("two")), false, "one"), MachineIdOwner::Unowned);
         let stopped = MachineInfo { agent_stopped: true, ..info("two") };
-        assert_eq!(presence_owner(Some(stopped), true, "one"), PresenceOwner::Unowned);
-        assert_eq!(presence_owner(None, true, "one"), PresenceOwner::Unowned);
+        assert_eq!(machine_id_owner(Some(stopped), true, "one"), MachineIdOwner::Unowned);
+        assert_eq!(machine_id_owner(None, true, "one"), MachineIdOwner::Unowned);
     }
 
     const fn presence_observation(
         boot_id: &'static str,
         left: u64,
         expires: &'static str,
-    ) -> PresenceObservation<'static> {
-        PresenceObservation { boot_id, remaining_ttl: s(left), expires }
+    ) -> RegistrationSample<'static> {
+        RegistrationSample { boot_id, remaining_ttl: s(left), expires }
     }
 
     #[test]

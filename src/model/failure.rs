@@ -34,7 +34,7 @@ pub enum OnFailure {
 }
 
 impl OnFailure {
-    pub fn is_give_up(&self) -> bool {
+    pub fn leaves_unit_failed(&self) -> bool {
         *self == Self::GiveUp
     }
 }
@@ -57,7 +57,7 @@ pub enum OnHeartbeatLost {
 }
 
 impl OnHeartbeatLost {
-    pub fn is_nothing(&self) -> bool {
+    pub fn takes_no_action(&self) -> bool {
         *self == Self::Nothing
     }
 }

@@ -134,7 +134,7 @@ pub struct JobState {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current: Option<CurrentRun>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub repeat: Option<PendingRepeat>,
+    pub repeat: Option<PendingRerun>,
     /// The last finished runs, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<FinishedRun>,
@@ -219,7 +219,7 @@ pub struct RunStart {
 
 /// A run that was interrupted or has failed, and will be started again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PendingRepeat {
+pub struct PendingRerun {
     #[serde(flatten)]
     pub cause: RunCause,
     pub not_before: RecordTime,

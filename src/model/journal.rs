@@ -216,7 +216,7 @@ impl JournalKeyChange {
 /// Returns the journal topics for a unit's events. For an instance, these include its template's topic. For a template,
 /// the topic covers all its instances.
 pub fn unit_topics(unit: &str) -> Vec<String> {
-    match split_instance(unit) {
+    match split_instance_name(unit) {
         Some((prefix, "", suffix)) => vec![format!("unit:{prefix}@*.{suffix}")],
         Some((prefix, _, suffix)) => vec![format!("unit:{unit}"), format!("unit:{prefix}@.{suffix}")],
         None => vec![format!("unit:{unit}")],
@@ -234,7 +234,7 @@ pub fn machine_units_topic(id: &str) -> String {
 }
 
 /// Splits `web@2.service` into `web`, `2` and `service`.
-pub fn split_instance(unit: &str) -> Option<(&str, &str, &str)> {
+pub fn split_instance_name(unit: &str) -> Option<(&str, &str, &str)> {
     let (prefix, rest) = unit.split_once('@')?;
     let (instance, suffix) = rest.rsplit_once('.')?;
     Some((prefix, instance, suffix))
@@ -242,7 +242,7 @@ pub fn split_instance(unit: &str) -> Option<(&str, &str, &str)> {
 
 /// A parsed store key whose changes appear as events in the cluster's timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClusterKey<'a> {
+pub enum TimelineKey<'a> {
     Unit(&'a str),
     Placement(&'a str),
     Update(&'a str),
@@ -269,7 +269,7 @@ pub enum ClusterKey<'a> {
     Record(&'static str, &'a str),
 }
 
-impl<'a> ClusterKey<'a> {
+impl<'a> TimelineKey<'a> {
     pub fn parse(key: &'a str) -> Option<Self> {
         if key.starts_with(LOCKSMITH_DIR) {
             return key.ends_with("/semaphore").then_some(Self::RebootLock);
@@ -311,35 +311,35 @@ pub fn topics_of_key(key: &str, values: [&[u8]; 2]) -> Vec<String> {
         #[serde(default)]
         holders: Vec<String>,
     }
-    let Some(key) = ClusterKey::parse(key) else { return Vec::new() };
+    let Some(key) = TimelineKey::parse(key) else { return Vec::new() };
     let referenced = || {
-        let records =
-            values.into_iter().filter_map(|it| serde_json::from_slice::<MachineIdFields>(it).ok());
+        let records = values.into_iter().filter_map(|it| serde_json::from_slice::<MachineIdFields>(it).ok());
         records.flat_map(|record| record.machine.into_iter().chain(record.holders))
     };
     let mut topics = vec![CLUSTER_TOPIC.to_string()];
     let mut add_unit = |unit: &str| {
         topics.push(format!("unit:{unit}"));
-        topics.extend(split_instance(unit).map(|(prefix, _, suffix)| format!("unit:{prefix}@*.{suffix}")));
+        topics
+            .extend(split_instance_name(unit).map(|(prefix, _, suffix)| format!("unit:{prefix}@*.{suffix}")));
     };
     match key {
-        ClusterKey::Unit(unit) | ClusterKey::Update(unit) => add_unit(unit),
-        ClusterKey::Placement(unit) => {
+        TimelineKey::Unit(unit) | TimelineKey::Update(unit) => add_unit(unit),
+        TimelineKey::Placement(unit) => {
             add_unit(unit);
             topics.extend(referenced().map(|id| machine_units_topic(&id)));
         }
-        ClusterKey::UnitState { machine, unit } | ClusterKey::Heartbeat { machine, name: unit } => {
+        TimelineKey::UnitState { machine, unit } | TimelineKey::Heartbeat { machine, name: unit } => {
             add_unit(unit);
             topics.push(machine_units_topic(machine));
         }
-        ClusterKey::Presence(id)
-        | ClusterKey::MachineInfo(id)
-        | ClusterKey::MachineSettings(id)
-        | ClusterKey::RebootRequest(id)
-        | ClusterKey::Reboot(id)
-        | ClusterKey::RebootPause { machine: Some(id), .. } => topics.push(machine_topic(id)),
-        ClusterKey::RebootLock => topics.extend(referenced().map(|id| machine_topic(&id))),
-        ClusterKey::RebootPause { .. } | ClusterKey::SchedulerLease | ClusterKey::Record(..) => {}
+        TimelineKey::Presence(id)
+        | TimelineKey::MachineInfo(id)
+        | TimelineKey::MachineSettings(id)
+        | TimelineKey::RebootRequest(id)
+        | TimelineKey::Reboot(id)
+        | TimelineKey::RebootPause { machine: Some(id), .. } => topics.push(machine_topic(id)),
+        TimelineKey::RebootLock => topics.extend(referenced().map(|id| machine_topic(&id))),
+        TimelineKey::RebootPause { .. } | TimelineKey::SchedulerLease | TimelineKey::Record(..) => {}
     }
     topics
 }

@@ -39,9 +39,9 @@ pub struct UnitOptions {
     /// `Replaces=`: patterns of units that are evicted from this unit's machine.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replaces: Vec<String>,
-    #[serde(skip_serializing_if = "OnFailure::is_give_up")]
+    #[serde(skip_serializing_if = "OnFailure::leaves_unit_failed")]
     pub on_failure: OnFailure,
-    #[serde(skip_serializing_if = "OnHeartbeatLost::is_nothing")]
+    #[serde(skip_serializing_if = "OnHeartbeatLost::takes_no_action")]
     #[serde(rename = "on_lost")]
     pub on_heartbeat_lost: OnHeartbeatLost,
     /// `Budget=`: names of disruption budgets that apply to this unit. A budget can also select the unit by a name
@@ -181,7 +181,7 @@ impl UnitOptions {
             OnFailure::Restart => push_option("OnFailure", "restart"),
             OnFailure::Move => push_option("OnFailure", "move"),
         }
-        if !self.on_heartbeat_lost.is_nothing() {
+        if !self.on_heartbeat_lost.takes_no_action() {
             push_option(ON_HEARTBEAT_LOST, &self.on_heartbeat_lost.to_string());
         }
         self.budgets.iter().for_each(|name| push_option("Budget", name));
@@ -314,8 +314,8 @@ impl UnitOptions {
             ("Conflicts", !self.conflicts.is_empty()),
             ("Global", self.global),
             ("Replaces", !self.replaces.is_empty()),
-            ("OnFailure", !self.on_failure.is_give_up()),
-            (ON_HEARTBEAT_LOST, !self.on_heartbeat_lost.is_nothing()),
+            ("OnFailure", !self.on_failure.leaves_unit_failed()),
+            (ON_HEARTBEAT_LOST, !self.on_heartbeat_lost.takes_no_action()),
             (REPLICAS_OPTION, self.replicas.is_some()),
             ("MaxPerMachine", self.affinity.max_per_machine.is_some()),
             ("Spread", !self.affinity.spread_keys.is_empty()),

@@ -1,4 +1,4 @@
-//! Links timers to the services that they start. Readers of unit records call [`link_to_timers`], which adds the desired
+//! Links timers to the services that they start. Readers of unit records call [`colocate_with_timers`], which adds the desired
 //! state and the `MachineOf=` that keep each pair loaded on one machine. The stored records do not change.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,7 @@ pub fn find_timer_for_service<'a>(
 /// The service's desired state is raised to at least `loaded`. Normally the timer gets a `MachineOf=` that names the
 /// service. If the timer has placement options, the service gets a `MachineOf=` that names the timer instead. The
 /// service of a global timer becomes global.
-pub fn link_to_timers(units: &mut BTreeMap<UnitName, UnitRecord>) -> BTreeMap<UnitName, UnitRecord> {
+pub fn colocate_with_timers(units: &mut BTreeMap<UnitName, UnitRecord>) -> BTreeMap<UnitName, UnitRecord> {
     let pairs: Vec<_> =
         timers_with_services(units).map(|(timer, service)| (timer.clone(), service.clone())).collect();
     let names = pairs.iter().flat_map(|(timer, service)| [timer, service]);
@@ -98,7 +98,7 @@ mod tests {
             unit("a.timer", desired, timer_lines),
             unit("a.service", "inactive", service_lines),
         ]);
-        link_to_timers(&mut units);
+        colocate_with_timers(&mut units);
         let [timer, service] =
             ["a.timer", "a.service"].map(|name| &units[&name.parse::<UnitName>().unwrap()]);
         let lines = |record: &UnitRecord| record.options.to_unit_file_lines().join(" ");

@@ -139,7 +139,7 @@ impl UnitRecord {
 
     /// Returns the hashes of the current unit file and of the earlier files that replicas may still run during an
     /// update.
-    pub fn runnable_hashes(&self) -> impl Iterator<Item = &String> {
+    pub fn file_hashes_in_use(&self) -> impl Iterator<Item = &String> {
         let previous = self.update.iter().flat_map(|update| &update.previous);
         std::iter::once(&self.hash).chain(previous.map(|version| &version.hash))
     }

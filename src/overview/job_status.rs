@@ -112,8 +112,9 @@ pub fn job_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
 /// Returns the labelled lines that `muster unit status` adds for a scheduled job.
 pub fn status_lines(view: &ClusterView, unit: &UnitName) -> Vec<(&'static str, String)> {
     let job = job_state(view, unit);
-    let place =
-        |start: &RunStart| format!("run {} on {} at {}", start.number, run_machine_name(start), start.started);
+    let place = |start: &RunStart| {
+        format!("run {} on {} at {}", start.number, run_machine_name(start), start.started)
+    };
     let last = job.and_then(|job| job.history.last()).map(|run| {
         (
             "Last run:",

@@ -96,5 +96,5 @@ pub fn apply_scale(cluster: &mut ClusterState, template: &UnitName, count: u32, 
 pub fn apply_records(cluster: &mut ClusterState, records: impl IntoIterator<Item = (UnitName, UnitRecord)>) {
     cluster.units.extend(records);
     replicas::expand_templates(&mut cluster.units);
-    timer_services::link_to_timers(&mut cluster.units);
+    timer_services::colocate_with_timers(&mut cluster.units);
 }

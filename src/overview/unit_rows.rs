@@ -183,7 +183,7 @@ fn explain_unit_state(
     if !record.options.global && view.placed_on(unit) != Some(id) {
         return match view.placed_on(unit) {
             Some(other) => format!("placed on {} now", view.machine_name(other)),
-            None if view.running_on(unit) == Some(id) && view.placements.contains_key(unit) => {
+            None if view.machine_running_unit(unit) == Some(id) && view.placements.contains_key(unit) => {
                 format!("still running here, cannot be moved: {}", pending_reason(view, unit))
             }
             None => pending_reason(view, unit),

@@ -58,7 +58,7 @@ fn revision_name(revision: Option<u64>) -> String {
 impl UpdateStatus {
     /// Returns the status of the template's latest rolling update. Returns `None` if its current unit file was
     /// installed without a rolling update.
-    pub fn of(view: &ClusterView, template: &UnitName) -> Option<Self> {
+    pub fn latest_for_template(view: &ClusterView, template: &UnitName) -> Option<Self> {
         let record = view.units.get(template)?;
         let (request, count) = (record.update.as_ref()?, replicas::count(template, record)?);
         let stable = update::stable_version(request, view.updates.get(template));
@@ -145,6 +145,7 @@ pub fn replica_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
 /// Returns the revision that a rollback restores by default. Normally this is the revision before `current`. If the
 /// latest rolling update is unfinished or has failed, it is the last revision with which all replicas were healthy.
 pub fn rollback_revision(view: &ClusterView, unit: &UnitName, current: u64) -> u64 {
-    let unfinished = UpdateStatus::of(view, unit).filter(|status| status.state != UpdateState::Done);
+    let unfinished =
+        UpdateStatus::latest_for_template(view, unit).filter(|status| status.state != UpdateState::Done);
     unfinished.and_then(|status| status.stable_revision).unwrap_or(current.saturating_sub(1))
 }

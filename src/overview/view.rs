@@ -124,7 +124,7 @@ impl ClusterView {
         parse_records(&schedule.files, &mut view.placements, &mut view.parse_errors);
         view.updates = update::parse_progress(&schedule.files);
         update::select_replica_versions(&mut view.units, &view.placements, &view.updates);
-        view.unlinked_records = timer_services::link_to_timers(&mut view.units);
+        view.unlinked_records = timer_services::colocate_with_timers(&mut view.units);
         for (key, file) in &machines.files {
             match model::parse_machine_key(key) {
                 Some((id, MachineKey::Info)) => {
@@ -249,7 +249,7 @@ impl ClusterView {
     }
 
     /// Returns a machine on which the unit is running, if any.
-    pub fn running_on(&self, unit: &UnitName) -> Option<&MachineId> {
+    pub fn machine_running_unit(&self, unit: &UnitName) -> Option<&MachineId> {
         let is_running =
             |(_, state): &(&MachineId, &UnitState)| matches!(state.active.as_str(), "active" | "reloading");
         self.states.get(unit)?.iter().find(is_running).map(|(id, _)| id)

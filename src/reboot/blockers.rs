@@ -45,8 +45,10 @@ impl RebootGroupSnapshot<'_> {
             });
         }
         let statuses = &self.group_status.machines;
-        let occupied: Vec<String> =
-            statuses.iter().filter_map(|status| self.describe_if_holding_indefinitely(status, &blocked)).collect();
+        let occupied: Vec<String> = statuses
+            .iter()
+            .filter_map(|status| self.describe_if_holding_indefinitely(status, &blocked))
+            .collect();
         let slots = usize::try_from(self.group_status.max).unwrap_or(1).saturating_sub(occupied.len());
         let group_blocker = match statuses.iter().find(|status| status.stuck) {
             Some(status) => {

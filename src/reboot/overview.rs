@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::RebootError;
 use super::lock::RebootLock;
-use super::records::{WithStoreIndex, RebootRecords};
+use super::records::{RebootRecords, WithStoreIndex};
 use super::semaphore::RebootSemaphore;
 use crate::client::{Client, GetOptions};
 use crate::ids::MachineId;
@@ -233,7 +233,10 @@ impl RebootGroupStatus {
 }
 
 /// Returns whether a machine is ready to reboot and waits only for the reboot lock.
-pub fn is_queued(status: &MachineRebootStatus, reboots: &BTreeMap<MachineId, WithStoreIndex<RebootRecord>>) -> bool {
+pub fn is_queued(
+    status: &MachineRebootStatus,
+    reboots: &BTreeMap<MachineId, WithStoreIndex<RebootRecord>>,
+) -> bool {
     let record = reboots.get(&status.machine);
     !status.holds_lock
         && record

@@ -166,7 +166,9 @@ impl RebootRecords {
         self.remove_key(&self.group.request_key(id), index, "remove the reboot request").await
     }
 
-    pub async fn list_requests(&self) -> Result<BTreeMap<MachineId, WithStoreIndex<RebootRequest>>, RebootError> {
+    pub async fn list_requests(
+        &self,
+    ) -> Result<BTreeMap<MachineId, WithStoreIndex<RebootRequest>>, RebootError> {
         self.list_by_machine(&self.group.requests_dir(), RebootRequest::parse).await
     }
 
@@ -195,7 +197,9 @@ impl RebootRecords {
     }
 
     /// Returns the `RebootdInfo` that each machine of the group has published.
-    pub async fn list_rebootd_infos(&self) -> Result<BTreeMap<MachineId, WithStoreIndex<RebootdInfo>>, RebootError> {
+    pub async fn list_rebootd_infos(
+        &self,
+    ) -> Result<BTreeMap<MachineId, WithStoreIndex<RebootdInfo>>, RebootError> {
         self.list_by_machine(&self.group.rebootd_info_dir(), |text| serde_json::from_str(text)).await
     }
 
@@ -276,7 +280,9 @@ impl RebootRecords {
         Ok(None)
     }
 
-    pub async fn machine_pauses(&self) -> Result<BTreeMap<MachineId, WithStoreIndex<RebootPause>>, RebootError> {
+    pub async fn machine_pauses(
+        &self,
+    ) -> Result<BTreeMap<MachineId, WithStoreIndex<RebootPause>>, RebootError> {
         self.list_by_machine(&self.group.machine_pauses_dir(), |text| serde_json::from_str(text)).await
     }
 

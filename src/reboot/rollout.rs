@@ -17,7 +17,7 @@ use crate::reboot::forecast::{PlannedReboot, RebootCandidate, forecast};
 use crate::reboot::health;
 use crate::reboot::member_probe::{member_ids_at_addresses, probe_members};
 use crate::reboot::overview::RebootGroupStatus;
-use crate::reboot::records::{WithStoreIndex, RebootRecords, raw_machine_infos};
+use crate::reboot::records::{RebootRecords, WithStoreIndex, raw_machine_infos};
 use crate::schedule::{ClusterState, PlacementAction, plan};
 
 /// Reboot duration that the forecast assumes for a machine with no earlier reboot on record.

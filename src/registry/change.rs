@@ -88,7 +88,7 @@ async fn delete_history(client: &Client, unit: &UnitName, json: &str) -> Result<
     if record.as_ref().is_none_or(|record| !record.history.is_empty()) {
         history::delete_archived_unit_files(client, unit, None).await?;
     }
-    Ok(record.iter().flat_map(UnitRecord::runnable_hashes).cloned().collect())
+    Ok(record.iter().flat_map(UnitRecord::file_hashes_in_use).cloned().collect())
 }
 
 /// Reads a unit's record. Fails if the unit does not exist or is a replica, which has no record of its own.

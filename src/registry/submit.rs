@@ -146,7 +146,7 @@ pub async fn replace_unit_file_as(
     let now = RecordTime::new(wall_time());
     let (mut old_hashes, mut forgotten) = (BTreeSet::new(), Vec::new());
     let generation = update_unit_record(client, unit, |record| {
-        old_hashes.extend(record.runnable_hashes().cloned());
+        old_hashes.extend(record.file_hashes_in_use().cloned());
         // Do not add a revision twice if an earlier attempt succeeded but its response was lost.
         if record.hash != text.record.hash {
             record.update = build_update_request(record, &text.record, &in_use);
@@ -192,7 +192,7 @@ pub async fn retry_update(
         }
     };
     update_unit_record(client, template, retry).await?;
-    delete_unused_unit_files(client, failed.runnable_hashes().cloned().collect()).await
+    delete_unused_unit_files(client, failed.file_hashes_in_use().cloned().collect()).await
 }
 
 /// Deletes the unit files in `hashes` that no unit uses. If another client starts using a file during the deletion, the
@@ -205,7 +205,7 @@ pub async fn delete_unused_unit_files(
         let units = client.read_tree(UNITS_DIR).await?.files;
         let parse = |file: &VersionedValue| serde_json::from_str::<UnitRecord>(&file.value).ok();
         let hashes = |records: Vec<UnitRecord>| {
-            records.iter().flat_map(UnitRecord::runnable_hashes).cloned().collect()
+            records.iter().flat_map(UnitRecord::file_hashes_in_use).cloned().collect()
         };
         // If a record is corrupt, return `None` so that nothing is deleted. That record could refer to any file.
         Ok::<Option<BTreeSet<String>>, RegistryError>(

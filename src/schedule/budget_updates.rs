@@ -118,7 +118,7 @@ impl BudgetsWorkingCopy {
         let mut changed = BTreeMap::new();
         for (name, coverage) in &self.members {
             let Some(budget) = self.budgets.get(name) else { continue };
-            if slots.iter().all(|slot| coverage.affected_by(slot).is_empty()) {
+            if slots.iter().all(|slot| coverage.members_disrupted_by(slot).is_empty()) {
                 continue;
             }
             let mut updated = budget.clone();
@@ -335,8 +335,16 @@ mod tests {
         cluster.rebooting.insert(id("m1"));
         let updates = |cluster: &ClusterState, slot_ages| {
             let slot_ages = BTreeMap::from([(("db".to_string(), stop.clone()), slot_ages)]);
-            update_budget_slots(cluster, &budgets, None, Vec::new(), &RunsSnapshot::default(), &slot_ages, now())
-                .budgets
+            update_budget_slots(
+                cluster,
+                &budgets,
+                None,
+                Vec::new(),
+                &RunsSnapshot::default(),
+                &slot_ages,
+                now(),
+            )
+            .budgets
         };
         assert!(updates(&cluster, Duration::ZERO).is_empty());
         assert_eq!(
@@ -354,8 +362,15 @@ mod tests {
         cluster.machines.remove(&id("m2"));
         cluster.running.remove(&unit("db2"));
         let (budgets, runs, slot_ages) = Default::default();
-        let updates =
-            update_budget_slots(&cluster, &budgets, Some("not loaded"), plan(&cluster), &runs, &slot_ages, now());
+        let updates = update_budget_slots(
+            &cluster,
+            &budgets,
+            Some("not loaded"),
+            plan(&cluster),
+            &runs,
+            &slot_ages,
+            now(),
+        );
         assert_eq!(names(&updates), ["db2.service"]);
     }
 

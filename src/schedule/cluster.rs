@@ -175,7 +175,7 @@ impl ClusterState {
         let mut cluster = Self { adopted, ..Self::default() };
         cluster.read_machines(entries);
         let errors = cluster.read_units(entries);
-        timer_services::link_to_timers(&mut cluster.units);
+        timer_services::colocate_with_timers(&mut cluster.units);
         (cluster, errors)
     }
 

@@ -15,7 +15,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
 use crate::model::failure::FailureHistory;
 use crate::model::job::{
-    ActiveJobSchedule, CurrentRun, FinishedRun, JobState, MAX_HISTORY_RUNS, MAX_OUTPUT_BYTES, PendingRepeat,
+    ActiveJobSchedule, CurrentRun, FinishedRun, JobState, MAX_HISTORY_RUNS, MAX_OUTPUT_BYTES, PendingRerun,
     RunCause, RunOutcome, RunStart,
 };
 use crate::model::unit::{
@@ -98,7 +98,10 @@ pub(super) fn apply_step(previous: &PlacementRecord, step: JobStep, generation: 
 }
 
 /// Sets the desired state in a scheduled job's assignment: `launched` during a run, and `loaded` otherwise.
-pub(super) fn assignment_for_scheduled_job(placement: &PlacementRecord, assigned: AssignmentRecord) -> AssignmentRecord {
+pub(super) fn assignment_for_scheduled_job(
+    placement: &PlacementRecord,
+    assigned: AssignmentRecord,
+) -> AssignmentRecord {
     let idle =
         AssignmentRecord { desired: DesiredUnitState::Loaded, job_type: UnitJobType::Start, ..assigned };
     match current_run(placement).filter(|run| run.generation == placement.generation) {
@@ -272,12 +275,14 @@ impl JobPlanner<'_> {
 
     /// Returns when and why `run` must be repeated, or `None` if it must not. An interrupted run is repeated at once. A
     /// failed run is repeated with backoff, if `OnFailure=restart` allows another retry.
-    fn plan_repeat_of_run(&self, run: &FinishedRun) -> Option<PendingRepeat> {
+    fn plan_repeat_of_run(&self, run: &FinishedRun) -> Option<PendingRerun> {
         let (options, cause) = (&self.record.options, run.start.cause);
         let retries = cause.retry.unwrap_or_default();
         let (cause, delay) = match run.outcome {
             RunOutcome::Interrupted => (cause, Duration::ZERO),
-            RunOutcome::Failed if !options.on_failure.is_give_up() && retries < options.failure_limit() => {
+            RunOutcome::Failed
+                if !options.on_failure.leaves_unit_failed() && retries < options.failure_limit() =>
+            {
                 let failures = FailureHistory { count: retries + 1, ..FailureHistory::default() };
                 (RunCause { retry: Some(failures.count), ..cause }, failures.restart_delay())
             }
@@ -286,7 +291,7 @@ impl JobPlanner<'_> {
         let was_stopped =
             current_run(self.placement).is_some_and(|run| self.was_stopped_after(run.unit_generation));
         let not_before = RecordTime::new(self.now.checked_add(delay).ok()?);
-        (!was_stopped).then_some(PendingRepeat { cause, not_before, unit_generation: self.record.generation })
+        (!was_stopped).then_some(PendingRerun { cause, not_before, unit_generation: self.record.generation })
     }
 }
 

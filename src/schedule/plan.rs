@@ -190,9 +190,11 @@ impl<'a> Planner<'a> {
         loop {
             let before = unplaced.len();
             pending.retain(|&unit| {
-                let Some(choice) =
-                    self.best_machine(unit, self.eligible_machines(unit), &self.machines_where_unit_failed(unit))
-                else {
+                let Some(choice) = self.best_machine(
+                    unit,
+                    self.eligible_machines(unit),
+                    &self.machines_where_unit_failed(unit),
+                ) else {
                     if let Some((machine, victims)) = preemptor.choose_preemption_for(self, unit) {
                         actions.extend(
                             victims.into_iter().map(|victim| self.preempt_action(victim, machine, unit)),

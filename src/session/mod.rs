@@ -32,7 +32,7 @@ pub enum LockSessionError {
 struct TicketMissingError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LockLoss {
+pub enum LockLossReason {
     /// Refreshes of the lock's key are failing, but the key has not expired yet.
     MayExpire,
     /// The holder's key has expired or was deleted, so another process may hold the lock.
@@ -176,7 +176,7 @@ impl LockSession {
 
     /// Keeps the lock by periodically refreshing the TTL of this session's key. Calls `on_refresh` after each success.
     /// Returns when the key is gone, or when no refresh has succeeded for a third of the TTL.
-    pub async fn keep_alive(&mut self, mut on_refresh: impl FnMut()) -> LockLoss {
+    pub async fn keep_alive(&mut self, mut on_refresh: impl FnMut()) -> LockLossReason {
         // Watch the ticket, so that its deletion or a replacement of the store's data is noticed at once.
         let mut ticket_watch = Some(self.client.watch(&self.key, false, None));
         loop {
@@ -190,7 +190,7 @@ impl LockSession {
             tokio::select! {
                 () = sleep(self.refresh_interval()) => {}
                 result = next_event => match result {
-                    Ok(event) if KEY_REMOVAL_ACTIONS.contains(&event.action.as_str()) => return LockLoss::Lost,
+                    Ok(event) if KEY_REMOVAL_ACTIONS.contains(&event.action.as_str()) => return LockLossReason::Lost,
                     Ok(_) => {}
                     Err(ClientError::HistoryCleared { .. }) => ticket_watch = Some(self.client.watch(&self.key, false, None)),
                     Err(_) => ticket_watch = None,
@@ -200,9 +200,9 @@ impl LockSession {
                 refreshed = self.refresh() => match refreshed {
                     Ok(()) if self.refreshed_at + Duration::from_secs(self.ttl) / 3 > Instant::now() => on_refresh(),
                     Ok(()) => {}
-                    Err(_) => return LockLoss::Lost,
+                    Err(_) => return LockLossReason::Lost,
                 },
-                () = sleep_until(lost_at) => return LockLoss::MayExpire,
+                () = sleep_until(lost_at) => return LockLossReason::MayExpire,
             }
         }
     }

@@ -237,8 +237,11 @@ impl Batcher {
     /// Collects commands until a batch is due. Returns `None` once the queue is closed and empty.
     async fn next_batch(&mut self) -> Option<CommandBatch> {
         let mut batch = self.start_batch().await?;
-        let max_in_flight =
-            if self.node.should_pipeline() { MAX_IN_FLIGHT_BATCHES_HIGH_LATENCY } else { MAX_IN_FLIGHT_BATCHES_LOW_LATENCY };
+        let max_in_flight = if self.node.should_pipeline() {
+            MAX_IN_FLIGHT_BATCHES_HIGH_LATENCY
+        } else {
+            MAX_IN_FLIGHT_BATCHES_LOW_LATENCY
+        };
         let mut delay = std::pin::pin!(tokio::time::sleep(MAX_BATCH_DELAY));
         loop {
             batch.fill_from(&mut self.queue);

@@ -3,7 +3,9 @@
 use std::mem;
 
 use super::Store;
-use super::limits::{MAX_RETAINED_OLD_VALUE_BYTES, RESPONSE_CHUNK_BYTES, ResourcePermit, SMALL_RESPONSE_BYTES};
+use super::limits::{
+    MAX_RETAINED_OLD_VALUE_BYTES, RESPONSE_CHUNK_BYTES, ResourcePermit, SMALL_RESPONSE_BYTES,
+};
 use crate::keyspace::{Key, LazyJson, ListingRenderer};
 use crate::raft::drop_in_background;
 
@@ -124,7 +126,9 @@ impl Store {
 /// - The count has decreased. This means that a Raft snapshot has replaced the keyspace, and the response still holds
 ///   the entire old keyspace.
 fn exceeds_retained_memory_limit(overwritten: u64, overwritten_at_start: u64) -> bool {
-    overwritten.checked_sub(overwritten_at_start).is_none_or(|retained| retained > MAX_RETAINED_OLD_VALUE_BYTES)
+    overwritten
+        .checked_sub(overwritten_at_start)
+        .is_none_or(|retained| retained > MAX_RETAINED_OLD_VALUE_BYTES)
 }
 
 #[cfg(test)]

@@ -339,7 +339,8 @@ impl Store {
             let notified = self.published_notify.notified();
             // Recompute the timeout in each iteration, because the round-trip time is not measured until shortly after
             // startup.
-            let limit = CATCH_UP_TIMEOUT + self.node.timeouts().round_trip * CATCH_UP_TIMEOUT_EXTRA_ROUND_TRIPS;
+            let limit =
+                CATCH_UP_TIMEOUT + self.node.timeouts().round_trip * CATCH_UP_TIMEOUT_EXTRA_ROUND_TRIPS;
             let remaining = limit.saturating_sub(self.started_at.1.elapsed());
             // On timeout serve the local state; without a quorum nothing newer is available.
             if self.is_published()
@@ -358,7 +359,8 @@ impl Store {
     pub fn watch(&self, request: WatchRequest) -> Result<Subscription, StoreError> {
         self.pending.metrics.watch_requests.inc();
         let (state, hub) = (self.node.state(), &self.pending.hub);
-        hub.subscribe(request, || state.read(), history_and_index).map_err(|error| self.subscribe_error_to_store_error(error))
+        hub.subscribe(request, || state.read(), history_and_index)
+            .map_err(|error| self.subscribe_error_to_store_error(error))
     }
 
     /// Queues the next events from the event history for a watch that has fallen behind. Fails if the history no longer

@@ -63,7 +63,9 @@ pub async fn run(node: Arc<RaftNode>, mut queue: mpsc::Receiver<ReadWaiter>) {
                         let _ = waiter.send(());
                     }
                 }
-                Err(error) => tracing::debug!(%error, reads = waiters.len(), "ReadIndex failed; the waiting reads fail"),
+                Err(error) => {
+                    tracing::debug!(%error, reads = waiters.len(), "ReadIndex failed; the waiting reads fail")
+                }
             }
         });
     }

@@ -178,7 +178,10 @@ async fn drain_clients(
     client_stop.cancel();
     connections.close();
     if tokio::time::timeout(DRAIN_TIMEOUT, connections.wait()).await.is_err() {
-        tracing::warn!(connections = connections.len(), "client connections did not finish in time; shutting down anyway");
+        tracing::warn!(
+            connections = connections.len(),
+            "client connections did not finish in time; shutting down anyway"
+        );
     }
 }
 
@@ -187,7 +190,10 @@ async fn stop_peer_listeners(stop: &CancellationToken, tasks: &TaskTracker) {
     stop.cancel();
     tasks.close();
     if tokio::time::timeout(DRAIN_TIMEOUT, tasks.wait()).await.is_err() {
-        tracing::warn!(connections = tasks.len(), "peer connections did not close in time; shutting down anyway");
+        tracing::warn!(
+            connections = tasks.len(),
+            "peer connections did not close in time; shutting down anyway"
+        );
     }
 }
 

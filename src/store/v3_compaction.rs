@@ -39,9 +39,9 @@ impl CompactionSchedule {
 
     fn sample_interval(&self) -> Duration {
         match self.mode {
-            AutoCompaction::Periodic(period) => {
-                (period.min(MAX_PERIODIC_COMPACTION_INTERVAL) / REVISION_SAMPLES_PER_COMPACTION).max(MIN_SAMPLE_INTERVAL)
-            }
+            AutoCompaction::Periodic(period) => (period.min(MAX_PERIODIC_COMPACTION_INTERVAL)
+                / REVISION_SAMPLES_PER_COMPACTION)
+                .max(MIN_SAMPLE_INTERVAL),
             AutoCompaction::Revisions(_) => REVISION_MODE_COMPACTION_INTERVAL,
         }
     }

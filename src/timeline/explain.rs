@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::event::EventKind::{self, *};
 use super::event::{Cause, Explanation, State, Subject, TimelineEvent};
-use crate::model::journal::split_instance;
+use crate::model::journal::split_instance_name;
 
 /// Maximum length of a chain of causes. The chain of a unit in a restart loop would otherwise be endless.
 const MAX_CAUSES: usize = 8;
@@ -40,7 +40,8 @@ pub(super) fn explain(subject: &Subject, name: &str, events: &[TimelineEvent]) -
     let present = match subject {
         Subject::Unit(unit) => {
             let instances = history.instance_states(unit);
-            let worst = instances.iter().max_by_key(|(_, present)| (attention_rank(present.state), present.at));
+            let worst =
+                instances.iter().max_by_key(|(_, present)| (attention_rank(present.state), present.at));
             history.unit = worst.map_or(unit, |(instance, _)| instance);
             history.unit_state().map(|present| with_instance_counts(present, &instances))
         }
@@ -130,7 +131,12 @@ impl<'a> EventHistory<'a> {
         self.last_matching(before, |event| kinds.contains(&event.kind) && self.concerns_unit(event))
     }
 
-    fn last_unit_event_on_machine(&self, before: usize, machine: Option<&str>, kinds: &[EventKind]) -> Option<usize> {
+    fn last_unit_event_on_machine(
+        &self,
+        before: usize,
+        machine: Option<&str>,
+        kinds: &[EventKind],
+    ) -> Option<usize> {
         self.last_matching(before, |event| {
             kinds.contains(&event.kind) && self.concerns_unit(event) && event.machine.as_deref() == machine
         })
@@ -210,7 +216,8 @@ impl<'a> EventHistory<'a> {
         };
         let event = &self.events[at];
         let (state, host) = (event.state?, machine_name_of(event));
-        let heartbeat = self.last_unit_event_on_machine(end, event.machine.as_deref(), &[HeartbeatUp, HeartbeatLost]);
+        let heartbeat =
+            self.last_unit_event_on_machine(end, event.machine.as_deref(), &[HeartbeatUp, HeartbeatLost]);
         if let Some(lost) =
             heartbeat.filter(|it| *it > at && self.has_kind(*it, &[HeartbeatLost]) && state == State::Running)
         {
@@ -236,8 +243,9 @@ impl<'a> EventHistory<'a> {
 
     /// Returns a note if the unit was asked to start or stop after the event at index `at` and has not done so yet.
     fn describe_pending_request(&self, at: usize) -> Option<String> {
-        let request =
-            self.last_unit_event(self.events.len(), &[StartRequested, StopRequested]).filter(|it| *it > at)?;
+        let request = self
+            .last_unit_event(self.events.len(), &[StartRequested, StopRequested])
+            .filter(|it| *it > at)?;
         let is_running = self.events[at].state == Some(State::Running);
         (is_running == self.has_kind(request, &[StopRequested]))
             .then(|| format!("since then, {}", event_to_cause(&self.events[request]).text))
@@ -293,7 +301,9 @@ impl<'a> EventHistory<'a> {
                 let earlier = self.last_machine_event(at, machine, &[MachineUp, RebootDone, RebootCancelled]);
                 let reboot =
                     self.last_machine_event(at, machine, &[RebootStarted]).filter(|it| Some(*it) > earlier);
-                reboot.or(self.last_machine_event(at, machine, &[AgentStopped]).filter(|it| Some(*it) > earlier))
+                reboot.or(self
+                    .last_machine_event(at, machine, &[AgentStopped])
+                    .filter(|it| Some(*it) > earlier))
             }
             MachineUp => {
                 let earlier = self.last_machine_event(at, machine, &[MachineUp, RebootCancelled]);
@@ -366,8 +376,9 @@ impl<'a> EventHistory<'a> {
     /// Returns the indexes of the events that cordoned or drained a machine named in the scheduler's `reason`. Includes
     /// only cordons and drains that were still in effect at index `at`.
     fn cordons_and_drains_named_in(&self, at: usize, reason: &str) -> Vec<usize> {
-        let is_named =
-            |event: &TimelineEvent| reason.split([' ', ',', ';', '(']).any(|word| word == machine_name_of(event));
+        let is_named = |event: &TimelineEvent| {
+            reason.split([' ', ',', ';', '(']).any(|word| word == machine_name_of(event))
+        };
         let changes = self.events[..at].iter().enumerate();
         let changes =
             changes.filter(|(_, event)| CORDON_AND_DRAIN_EVENTS.contains(&event.kind) && is_named(event));
@@ -384,7 +395,7 @@ fn machine_name_of(event: &TimelineEvent) -> &str {
 }
 
 pub(super) fn is_template_of(template: &str, unit: &str) -> bool {
-    match (split_instance(template), split_instance(unit)) {
+    match (split_instance_name(template), split_instance_name(unit)) {
         (Some((prefix, "", suffix)), Some(other)) => {
             (prefix, suffix) == (other.0, other.2) && !other.1.is_empty()
         }

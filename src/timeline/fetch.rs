@@ -12,8 +12,9 @@ use super::explain::{explain, is_template_of};
 use super::interpret::{JournalInterpreter, hostname_or_id};
 use crate::client::{Client, ClientError, GetOptions, JournalError};
 use crate::model::journal::{
-    CLUSTER_TOPIC, ClusterKey, JournalChange, JournalEntry, JournalKeyChange, JournalPosition, JournalQuery,
-    JournalSelector, MAX_PAGE_ENTRIES, machine_topic, machine_units_topic, topics_of_key, unit_topics,
+    CLUSTER_TOPIC, JournalChange, JournalEntry, JournalKeyChange, JournalPosition, JournalQuery,
+    JournalSelector, MAX_PAGE_ENTRIES, TimelineKey, machine_topic, machine_units_topic, topics_of_key,
+    unit_topics,
 };
 use crate::model::tree::DirectoryTree;
 use crate::model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR};
@@ -62,7 +63,11 @@ impl TimelineQuery {
             || self.unit.as_ref().is_none_or(has_unit) && self.machine.as_ref().is_none_or(has_machine)
     }
 
-    fn events_of(&self, interpreter: &mut JournalInterpreter, entries: &[JournalEntry]) -> Vec<TimelineEvent> {
+    fn events_of(
+        &self,
+        interpreter: &mut JournalInterpreter,
+        entries: &[JournalEntry],
+    ) -> Vec<TimelineEvent> {
         entries
             .iter()
             .flat_map(|entry| interpreter.events_of(entry))
@@ -118,11 +123,11 @@ pub struct TimelineFeed {
 impl TimelineFeed {
     /// Follows the events after store index `after_index`. The query's limit is ignored.
     pub fn new(client: Client, query: TimelineQuery, after_index: u64) -> Self {
-        Self::after(client, query, JournalPosition { index: after_index, term: u64::MAX })
+        Self::from_position(client, query, JournalPosition { index: after_index, term: u64::MAX })
     }
 
     /// Like [`Self::new`], but starts after a journal position, such as [`Timeline::position`].
-    pub fn after(client: Client, query: TimelineQuery, position: JournalPosition) -> Self {
+    pub fn from_position(client: Client, query: TimelineQuery, position: JournalPosition) -> Self {
         Self { client, query, position, interpreter: JournalInterpreter::default() }
     }
 
@@ -171,10 +176,11 @@ async fn look_up_hostnames(
     let events: Vec<_> = entries.iter().flat_map(|entry| trial.events_of(entry)).collect();
     let names = &mut interpreter.hostnames;
     names.append(&mut trial.hostnames);
-    let mut unknown: BTreeSet<&String> = machine_ids_in(&events).filter(|id| !names.contains_key(*id)).collect();
+    let mut unknown: BTreeSet<&String> =
+        machine_ids_in(&events).filter(|id| !names.contains_key(*id)).collect();
     if unknown.len() > MAX_HOSTNAME_LOOKUPS {
         for (key, file) in read_if_allowed(client, MACHINES_DIR).await?.files {
-            if let Some(ClusterKey::MachineInfo(id)) = ClusterKey::parse(&key) {
+            if let Some(TimelineKey::MachineInfo(id)) = TimelineKey::parse(&key) {
                 names.extend(parse_hostname(&file.value).map(|name| (id.to_string(), name)));
             }
         }
@@ -272,7 +278,8 @@ fn related_machines(known: &JournalInterpreter, entries: &[JournalEntry]) -> BTr
 /// Reads the current unit and machine records, and wraps each in a synthetic `set` journal entry. The entry's time is
 /// taken from the record's `since` field, if there is one.
 async fn read_records_as_entries(client: &Client) -> Result<Vec<JournalEntry>, JournalError> {
-    let trees = try_join_all(UNIT_AND_MACHINE_DIRS.map(|directory| read_if_allowed(client, directory))).await?;
+    let trees =
+        try_join_all(UNIT_AND_MACHINE_DIRS.map(|directory| read_if_allowed(client, directory))).await?;
     let entries = trees.into_iter().flat_map(|tree| tree.files).map(|(key, file)| {
         let record: Value = serde_json::from_str(&file.value).unwrap_or_default();
         let time = record["since"].as_str().and_then(|since| since.parse().ok()).unwrap_or(Timestamp::MIN);
@@ -336,8 +343,10 @@ pub(super) fn add_changes_missed_in_gaps(entries: &mut Vec<JournalEntry>, record
     let present: BTreeMap<&str, &JournalEntry> =
         records.iter().filter_map(|record| Some((key_change_of(record)?.key.as_str(), record))).collect();
     // Skip directories without records: they may only look empty because the user cannot read them.
-    let listed: Vec<&str> =
-        UNIT_AND_MACHINE_DIRS.into_iter().filter(|dir| present.keys().any(|key| key.starts_with(*dir))).collect();
+    let listed: Vec<&str> = UNIT_AND_MACHINE_DIRS
+        .into_iter()
+        .filter(|dir| present.keys().any(|key| key.starts_with(*dir)))
+        .collect();
     let mut missed = Vec::new();
     for (key, old) in last_values {
         let record = present.get(key).copied();
@@ -346,8 +355,8 @@ pub(super) fn add_changes_missed_in_gaps(entries: &mut Vec<JournalEntry>, record
             continue;
         }
         // Report a missing info record as the deletion of the machine's directory, which is how machines go offline.
-        let (key, dir) = match ClusterKey::parse(key) {
-            Some(ClusterKey::MachineInfo(id)) if new.is_none() => (format!("{MACHINES_DIR}/{id}"), true),
+        let (key, dir) = match TimelineKey::parse(key) {
+            Some(TimelineKey::MachineInfo(id)) if new.is_none() => (format!("{MACHINES_DIR}/{id}"), true),
             _ => (key.to_string(), false),
         };
         let action = if new.is_some() { "set" } else { "delete" };

@@ -31,7 +31,10 @@ impl Scenario {
         for host in ["m1", "m2", "m3"] {
             scenario.boot(host);
         }
-        scenario.set_desired_state(WEB, "launched", "ann").place(WEB, Some("m2"), "least loaded (0)").start(WEB, "m2");
+        scenario
+            .set_desired_state(WEB, "launched", "ann")
+            .place(WEB, Some("m2"), "least loaded (0)")
+            .start(WEB, "m2");
         scenario
     }
 
@@ -169,7 +172,10 @@ fn crash_with_exit_status() {
 fn machine_lost() {
     let mut scenario = Scenario::with_running_unit();
     let lost = "m2 became unreachable";
-    assert_eq!(scenario.expire_machine("m2").explain_lines(WEB), ["web.service is in an unknown state on m2", lost]);
+    assert_eq!(
+        scenario.expire_machine("m2").explain_lines(WEB),
+        ["web.service is in an unknown state on m2", lost]
+    );
     scenario.place(WEB, Some("m3"), "machine 22222222 is absent; least loaded (0)").start(WEB, "m3");
     let moved = "web.service moved from m2 to m3: m2 is absent; least loaded (0)";
     assert_eq!(scenario.explain_lines(WEB), ["web.service runs on m3", moved, lost]);
@@ -182,13 +188,19 @@ fn reboot_asked_for_by_a_user() {
     let mut scenario = Scenario::with_running_unit();
     scenario.begin_reboot("m2").expire_machine("m2");
     scenario.place(WEB, Some("m3"), "machine 22222222 is absent; least loaded (0)").start(WEB, "m3");
-    assert_eq!(scenario.explain_lines(WEB)[2..], ["m2 went offline for its reboot", REBOOT_CAUSES[0], REBOOT_CAUSES[1]]);
+    assert_eq!(
+        scenario.explain_lines(WEB)[2..],
+        ["m2 went offline for its reboot", REBOOT_CAUSES[0], REBOOT_CAUSES[1]]
+    );
     assert_eq!(scenario.explain_lines("m2"), ["m2 is rebooting", REBOOT_CAUSES[0], REBOOT_CAUSES[1]]);
     scenario
         .boot("m2")
         .reboot_phase("m2", "checking")
         .remove("delete", &format!("reboot/default/holders/{}", id("m2")));
-    assert_eq!(scenario.explain_lines("m2"), ["m2 is up", "m2 came online", REBOOT_CAUSES[0], REBOOT_CAUSES[1]]);
+    assert_eq!(
+        scenario.explain_lines("m2"),
+        ["m2 is up", "m2 came online", REBOOT_CAUSES[0], REBOOT_CAUSES[1]]
+    );
     let events = scenario.events();
     assert!(events.iter().any(|event| event.text == "m2 took the reboot lock (holders: m2)"));
     assert!(events.iter().all(|event| event.severity != Severity::Error));
@@ -209,7 +221,8 @@ fn a_cancelled_reboot_is_not_reported_as_completed() {
 
 #[test]
 fn a_request_that_is_withdrawn_without_a_known_user_leaves_no_pending_reboot() {
-    let (mut scenario, request) = (Scenario::with_running_unit(), format!("reboot/default/requests/{}", id("m3")));
+    let (mut scenario, request) =
+        (Scenario::with_running_unit(), format!("reboot/default/requests/{}", id("m3")));
     assert_eq!(scenario.set(&request, json!({})).explain_lines("m3")[0], "m3 is up and has a pending reboot");
     assert_eq!(scenario.remove("delete", &request).explain_lines("m3")[0], "m3 is up");
 }
@@ -252,7 +265,9 @@ fn drain() {
 #[test]
 fn cordon() {
     let mut scenario = Scenario::with_running_unit();
-    scenario.set_machine_settings("m1", json!({"cordon": true})).set_machine_settings("m3", json!({"cordon": true}));
+    scenario
+        .set_machine_settings("m1", json!({"cordon": true}))
+        .set_machine_settings("m3", json!({"cordon": true}));
     scenario.set_desired_state("db.service", "launched", "ann").place("db.service", None, "m3 is cordoned");
     let cordoned = "m3 was cordoned, asked for by bob";
     assert_eq!(
@@ -275,7 +290,10 @@ fn preemption() {
     let preempted = "web.service was preempted on m2 by db.service";
     assert_eq!(scenario.explain_lines(WEB), ["web.service is pending", preempted]);
     scenario.place(WEB, None, "needs Memory=1G");
-    assert_eq!(scenario.explain_lines(WEB)[1..], ["web.service cannot be placed: needs Memory=1G", preempted]);
+    assert_eq!(
+        scenario.explain_lines(WEB)[1..],
+        ["web.service cannot be placed: needs Memory=1G", preempted]
+    );
 }
 
 #[test]
@@ -285,7 +303,10 @@ fn failure_after_a_move_names_the_new_unit_file() {
     scenario.set_as("bob", "units/web.service", record).crash(WEB, "m2", 3);
     let change = "web.service got a new unit file (revision 2), asked for by bob";
     assert_eq!(scenario.explain_lines(WEB).last().unwrap(), change);
-    scenario.expire_machine("m2").place(WEB, Some("m3"), "m2 is absent; least loaded (0)").crash(WEB, "m3", 3);
+    scenario
+        .expire_machine("m2")
+        .place(WEB, Some("m3"), "m2 is absent; least loaded (0)")
+        .crash(WEB, "m3", 3);
     assert_eq!(scenario.explain_lines(WEB).last().unwrap(), &format!("earlier, {change}"));
 }
 

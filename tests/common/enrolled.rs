@@ -16,7 +16,7 @@ use muster::ids::{AdmissionId, MachineId};
 use muster::model::RecordTime;
 use muster::model::builtin_roles;
 use muster::model::certificate::{
-    self, ADMISSION_TTL_SECONDS, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, HolderCaState,
+    self, ADMISSION_TTL_SECONDS, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, CaFingerprints,
 };
 use muster::trust::authority::{
     CERTIFICATE_LIFETIME, CertificateAuthority, CertificateSubject, PrivateKey, SigningRequest,
@@ -138,7 +138,7 @@ impl EnrolledCluster {
                 hostname: format!("m{i}"),
                 since: now,
                 expires_at: RecordTime::new(wall_time() + CERTIFICATE_LIFETIME),
-                ca_state: HolderCaState::default(),
+                ca_state: CaFingerprints::default(),
             };
             put(
                 &client,
@@ -180,9 +180,9 @@ impl EnrolledCluster {
         let members = self.client(machine).members().await?;
         let (keys, missing) = fetch_ca_keys(directory, &trusted, &members).await?;
         let node = Client::new(&directory.client_settings(urls, Some(EnrollmentFile::Store)))?;
-        node.report_ca_status(&HolderCaState {
+        node.report_ca_status(&CaFingerprints {
             held_ca_keys: Some(fingerprint_strings(&keys)),
-            ..HolderCaState::default()
+            ..CaFingerprints::default()
         })
         .await?;
         missing.map_or(Ok(()), Err)

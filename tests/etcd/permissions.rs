@@ -320,7 +320,7 @@ fn agent(client: Client, systemd: FakeSystemd, disk: &Path) -> impl Future<Outpu
 /// Returns the role, key pattern and kind of each permission that the two machines use.
 fn used_permissions() -> Vec<(String, String, PermissionKind)> {
     let shared =
-        builtin_roles::shared_roles().into_iter().find(|role| role.name == "machine").expect("a role");
+        builtin_roles::cluster_wide_roles().into_iter().find(|role| role.name == "machine").expect("a role");
     let own = MACHINES.map(|machine| builtin_roles::machine_role(&id(machine)));
     let rights = |role: &BuiltinRole| {
         let name = role.name.clone();

@@ -18,8 +18,8 @@ use muster::enrollment::{
 };
 use muster::ids::AdmissionId;
 use muster::model::certificate::{
-    self, ADMISSION_TTL_SECONDS, AdmissionRecord, HolderCaState, REASON_REMOVED, RevocationRecord,
-    RotationStage,
+    self, ADMISSION_TTL_SECONDS, AdmissionRecord, CaFingerprints, REVOCATION_REASON_REMOVED,
+    RevocationRecord, RotationStage,
 };
 use muster::model::{RecordTime, builtin_roles};
 use muster::trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, PrivateKey, SigningRequest};
@@ -195,7 +195,7 @@ async fn rotation_reports_removed_members_and_rejects_forged_renewals() {
     let revocation = RevocationRecord {
         common_names: vec![builtin_roles::store_user_name(&"f".repeat(32).parse().expect("an id"))],
         hostname: "m9".into(),
-        reason: REASON_REMOVED.into(),
+        reason: REVOCATION_REASON_REMOVED.into(),
         since: RecordTime::new(wall_time() + Duration::from_secs(1)),
     };
     let value = Some(serde_json::to_string(&revocation).expect("a record"));
@@ -327,7 +327,7 @@ async fn rotation_waits_for_absent_machines_and_users_unless_skipped() {
     let cluster = EnrolledCluster::start(1, 0).await;
     let (client, now) = (cluster.client(0), RecordTime::new(wall_time()));
     let absent = "f".repeat(32);
-    let holds = HolderCaState { signed_by: Some(vec!["the old one".into()]), ..HolderCaState::default() };
+    let holds = CaFingerprints { signed_by: Some(vec!["the old one".into()]), ..CaFingerprints::default() };
     let until = RecordTime::new(wall_time() + Duration::from_secs(DAY_SECONDS.unsigned_abs()));
     for (number, name, machine) in [(1, format!("machine:{absent}"), Some(&absent)), (2, "ann".into(), None)]
     {

@@ -172,7 +172,7 @@ async fn builtin_role_reconciliation_is_idempotent() {
     assert_eq!(root.ensure_shared_roles().await.expect("roles"), ["machine"]);
     assert!(root.ensure_machine_account(&id(ID)).await.expect("a machine"));
     let expected =
-        builtin_roles::shared_roles().into_iter().find(|role| role.name == "machine").expect("a role");
+        builtin_roles::cluster_wide_roles().into_iter().find(|role| role.name == "machine").expect("a role");
     let AuthRole { permissions: rights, .. } = root.role("machine").await.expect("a role");
     assert!(
         rights.without(&expected.permissions).is_empty() && expected.permissions.without(&rights).is_empty()

@@ -11,7 +11,7 @@ use muster::config::{ClientFragment, ClientSettings};
 use muster::model;
 use muster::model::RecordTime;
 use muster::session::queue::LockTicket;
-use muster::session::{LockLoss, LockSession, LockSessionError, read_queue};
+use muster::session::{LockLossReason, LockSession, LockSessionError, read_queue};
 use tokio::time::{sleep, timeout};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,7 +50,7 @@ async fn lock_waiter_survives_outage_longer_than_its_ttl() {
         sleep(Duration::from_millis(500)).await;
         cluster.nodes[0].kill();
         let loss = timeout(TIMEOUT, keep_alive).await.expect("keep_alive returns in time").expect("no panic");
-        assert_eq!(loss, LockLoss::MayExpire);
+        assert_eq!(loss, LockLossReason::MayExpire);
         sleep(Duration::from_secs(3)).await;
         cluster.nodes[0].start();
     };
@@ -73,7 +73,7 @@ async fn deleted_ticket_is_detected_immediately() {
     client(&cluster).delete(model::LOCKS_DIR, &all).await.expect("it is there");
     let loss = timeout(TIMEOUT, keep_alive).await.expect("keep_alive returns in time").expect("no panic");
     assert!(
-        loss == LockLoss::Lost && began.elapsed() < Duration::from_secs(5),
+        loss == LockLossReason::Lost && began.elapsed() < Duration::from_secs(5),
         "{loss:?} {:?}",
         began.elapsed()
     );

@@ -151,7 +151,9 @@ impl UnitDriver {
             // Skip a unit whose file write has just failed.
             UnitStep::Start { unit, .. } | UnitStep::MarkCompleted { unit, .. }
                 if self.retry_times.contains_key(&unit) => {}
-            UnitStep::Start { unit, request } if is_trigger(&unit) => self.start_activating_unit(unit, request).await,
+            UnitStep::Start { unit, request } if is_trigger(&unit) => {
+                self.start_activating_unit(unit, request).await
+            }
             UnitStep::Start { unit, request } => self.spawn_job(unit, Some(request), true),
             UnitStep::Stop { unit, request } => self.spawn_job(unit, request, false),
             UnitStep::RunRecoveryProgram { unit, request } => self.run_recovery_program(unit, request),

@@ -194,7 +194,8 @@ impl UnitDriver {
             }
             self.failure_output.insert(unit.clone(), (last_exit_id, None));
             let (systemd, readers) = (self.context.systemd.clone(), self.journal_permits.clone());
-            let on_panic = move |unit| DriverTaskResult::FailureOutput { unit, last_exit_id, lines: Vec::new() };
+            let on_panic =
+                move |unit| DriverTaskResult::FailureOutput { unit, last_exit_id, lines: Vec::new() };
             self.spawn_task(unit.clone(), on_panic, async move {
                 let _permit = readers.acquire().await;
                 let lines = match run_output {

@@ -1,8 +1,8 @@
 //! Sends heartbeats for managed units with `Heartbeat=`, adopted units, and host units listed in the agent's settings.
 
 mod adopted;
-mod key_sync;
 mod health_history;
+mod key_sync;
 mod withdrawn;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,8 +39,8 @@ use super::files::AgentFiles;
 use super::presence::UnitStates;
 use super::report;
 pub(super) use adopted::AdoptionObserver;
+use health_history::{HealthHistory, InvocationKey};
 use key_sync::{DesiredHeartbeat, HeartbeatKeys};
-use health_history::{InvocationKey, HealthHistory};
 
 /// Maximum time between two updates of the unit heartbeats. This limits the delay if a change notification is missed.
 const MAX_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
@@ -166,7 +166,7 @@ impl UnitHeartbeatSender {
     /// until the next check.
     fn report_lost_heartbeats(&mut self, states: &UnitStates, heartbeats: &mut UnitHeartbeats) -> Duration {
         let timeout = |(unit, state): (&UnitName, &UnitState)| {
-            let heartbeat = heartbeats.get(unit)?.1.as_ref().filter(|one| !one.on_lost.is_nothing())?;
+            let heartbeat = heartbeats.get(unit)?.1.as_ref().filter(|one| !one.on_lost.takes_no_action())?;
             let timeout = heartbeat.loss_timeout(state, self.presence_ttl)?;
             Some(((unit.clone(), current_invocation(state)), timeout))
         };
@@ -236,7 +236,7 @@ impl UnitHeartbeatSender {
             let options = UnitOptions::parse(unit, &text).unwrap_or_default();
             let heartbeat = config.map(|config| UnitHeartbeat {
                 on_lost: options.on_heartbeat_lost,
-                gives_up_on_failure: options.on_failure.is_give_up(),
+                gives_up_on_failure: options.on_failure.leaves_unit_failed(),
                 history: serde_json::from_str(&history).unwrap_or_default(),
                 ..self.new_heartbeat(unit, config)
             });
@@ -356,7 +356,7 @@ impl UnitHeartbeatSender {
     /// Saves a unit's health history to disk, so that it survives an agent restart. Does nothing unless the unit has an
     /// `OnHeartbeatLost=` action.
     async fn save_history(&self, unit: &UnitName, heartbeat: &UnitHeartbeat) {
-        if heartbeat.on_lost.is_nothing() {
+        if heartbeat.on_lost.takes_no_action() {
             return;
         }
         let serialized = serde_json::to_string(&heartbeat.history).unwrap_or_default();

@@ -22,7 +22,7 @@ use crate::claim::{self, DuplicateMachineId, StoredRegistration};
 use crate::client::{Backoff, Client, ClientError, KeyNode, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::UnitName;
-use crate::model::duplicate_id::PresenceOwner;
+use crate::model::duplicate_id::MachineIdOwner;
 use crate::model::machine::{MachineInfo, RefusedMachineRecord};
 use crate::model::unit::UnitState;
 use crate::model::{self, RecordTime};
@@ -255,7 +255,7 @@ impl MachinePresence {
         found: StoredRegistration,
     ) -> Result<MachineRegistration, ClientError> {
         let info_index = match (&found.owner, found.info_index) {
-            (PresenceOwner::ThisBoot, Some(index)) => index,
+            (MachineIdOwner::ThisBoot, Some(index)) => index,
             (_, index) => self.claim_id(index).await?,
         };
         let sent_at = Instant::now();

@@ -14,7 +14,7 @@ use crate::enrollment::{RotationProgress, RotationStatus};
 use crate::ids::{AdmissionId, MachineId};
 use crate::model::RecordTime;
 use crate::model::certificate::{
-    self, ADMISSION_TTL_SECONDS, ADMISSIONS_DIR, AdmissionRecord, REASON_REMOVED, REVOCATIONS_DIR,
+    self, ADMISSION_TTL_SECONDS, ADMISSIONS_DIR, AdmissionRecord, REVOCATION_REASON_REMOVED, REVOCATIONS_DIR,
     RevocationRecord,
 };
 
@@ -84,7 +84,7 @@ pub(in crate::cli) async fn ca_warnings(client: &Client) -> Result<Vec<String>, 
 
 /// Revokes all certificates of a machine. Returns whether any were newly revoked.
 pub(in crate::cli) async fn revoke_machine(client: &Client, id: &MachineId) -> Result<bool, Failure> {
-    let barred = revoke_matching_certificates(client, REASON_REMOVED, |_, admitted| {
+    let barred = revoke_matching_certificates(client, REVOCATION_REASON_REMOVED, |_, admitted| {
         admitted.machine.as_ref() == Some(id)
     })
     .await?;

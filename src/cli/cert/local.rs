@@ -10,7 +10,7 @@ use crate::enrollment::{
     EnrollmentDir, EnrollmentFile, LocalCertificate, fetch_ca_keys, fingerprint_strings, renew,
     renew_with_local_ca,
 };
-use crate::model::certificate::HolderCaState;
+use crate::model::certificate::CaFingerprints;
 
 fn installed_certificates(directory: &EnrollmentDir) -> Result<Vec<LocalCertificate>, Failure> {
     let installed = LocalCertificate::load_all(directory)?;
@@ -101,7 +101,7 @@ pub(super) async fn sync_ca_keys(client: &Client) -> Result<(), Failure> {
     let members = client.members().await?;
     let (local_keys, missing) = fetch_ca_keys(&directory, &trusted, &members).await?;
     let report =
-        HolderCaState { held_ca_keys: Some(fingerprint_strings(&local_keys)), ..HolderCaState::default() };
+        CaFingerprints { held_ca_keys: Some(fingerprint_strings(&local_keys)), ..CaFingerprints::default() };
     let node = Client::new(&directory.client_settings(client.endpoints(), Some(EnrollmentFile::Store)))?;
     node.report_ca_status(&report).await?;
     missing.map_or(Ok(()), |error| Err(Failure::new(error)))

@@ -8,7 +8,7 @@ use crate::client::Client;
 use crate::clock::wall_time;
 use crate::enrollment::{EnrollmentDir, EnrollmentFile};
 use crate::model::RecordTime;
-use crate::model::certificate::{self, AdmissionRecord, HolderCaState};
+use crate::model::certificate::{self, AdmissionRecord, CaFingerprints};
 use crate::trust::authority::{
     CERTIFICATE_LIFETIME, CertificateSubject, PrivateKey, SigningRequest, is_cluster_ca, new_admission_id,
 };
@@ -46,9 +46,9 @@ pub(in crate::cli) async fn issue_user_certificate(
         hostname: String::new(),
         since: RecordTime::new(now),
         expires_at: RecordTime::new(now + CERTIFICATE_LIFETIME),
-        ca_state: HolderCaState {
+        ca_state: CaFingerprints {
             signed_by: Some(vec![authority.fingerprint().to_string()]),
-            ..HolderCaState::default()
+            ..CaFingerprints::default()
         },
     };
     put_certificate_record(client, &certificate::admission_record_key(&admission), &admitted).await?;

@@ -16,7 +16,7 @@ use crate::enrollment::{
     MachineRole, has_unedited_config, is_store_local_only,
 };
 use crate::ids::AdmissionId;
-use crate::model::certificate::{self, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, HolderCaState};
+use crate::model::certificate::{self, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, CaFingerprints};
 use crate::model::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodes};
 use crate::model::token::JoinRole;
 use crate::model::{RecordTime, builtin_roles};
@@ -73,7 +73,8 @@ impl Init {
             let client = create_client(&directory.client_settings(endpoint, Some(EnrollmentFile::Root)))?;
             wait_for_store(&client).await?;
             enable_access_control(&client, &host).await?;
-            write_initial_certificate_records(&client, &directory, &host, &advertised_host, wall_time()).await?;
+            write_initial_certificate_records(&client, &directory, &host, &advertised_host, wall_time())
+                .await?;
             // Update the peer URL only if `advertised_host` matches the existing configuration. Without --listen, a
             // repeated `muster init` may detect a different address.
             if require_same_address(&directory, &advertised_host).is_ok() {
@@ -285,7 +286,7 @@ async fn write_initial_certificate_records(
         hostname: host.hostname.clone(),
         since: RecordTime::new(now),
         expires_at: RecordTime::new(now + CERTIFICATE_LIFETIME),
-        ca_state: HolderCaState::default(),
+        ca_state: CaFingerprints::default(),
     };
     cert::put_certificate_record(client, &certificate::admission_record_key(&admission), &record).await?;
     let node_entry = StoreNodeEntry { admission, peer_url: GeneratedConfig::peer_url(advertised_host) };

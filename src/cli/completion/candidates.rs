@@ -37,7 +37,9 @@ fn with_value_completer(argument: Arg, takes_files: bool) -> Arg {
     let value_name = argument.get_value_names().and_then(|names| names.first()).map(|name| name.to_string());
     let completer = match value_name.unwrap_or_else(|| argument.get_id().as_str().to_uppercase()).as_str() {
         "UNIT" if takes_files => ArgValueCompleter::new(complete_unit_or_file),
-        "UNIT" | "TEMPLATE" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_unit_names)),
+        "UNIT" | "TEMPLATE" => {
+            ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_unit_names))
+        }
         "MACHINE" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_machine_names)),
         "MACHINE|UNIT" => ArgValueCompleter::new(complete_machine_or_unit),
         "MEMBER" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_member_names)),

@@ -48,7 +48,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
 /// Handles a shell's completion request. Returns `None` for a normal invocation.
 pub(super) fn handle_completion_request() -> Option<ExitCode> {
     let command = || {
-        if kv_v3::native::is_selected(std::env::args_os().skip_while(|word| word != "--").skip(1)) {
+        if kv_v3::native::is_v3_kv_command(std::env::args_os().skip_while(|word| word != "--").skip(1)) {
             return kv_v3::native::clap_command();
         }
         candidates::attach_completers(manual::add_help_topics(Cli::command()))

@@ -60,7 +60,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
     let directory = PrivateTempDir::new()?;
     block_on(async {
         let started_at = Instant::now();
-        let mut signals = ShutdownSignals::with_terminal_signals()?;
+        let mut signals = ShutdownSignals::listen_with_hup_and_quit()?;
         let nodes = DemoNodes::start(directory.path())?;
         let endpoints = nodes.endpoints();
         let demo = async {

@@ -193,7 +193,7 @@ mod tests {
             Finding::unknown("disk", "only root may measure it"),
         ];
         assert_eq!(
-            render_findings(&findings, ColourMode::fixed(false)),
+            render_findings(&findings, ColourMode::from_enabled(false)),
             "ok     systemd        version 252\n\
              FAIL   muster-agent   has failed: systemctl restart muster-agent\n\
              ?      disk           only root may measure it\n\

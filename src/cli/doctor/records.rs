@@ -141,6 +141,9 @@ mod tests {
             key_to_delete_for_repair(BUDGETS_DIR, "/muster/budgets/nm/00000000000000000253"),
             "/muster/budgets/nm"
         );
-        assert_eq!(key_to_delete_for_repair(PLACEMENTS_DIR, "/muster/schedule/a.service"), "/muster/schedule/a.service");
+        assert_eq!(
+            key_to_delete_for_repair(PLACEMENTS_DIR, "/muster/schedule/a.service"),
+            "/muster/schedule/a.service"
+        );
     }
 }

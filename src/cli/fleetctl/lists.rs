@@ -177,7 +177,7 @@ pub(super) async fn print_unit_file(fleet: &FleetClient, names: &[String]) -> Re
     let unit =
         fleet.fetch_unit(&name).await?.ok_or_else(|| Failure::new(format!("Unit {name} not found")))?;
     let text = entity::format_options(&unit.options.unwrap_or_default())?;
-    say::data(&text)?;
+    say::print_data(&text)?;
     Ok(())
 }
 

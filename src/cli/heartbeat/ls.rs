@@ -32,7 +32,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let heartbeats = listing.heartbeats;
     if let Some(list_format) = context.service_format {
         let domain = DnsSettings::try_from(context.section::<DnsFragment>()?)?.domain;
-        say::data(&export::render_services(&heartbeats, list_format, domain.trim_end_matches('.')))?;
+        say::print_data(&export::render_services(&heartbeats, list_format, domain.trim_end_matches('.')))?;
         return Ok(());
     }
     match context.output {

@@ -139,7 +139,7 @@ impl Args {
         let text = render_template(&read_template(&self.template)?, &heartbeats);
         let text = text.map_err(|reason| Failure::new(format!("{}: {reason}", self.template.display())))?;
         if target == Path::new("-") {
-            say::data(&text)?;
+            say::print_data(&text)?;
             return self.run_command().await.map(|()| true);
         }
         let before = fs::read(target).ok();

@@ -44,7 +44,7 @@ impl KvOutput {
     /// Prints a watch event. If `with_heading` is set, a line with the action and key precedes the value.
     pub fn print_event(&self, event: &WatchEvent, with_heading: bool) -> Result<(), Failure> {
         if with_heading && self.allows_event_heading() {
-            say::data(&render::event_heading(event))?;
+            say::print_data(&render::event_heading(event))?;
         }
         self.print(|format| render::format_response(&KeyResponseView::from(event), format))
     }
@@ -86,7 +86,7 @@ impl KvOutput {
 
     fn print(&self, text: impl FnOnce(Format) -> String) -> Result<(), Failure> {
         match &self.format {
-            KvOutputFormat::Known(format) => say::data(&text(*format)),
+            KvOutputFormat::Known(format) => say::print_data(&text(*format)),
             KvOutputFormat::Unknown(name) => {
                 errln!("Unsupported output format: {name}");
                 Ok(())

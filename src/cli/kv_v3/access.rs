@@ -166,7 +166,8 @@ pub(super) async fn run_role_command(
         "get" => print_role(role, context).await,
         "list" => {
             let response = context.call(proto::AuthRoleListRequest {}).await?;
-            let simple = |lines: &mut OutputBuffer| response.roles.iter().for_each(|role| lines.write_line(role));
+            let simple =
+                |lines: &mut OutputBuffer| response.roles.iter().for_each(|role| lines.write_line(role));
             context.printer.print(&response, simple, |lines| {
                 lines.write_header_fields(&response.header);
                 let roles: String = response.roles.iter().map(|role| format!(" {}", quote(role))).collect();

@@ -74,7 +74,12 @@ pub(super) struct CommandSpec {
     pub flags: &'static [Flag],
 }
 
-const fn command(path: StaticStr, operands: StaticStr, about: StaticStr, flags: &'static [Flag]) -> CommandSpec {
+const fn command(
+    path: StaticStr,
+    operands: StaticStr,
+    about: StaticStr,
+    flags: &'static [Flag],
+) -> CommandSpec {
     CommandSpec { path, operands, about, flags }
 }
 
@@ -131,7 +136,8 @@ const GET_FLAGS: &[Flag] = &[
     integer_flag("limit", "Maximum number of keys"),
     string_flag("sort-by", "FIELD", "Sort by CREATE, KEY, MODIFY, VALUE or VERSION"),
     string_flag("order", "ORDER", "ASCEND or DESCEND"),
-    string_flag("consistency", "l|s", "Linearizable (l), or from the member's own copy (s)").with_default("l"),
+    string_flag("consistency", "l|s", "Linearizable (l), or from the member's own copy (s)")
+        .with_default("l"),
     bool_flag("keys-only", "Read no values"),
     bool_flag("count-only", "Read only the number of keys"),
     bool_flag("print-value-only", "Print no keys"),
@@ -149,7 +155,8 @@ const RESTORE_FLAGS: &[Flag] = &[
     string_flag("initial-cluster", "NAME=URL,...", "Members of the new cluster [default: this member]"),
     string_flag("initial-advertise-peer-urls", "URLS", "Peer URLs of the member")
         .with_default("http://localhost:2380"),
-    string_flag("initial-cluster-token", "TOKEN", "Token that distinguishes clusters").with_default("etcd-cluster"),
+    string_flag("initial-cluster-token", "TOKEN", "Token that distinguishes clusters")
+        .with_default("etcd-cluster"),
     bool_flag("skip-hash-check", "Accept a database that was copied from etcd's data directory"),
     string_flag("wal-dir", "DIR", "Not supported: the log is in the data directory"),
 ];

@@ -153,7 +153,8 @@ pub(super) async fn delete(args: &Arguments, context: &V3Context) -> Result<(), 
 
 pub(super) async fn compact(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
     let revision = go_text::parse_int(&args.single_operand("compaction command needs 1 argument")?, 10)?;
-    let response = context.call(CompactionRequest { revision, physical: args.is_flag_enabled("physical") }).await?;
+    let response =
+        context.call(CompactionRequest { revision, physical: args.is_flag_enabled("physical") }).await?;
     context.print_confirmation(&response, &format!("compacted revision {revision}"))
 }
 

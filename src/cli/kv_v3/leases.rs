@@ -77,8 +77,10 @@ pub(super) async fn revoke(args: &Arguments, context: &V3Context) -> Result<(), 
 }
 
 pub(super) async fn print_time_to_live(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    let (id, keys) =
-        (parse_id(args, "lease timetolive command needs lease ID as argument")?, args.is_flag_enabled("keys"));
+    let (id, keys) = (
+        parse_id(args, "lease timetolive command needs lease ID as argument")?,
+        args.is_flag_enabled("keys"),
+    );
     let response = context.call(LeaseTimeToLiveRequest { id, keys }).await.map_err(as_connection_failure)?;
     let (ttl, granted) = (response.ttl, response.granted_ttl);
     if context.printer.has_format(OutputFormat::Json) {
@@ -92,7 +94,10 @@ pub(super) async fn print_time_to_live(args: &Arguments, context: &V3Context) ->
         let names = if keys { format!(", attached keys([{}])", names.join(" ")) } else { String::new() };
         lines.write_line(match (granted, ttl) {
             (0, -1) => format!("lease {} already expired", format_lease_id(id)),
-            _ => format!("lease {} granted with TTL({granted}s), remaining({ttl}s){names}", format_lease_id(id)),
+            _ => format!(
+                "lease {} granted with TTL({granted}s), remaining({ttl}s){names}",
+                format_lease_id(id)
+            ),
         });
     };
     let fields = |lines: &mut OutputBuffer| {

@@ -20,7 +20,7 @@ use crate::proto::Bytes;
 /// Minimum interval between keepalive pings. Go's gRPC client has the same minimum, and servers rely on it.
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(in crate::cli) fn is_selected() -> bool {
+pub(in crate::cli) fn is_v3_api_selected() -> bool {
     std::env::var_os("ETCDCTL_API").is_some_and(|version| version == "3")
 }
 
@@ -63,7 +63,8 @@ fn run(mut words: Vec<Bytes>) -> Result<(), Failure> {
     if !is_offline {
         apply_environment_variables(&mut args)?;
     }
-    let printer = Printer { format: OutputFormat::parse(args.text("write-out"))?, is_hex: args.is_flag_enabled("hex") };
+    let printer =
+        Printer { format: OutputFormat::parse(args.text("write-out"))?, is_hex: args.is_flag_enabled("hex") };
     if is_offline {
         return dispatch::run_offline(&path, &args, printer, StoreFragment::default());
     }

@@ -73,7 +73,8 @@ pub(super) async fn add(args: &Arguments, context: &V3Context) -> Result<(), Fai
         String::new()
     };
     let name = args.single_operand(&format!("too many arguments{hint}"))?;
-    let request = MemberAddRequest { peer_urls: peer_urls(args)?, is_learner: args.is_flag_enabled("learner") };
+    let request =
+        MemberAddRequest { peer_urls: peer_urls(args)?, is_learner: args.is_flag_enabled("learner") };
     let response = context.call(request).await?;
     let id = response.member.as_ref().map_or(0, |member| member.id);
     let mut cluster = Vec::new();

@@ -23,7 +23,7 @@ const AFTER_HELP: &str = "These are the commands of etcdctl 3.4. The v2 keys are
     muster kv --api 3 watch --prefix /app/\n  muster kv --api 3 endpoint status --cluster -w table";
 
 /// Returns whether the command line `words` runs `muster kv` with the v3 API. The first word is the program name.
-pub(in crate::cli) fn is_selected(words: impl Iterator<Item = OsString>) -> bool {
+pub(in crate::cli) fn is_v3_kv_command(words: impl Iterator<Item = OsString>) -> bool {
     let global = GlobalArgs::augment_args(Command::new("muster"));
     let takes_value = |word: &str| {
         let is_named = |arg: &Arg| match word.strip_prefix("--") {
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn the_api_flag_may_be_anywhere_before_the_separator() {
-        let selects = |line: &str| is_selected(line.split(' ').map(OsString::from));
+        let selects = |line: &str| is_v3_kv_command(line.split(' ').map(OsString::from));
         assert!(selects("muster -o json --endpoints a kv --api 3 get x"));
         assert!(selects("muster kv get x --api=3"));
         assert!(!selects("muster kv --api 2 set x -- --api=3"));

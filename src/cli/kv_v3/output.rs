@@ -130,7 +130,7 @@ pub(super) struct OutputBuffer {
 
 impl OutputBuffer {
     pub fn print(self) -> Result<(), Failure> {
-        say::binary_data(&self.bytes)
+        say::print_binary_data(&self.bytes)
     }
 
     pub fn write_line(&mut self, text: impl Display) {

@@ -18,7 +18,7 @@ use crate::client::Client;
 use crate::clock::wall_time;
 use crate::model::RecordTime;
 use crate::session::queue::{LockQueueEntry, LockTicket};
-use crate::session::{LockLoss, LockSession, LockSessionError};
+use crate::session::{LockLossReason, LockSession, LockSessionError};
 use crate::systemd::notify;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -38,7 +38,7 @@ pub(super) fn run(request: LockRequest, context: &Context) -> Result<(), Failure
 }
 
 async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Failure> {
-    let mut signals = ShutdownSignals::with_terminal_signals()?;
+    let mut signals = ShutdownSignals::listen_with_hup_and_quit()?;
     let ttl = request.options.ttl.as_secs();
     let ticket = new_lock_ticket(request.slots, request.value.clone())?;
     let mut last_reported = String::new();
@@ -187,8 +187,8 @@ async fn run_command_under_lock(
     // Send SIGKILL immediately if the lock is already lost. Otherwise wait until only a third of the lock's TTL
     // remains.
     let kill_at = match loss {
-        LockLoss::MayExpire => session.earliest_expiry() - request.options.ttl / 3,
-        LockLoss::Lost => Instant::now(),
+        LockLossReason::MayExpire => session.earliest_expiry() - request.options.ttl / 3,
+        LockLossReason::Lost => Instant::now(),
     };
     // Reap the child concurrently: a zombie would keep the process group alive.
     let _ = tokio::join!(timeout_at(kill_at + REAP_TIMEOUT, child.wait()), group.wait_or_kill(kill_at));

@@ -71,7 +71,7 @@ pub(super) fn run(request: &LockRequest) -> Result<(), Failure> {
 /// Runs `systemd-run` until `unit` ends, and stops the unit on a signal.
 fn run_unit(mut command: Command, unit: &str) -> Result<(), Failure> {
     let status = block_on(async {
-        let mut signals = ShutdownSignals::with_terminal_signals()?;
+        let mut signals = ShutdownSignals::listen_with_hup_and_quit()?;
         let stop = async || {
             // Stop the unit explicitly, because it keeps running if systemd-run is killed.
             let stopped = Command::new("systemctl").args(["stop", unit]).status().await;

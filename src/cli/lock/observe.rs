@@ -83,7 +83,7 @@ fn print_leader(current_leader: Option<&LockQueueEntry>, output: Format) -> Resu
     match (current_leader, output) {
         (current_leader, Format::Json) => jsonln!(serde_json::json!(current_leader)),
         (Some(entry), _) => match &entry.ticket.value {
-            Some(value) => say::data(&format!("{value}\n"))?,
+            Some(value) => say::print_data(&format!("{value}\n"))?,
             None => outln!("{}", entry.ticket.hostname),
         },
         (None, _) => errln!("muster: no leader"),

@@ -55,7 +55,7 @@ impl RestartMemberArgs {
             restart_node().await?;
             return done;
         }
-        let mut signals = ShutdownSignals::with_terminal_signals()?;
+        let mut signals = ShutdownSignals::listen_with_hup_and_quit()?;
         let waiter = RollingRestart { client, deadline: self.wait.map(|wait| Instant::now() + wait) };
         let mut session = tokio::select! {
             joined = waiter.join_lock_queue() => joined?,

@@ -27,7 +27,7 @@ use crate::config::{RebootdFragment, RebootdSettings};
 use crate::ids::MachineId;
 use crate::model::REBOOT_DIR;
 use crate::model::budget::MaxUnavailable;
-use crate::model::duplicate_id::PresenceOwner;
+use crate::model::duplicate_id::MachineIdOwner;
 use crate::model::reboot::{RebootGroup, parse_group_from_key, parse_rebootd_info_key};
 use crate::reboot::lock::RebootLock;
 use crate::reboot::overview::RebootGroupStatus;
@@ -202,9 +202,9 @@ async fn machines_in_other_groups(
 fn validate_local_machine_id(
     lookup: &MachineLookup,
     id: MachineId,
-    owner: Option<PresenceOwner>,
+    owner: Option<MachineIdOwner>,
 ) -> Result<MachineId, Failure> {
-    if let Some(PresenceOwner::OtherBoot(other)) = owner {
+    if let Some(MachineIdOwner::OtherBoot(other)) = owner {
         return Err(Failure::new(format!(
             "this machine's id {id} is in use by {} (boot id {}), which is another machine or a previous boot of this \
              one; specify the machine explicitly",
@@ -355,7 +355,7 @@ mod tests {
         let info =
             serde_json::from_str(&format!(r#"{{"id":"{id}","hostname":"m1","boot_id":"b"}}"#)).unwrap();
         let lookup = MachineLookup::from_present_machines([(&id, &info)]);
-        for owner in [None, Some(PresenceOwner::ThisBoot), Some(PresenceOwner::Unowned)] {
+        for owner in [None, Some(MachineIdOwner::ThisBoot), Some(MachineIdOwner::Unowned)] {
             assert_eq!(validate_local_machine_id(&lookup, id.clone(), owner).unwrap(), id);
         }
     }
@@ -366,7 +366,7 @@ mod tests {
         let info: MachineInfo =
             serde_json::from_str(&format!(r#"{{"id":"{id}","hostname":"m1","boot_id":"another"}}"#)).unwrap();
         let lookup = MachineLookup::from_present_machines([(&id, &info)]);
-        let error = validate_local_machine_id(&lookup, id, Some(PresenceOwner::OtherBoot(Box::new(info))))
+        let error = validate_local_machine_id(&lookup, id, Some(MachineIdOwner::OtherBoot(Box::new(info))))
             .unwrap_err();
         assert!(error.message.contains("is in use by m1 (boot id another)"), "{}", error.message);
     }

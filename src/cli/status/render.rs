@@ -291,7 +291,7 @@ mod tests {
     use crate::cli::unit::ClusterView;
 
     const PLAIN: fn() -> RenderOptions =
-        || RenderOptions { colours: ColourMode::fixed(false), show_all: false };
+        || RenderOptions { colours: ColourMode::from_enabled(false), show_all: false };
 
     fn member(name: &str, scheme: &str, certificate_ends: Option<i64>) -> MemberReport {
         MemberReport {
@@ -419,7 +419,7 @@ mod tests {
 
     #[test]
     fn failures_are_red() {
-        let options = RenderOptions { colours: ColourMode::fixed(true), show_all: false };
+        let options = RenderOptions { colours: ColourMode::from_enabled(true), show_all: false };
         let text = render_screen(&report(cluster(2, 2)), Timestamp::UNIX_EPOCH, options);
         let red: Vec<&str> = text.lines().filter(|line| line.starts_with("\x1b[31m")).collect();
         assert!(red.len() == 2 && red[0].contains("gone") && red[1].contains("u2.service"), "{text}");

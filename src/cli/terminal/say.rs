@@ -107,13 +107,17 @@ pub(in crate::cli) fn print_formatted(format: Format, text: &str) -> Result<(), 
 
 /// Prints stored data, such as keys, values or unit files. Removes control sequences if standard output is a terminal; a
 /// pipe or file gets the exact bytes. Returns the same errors as [`verbatim`].
-pub(in crate::cli) fn data(text: &str) -> Result<(), Failure> {
+pub(in crate::cli) fn print_data(text: &str) -> Result<(), Failure> {
     if std::io::stdout().is_terminal() { verbatim(&strip_controls_per_line(text)) } else { verbatim(text) }
 }
 
-/// Like [`data`], for bytes that need not be UTF-8.
-pub(in crate::cli) fn binary_data(bytes: &[u8]) -> Result<(), Failure> {
-    if std::io::stdout().is_terminal() { data(&String::from_utf8_lossy(bytes)) } else { write_stdout(bytes) }
+/// Like [`print_data`], for bytes that need not be UTF-8.
+pub(in crate::cli) fn print_binary_data(bytes: &[u8]) -> Result<(), Failure> {
+    if std::io::stdout().is_terminal() {
+        print_data(&String::from_utf8_lossy(bytes))
+    } else {
+        write_stdout(bytes)
+    }
 }
 
 /// Prints text to standard output without filtering it.

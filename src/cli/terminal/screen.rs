@@ -51,7 +51,7 @@ impl ColourMode {
 
     /// Forces colours on or off.
     #[cfg(test)]
-    pub fn fixed(on: bool) -> Self {
+    pub fn from_enabled(on: bool) -> Self {
         Self(on)
     }
 
@@ -154,11 +154,11 @@ mod tests {
 
     #[test]
     fn the_filter_keeps_only_the_palette() {
-        let paint = ColourMode::fixed(true);
+        let paint = ColourMode::from_enabled(true);
         for colour in [Colour::Green, Colour::Yellow, Colour::Red, Colour::Bold] {
             let text = paint.paint("a\x1b[32m", colour) + "\x1b[8m\x1b[2Jb";
             assert_eq!(paint.strip_controls_except_colours(&text), paint.paint("a", colour) + "b");
-            assert_eq!(ColourMode::fixed(false).strip_controls_except_colours(&text), "ab");
+            assert_eq!(ColourMode::from_enabled(false).strip_controls_except_colours(&text), "ab");
         }
     }
 
@@ -172,9 +172,9 @@ mod tests {
     #[test]
     fn each_line_has_its_colour() {
         assert_eq!(
-            ColourMode::fixed(true).paint("a\nb\n", Colour::Red),
+            ColourMode::from_enabled(true).paint("a\nb\n", Colour::Red),
             "\x1b[31ma\x1b[0m\n\x1b[31mb\x1b[0m\n"
         );
-        assert_eq!(ColourMode::fixed(false).paint("a\n", Colour::Red), "a\n");
+        assert_eq!(ColourMode::from_enabled(false).paint("a\n", Colour::Red), "a\n");
     }
 }

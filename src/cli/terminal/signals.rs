@@ -33,7 +33,7 @@ impl ShutdownSignals {
     }
 
     /// Like [`Self::listen`], but also handles SIGHUP and SIGQUIT.
-    pub fn with_terminal_signals() -> Result<Self, Failure> {
+    pub fn listen_with_hup_and_quit() -> Result<Self, Failure> {
         let terminal = Some((install_handler(SignalKind::hangup())?, install_handler(SignalKind::quit())?));
         Ok(Self { hangup_and_quit: terminal, ..Self::listen()? })
     }

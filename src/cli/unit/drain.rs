@@ -176,7 +176,7 @@ fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> Drai
         }
         // The failure is not final: while the unit still runs on the drained machine, the scheduler tries other
         // machines.
-        UnitOperationStatus::Failed(message) if view.running_on(unit) == Some(machine) => {
+        UnitOperationStatus::Failed(message) if view.machine_running_unit(unit) == Some(machine) => {
             DrainState::Pending(message)
         }
         UnitOperationStatus::Failed(message) => DrainState::Failed(message),

@@ -16,7 +16,7 @@ use crate::ids::UnitName;
 use crate::model::job::{FinishedRun, JobState, RunOutcome, RunStart};
 use crate::model::timer_services::find_timer_for_service;
 use crate::model::unit::{DesiredUnitState, UnitRecord};
-use crate::overview::job_status::{run_cause_text, job_state, run_machine_name, next_run_text, result_text};
+use crate::overview::job_status::{job_state, next_run_text, result_text, run_cause_text, run_machine_name};
 use crate::overview::{ClusterView, LiveClusterView};
 use crate::registry::update_cached_record;
 

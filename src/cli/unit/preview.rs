@@ -55,7 +55,7 @@ impl PlannedStart {
         let is_armed = job_state(view, &unit).map(|job| job.schedule.is_some());
         Self {
             replaces_unit_file: replaces_text,
-            is_running: is_armed.unwrap_or(view.running_on(&unit).is_some()),
+            is_running: is_armed.unwrap_or(view.machine_running_unit(&unit).is_some()),
             location,
             unit,
             record,

@@ -208,7 +208,7 @@ fn will_retry(view: &ClusterView, unit: &UnitName) -> bool {
         return false;
     };
     let tries = placement.failures.count_for_generation(record.generation);
-    !record.options.on_failure.is_give_up() && tries < record.options.failure_limit()
+    !record.options.on_failure.leaves_unit_failed() && tries < record.options.failure_limit()
 }
 
 /// Formats a failed unit's result and last log lines.

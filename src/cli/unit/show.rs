@@ -31,7 +31,7 @@ pub(super) async fn print_unit_files(client: &Client, arguments: &[String]) -> R
         if several {
             outln!("# {unit}");
         }
-        say::data(&text)?;
+        say::print_data(&text)?;
         if !text.ends_with('\n') {
             outln!();
         }
@@ -223,7 +223,9 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
                     if let Some(count) = replicas::count(unit, record) {
                         add_line("Replicas:", count.to_string());
                     }
-                    UpdateStatus::of(view, unit).into_iter().for_each(|it| add_line("Update:", it.summary()));
+                    UpdateStatus::latest_for_template(view, unit)
+                        .into_iter()
+                        .for_each(|it| add_line("Update:", it.summary()));
                 }
                 None if record.desired > DesiredUnitState::Inactive => add_line("Placed:", "not yet".into()),
                 None => {}

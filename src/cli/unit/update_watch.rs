@@ -33,7 +33,7 @@ pub(super) async fn wait_for_states_and_updates(
     if !templates.is_empty() {
         let view = ClusterView::load(client).await?;
         for (template, generation) in templates {
-            match UpdateStatus::of(&view, &template) {
+            match UpdateStatus::latest_for_template(&view, &template) {
                 Some(status) if status.id >= generation => {
                     goals.remove(&template);
                     updates.push((template, generation));
@@ -84,7 +84,9 @@ pub(super) async fn watch_update(
             }
         }
         let Some(view) = live.view() else { continue };
-        let Some(status) = UpdateStatus::of(&view, template).filter(|status| status.id == id) else {
+        let Some(status) =
+            UpdateStatus::latest_for_template(&view, template).filter(|status| status.id == id)
+        else {
             return Err(Failure::new(format!(
                 "{template}: another command has replaced or destroyed the unit during the update"
             )));

@@ -93,8 +93,9 @@ pub(super) async fn wait_for_unit_states(
 }
 
 fn unplaceable_error(view: &ClusterView, unit: &UnitName, reason: &str) -> Failure {
-    let running_note =
-        view.running_on(unit).map(|id| format!("; it keeps running unchanged on {}", view.machine_name(id)));
+    let running_note = view
+        .machine_running_unit(unit)
+        .map(|id| format!("; it keeps running unchanged on {}", view.machine_name(id)));
     Failure::new(format!("{unit} cannot be placed: {reason}{}", running_note.unwrap_or_default()))
 }
 

@@ -6,7 +6,7 @@ use serde::Serialize;
 use crate::client::Client;
 use crate::client::error::ClientError;
 use crate::client::request::EndpointRequest;
-use crate::model::certificate::{HolderCaState, JoinRequest, JoinResponse, RenewRequest, RenewResponse};
+use crate::model::certificate::{CaFingerprints, JoinRequest, JoinResponse, RenewRequest, RenewResponse};
 
 impl Client {
     /// Returns the CA certificates that the server advertises, as PEM. Over an unverified connection, the caller must
@@ -54,7 +54,7 @@ impl Client {
     ///
     /// # Errors
     /// 403 if the certificate is revoked.
-    pub async fn report_ca_status(&self, ca_state: &HolderCaState) -> Result<(), ClientError> {
+    pub async fn report_ca_status(&self, ca_state: &CaFingerprints) -> Result<(), ClientError> {
         let (reply, endpoint) = self
             .send_idempotent(&request_with_secret_body(Method::POST, "/muster/v1/certificates", ca_state))
             .await?;

@@ -41,7 +41,7 @@ impl Client {
     /// control. Without a `guest` role, anonymous clients have full access.
     pub async fn ensure_shared_roles(&self) -> Result<Vec<String>, ClientError> {
         let mut changed = Vec::new();
-        for role in builtin_roles::shared_roles() {
+        for role in builtin_roles::cluster_wide_roles() {
             if self.ensure_role(&role).await? {
                 changed.push(role.name);
             }

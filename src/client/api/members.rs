@@ -59,7 +59,9 @@ impl Client {
     /// Returns why the store could expire a key before its TTL has passed, or `None` if it cannot.
     pub async fn early_expiry_risk(&self) -> Result<Option<EarlyExpiryRisk>, ClientError> {
         Ok(match &self.v3_backend {
-            Some(backend) => backend.find_member_with_lease_expiry_bug().await?.map(EarlyExpiryRisk::StalledLeader),
+            Some(backend) => {
+                backend.find_member_with_lease_expiry_bug().await?.map(EarlyExpiryRisk::StalledLeader)
+            }
             None => self.member_statuses().await?.is_none().then_some(EarlyExpiryRisk::ClockJump),
         })
     }

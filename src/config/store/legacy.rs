@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use url::{Host, Url};
 
 use super::StoreFragment;
-use super::urls::{url_lists_match, setting_error};
+use super::urls::{setting_error, url_lists_match};
 use crate::config::{ConfigError, ListenerTlsFragment};
 
 /// Default client port of etcd before version 2.0.

@@ -9,7 +9,7 @@ use url::Url;
 use super::bootstrap::{self, BootstrapMethod};
 use super::fragment::setting_default;
 use super::journal::{JournalLimits, parse_journal_limits};
-use super::urls::{format_urls, parse_urls, url_lists_match, setting_error};
+use super::urls::{format_urls, parse_urls, setting_error, url_lists_match};
 use super::{AuditScope, AuthTokenSettings, AuthorityFiles, StoreFragment, V3Settings, join, legacy};
 use crate::config::{
     ClientTls, ConfigError, Credentials, ListenerKind, ListenerTls, ListenerTlsFragment, MillisDuration,

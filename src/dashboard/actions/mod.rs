@@ -107,7 +107,9 @@ fn prepare_change(
         Action::Scale { unit, replicas } => Box::pin(units::prepare_scale(context, unit, replicas)),
         Action::Update { unit, text } => Box::pin(units::prepare_update(context, unit, text)),
         Action::Rollback { unit, revision } => Box::pin(units::prepare_rollback(context, unit, revision)),
-        Action::Drain { machine } => Box::pin(machines::prepare_flag_change(context, machine, MachineFlag::Drain, true)),
+        Action::Drain { machine } => {
+            Box::pin(machines::prepare_flag_change(context, machine, MachineFlag::Drain, true))
+        }
         Action::Undrain { machine } => {
             Box::pin(machines::prepare_flag_change(context, machine, MachineFlag::Drain, false))
         }
@@ -119,7 +121,9 @@ fn prepare_change(
         }
         Action::PauseReboots { group, reason } => Box::pin(machines::pause_reboots(context, group, reason)),
         Action::ResumeReboots { group } => Box::pin(machines::resume_reboots(context, group)),
-        Action::FreeLock { group, machine } => Box::pin(machines::prepare_lock_release(context, group, machine)),
+        Action::FreeLock { group, machine } => {
+            Box::pin(machines::prepare_lock_release(context, group, machine))
+        }
         Action::SetKey { key, value } => Box::pin(keys::prepare_set(context, key, value)),
         Action::DeleteKey { key } => Box::pin(keys::prepare_delete(context, key)),
     }

@@ -107,7 +107,8 @@ pub async fn prepare_state_change(
         UnitCommand::Stop => ("stop", Some("stopped")),
         UnitCommand::Restart => ("restart", Some("restarted")),
     };
-    let running = effect.map(|effect| describe_effect_on_running_units(&view, &units, effect)).unwrap_or_default();
+    let running =
+        effect.map(|effect| describe_effect_on_running_units(&view, &units, effect)).unwrap_or_default();
     if effect.is_some() {
         check_budgets(client, &units).await?;
     }

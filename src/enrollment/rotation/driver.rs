@@ -9,8 +9,8 @@ use crate::enrollment::{EnrollmentDir, EnrollmentError};
 use crate::model::RecordTime;
 use crate::model::builtin_roles::store_user_name;
 use crate::model::certificate::{
-    self, ADMISSION_TTL_SECONDS, AuthorityRecord, CA_RECORD_KEY, REASON_NOT_ROTATED, RevocationRecord,
-    RotationStage,
+    self, ADMISSION_TTL_SECONDS, AuthorityRecord, CA_RECORD_KEY, REVOCATION_REASON_NOT_ROTATED,
+    RevocationRecord, RotationStage,
 };
 use crate::trust::authority::{AuthorityError, CertificateAuthority, PrivateKey, pair_cas_with_keys};
 use crate::trust::fingerprint::Fingerprint;
@@ -114,8 +114,12 @@ impl CaRotation {
                 names.extend(holder.machine.as_ref().map(store_user_name));
             }
             let (hostname, since) = (holder.display_name.clone(), RecordTime::new(now));
-            let revocation =
-                RevocationRecord { common_names: names, hostname, reason: REASON_NOT_ROTATED.into(), since };
+            let revocation = RevocationRecord {
+                common_names: names,
+                hostname,
+                reason: REVOCATION_REASON_NOT_ROTATED.into(),
+                since,
+            };
             let value = Some(serde_json::to_string(&revocation).map_err(EnrollmentError::Record)?);
             let options = PutOptions { value, ttl: Some(ADMISSION_TTL_SECONDS), ..PutOptions::default() };
             self.client.put(&certificate::revocation_key(&holder.admission), &options).await?;

@@ -10,8 +10,9 @@ use crate::enrollment::EnrollmentError;
 use crate::enrollment::sync::fingerprint_strings;
 use crate::ids::{AdmissionId, MachineId};
 use crate::model::certificate::{
-    self, ADMISSIONS_DIR, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, HolderCaState, REASON_NOT_ROTATED,
-    REASON_REMOVED, REVOCATIONS_DIR, RevocationRecord, RotationStage, parse_admission_key,
+    self, ADMISSIONS_DIR, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, CaFingerprints,
+    REVOCATION_REASON_NOT_ROTATED, REVOCATION_REASON_REMOVED, REVOCATIONS_DIR, RevocationRecord,
+    RotationStage, parse_admission_key,
 };
 use crate::model::lookup::{self, KnownMachine};
 use crate::model::machine::MachineInfo;
@@ -34,7 +35,7 @@ pub struct CertificateHolder {
     pub is_store_member: bool,
     /// Whether the machine's agent is running and connected to the store.
     pub is_present: bool,
-    pub ca_state: HolderCaState,
+    pub ca_state: CaFingerprints,
 }
 
 /// Snapshot of the CA record and all certificate holders.
@@ -84,7 +85,8 @@ impl RotationStatus {
             let had_key =
                 revoked.common_names.iter().any(|name| name.starts_with(builtin_roles::STORE_USER_PREFIX));
             had_key
-                && [REASON_REMOVED, REASON_NOT_ROTATED].contains(&revoked.reason.as_str())
+                && [REVOCATION_REASON_REMOVED, REVOCATION_REASON_NOT_ROTATED]
+                    .contains(&revoked.reason.as_str())
                 && revoked.since > trusted.since
         };
         Ok(Some(Self {
@@ -112,7 +114,7 @@ impl RotationStatus {
     }
 
     pub(super) fn has_completed_stage(&self, holder: &CertificateHolder, stage: RotationStage) -> bool {
-        let HolderCaState { trusted_cas: trusts, signed_by, held_ca_keys: keys } = &holder.ca_state;
+        let CaFingerprints { trusted_cas: trusts, signed_by, held_ca_keys: keys } = &holder.ca_state;
         // The signing CA is listed first. In the `Trust` stage that is still the old CA, so the new one is second.
         let new = if stage == RotationStage::Trust {
             self.ca_fingerprints.get(1)
@@ -254,7 +256,7 @@ mod tests {
             hostname: machine.map(|id| format!("host-{}", &id[..1])).unwrap_or_default(),
             since: at(since),
             expires_at: at("2026-12-31T00:00:00Z"),
-            ca_state: HolderCaState::default(),
+            ca_state: CaFingerprints::default(),
         }
     }
 
@@ -343,7 +345,7 @@ mod tests {
         status.ca_record.rotation =
             Some(certificate::RotationRecord { stage, new_ca_created_at: made, skipped_names: vec![] });
         assert_eq!(pending_names(&status), ["host-8/8cd4acaf"]);
-        status.holders[1].ca_state = HolderCaState {
+        status.holders[1].ca_state = CaFingerprints {
             trusted_cas: ca_names(&["new"]),
             signed_by: None,
             held_ca_keys: ca_names(&["old"]),

@@ -28,7 +28,9 @@ impl AuthState {
     /// Each role lookup is counted in `lookups`, for etcd-compatible read statistics.
     pub fn allows(&self, principal: Principal, access: KeyAccess, lookups: &mut OperationCount) -> bool {
         match principal {
-            Principal::Guest => self.role_allows(GUEST_ROLE, KeyAccess { recursive: false, ..access }, lookups),
+            Principal::Guest => {
+                self.role_allows(GUEST_ROLE, KeyAccess { recursive: false, ..access }, lookups)
+            }
             Principal::User(name) => {
                 let Some((name, user)) = self.user(name.as_bytes()) else { return false };
                 user.roles(name).any(|role| self.role_allows(role, access, lookups))

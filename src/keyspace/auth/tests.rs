@@ -20,7 +20,12 @@ fn create_user(name: &str, roles: &[&str]) -> AuthCommand {
 }
 
 fn update_user(name: &str, grant: &[&str], revoke: &[&str]) -> AuthCommand {
-    AuthCommand::UpdateUser { name: name.into(), hash: None, grant: to_strings(grant), revoke: to_strings(revoke) }
+    AuthCommand::UpdateUser {
+        name: name.into(),
+        hash: None,
+        grant: to_strings(grant),
+        revoke: to_strings(revoke),
+    }
 }
 
 fn permissions_for(read: &[&str], write: &[&str]) -> Permissions {
@@ -241,7 +246,13 @@ fn guest_role_applies_only_to_guests() {
 #[test]
 fn hidden_names_are_left_out_of_lists() {
     let mut f = Fixture::new();
-    f.apply_all([create_user("_u", &[]), create_user("b", &[]), create_user("a", &[]), create_role("_r", &[], &[]), create_role("z", &[], &[])]);
+    f.apply_all([
+        create_user("_u", &[]),
+        create_user("b", &[]),
+        create_user("a", &[]),
+        create_role("_r", &[], &[]),
+        create_role("z", &[], &[]),
+    ]);
     assert_eq!(f.0.auth().users().map(|(name, _)| name).collect::<Vec<_>>(), ["a", "b"]);
     assert_eq!(f.0.auth().role_names(), ["root", "z"]);
     assert!(f.0.auth().user(b"_u").is_some() && f.0.auth().role(b"_r").is_some());
@@ -256,7 +267,12 @@ fn hashes_do_not_show_in_logs() {
 #[test]
 fn snapshot_restores_the_auth_state() {
     let mut f = Fixture::new();
-    f.apply_all([create_user("root", &[]), create_role("r", &["/a"], &[]), create_user("a", &["r"]), AuthCommand::Enable]);
+    f.apply_all([
+        create_user("root", &[]),
+        create_role("r", &["/a"], &[]),
+        create_user("a", &["r"]),
+        AuthCommand::Enable,
+    ]);
     let mut restored = Keyspace::new(1000);
     f.0.snapshot().records().for_each(|record| restored.load_record(record).unwrap());
     assert_eq!(restored.auth(), f.0.auth());
@@ -296,9 +312,12 @@ fn record_size_limit_rejects_growth_but_allows_shrinking() {
     );
     let index = fixture.0.index();
     let large = "y".repeat(1_000_000);
-    for refused in
-        [grant(50_000), create_user(&large, &["a"]), create_role(&large, &[], &[]), update_user("one", &[&large], &[])]
-    {
+    for refused in [
+        grant(50_000),
+        create_user(&large, &["a"]),
+        create_role(&large, &[], &[]),
+        update_user("one", &[&large], &[]),
+    ] {
         assert_eq!(fixture.apply(refused), Err(AuthError::TooLarge));
     }
     assert_eq!((fixture.0.index(), fixture.0.auth().clone()), (index, auth), "nothing has changed");
@@ -309,5 +328,11 @@ fn record_size_limit_rejects_growth_but_allows_shrinking() {
     };
     let password =
         AuthCommand::UpdateUser { name: "one".into(), hash: hash("i"), grant: vec![], revoke: vec![] };
-    fixture.apply_all([create_user("two", &["a"]), password, delete_user("two"), revoke, create_user(&large, &["a"])]);
+    fixture.apply_all([
+        create_user("two", &["a"]),
+        password,
+        delete_user("two"),
+        revoke,
+        create_user(&large, &["a"]),
+    ]);
 }

@@ -5,7 +5,7 @@
 //! 3. Frames with consecutive records (see [`crate::format`]), then an empty frame.
 //! 4. The number of records (64 bits, little endian).
 //! 5. The SHA-256 of all preceding bytes.
-//! 6. Only in a file from v3's `Snapshot` call: see [`snapshot_suffix`].
+//! 6. Only in a file from v3's `Snapshot` call: see [`etcdctl_snapshot_suffix`].
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -40,7 +40,7 @@ const ETCDCTL_SNAPSHOT_ALIGNMENT_BYTES: u64 = 512;
 /// Returns the bytes to append to a backup so that `etcdctl snapshot save` accepts it. They are zero padding to a
 /// multiple of 512 bytes, then a SHA-256 of the padded backup. `hash` has consumed the backup, which is `length` bytes
 /// long.
-pub fn snapshot_suffix(hash: Sha256, length: u64) -> Vec<u8> {
+pub fn etcdctl_snapshot_suffix(hash: Sha256, length: u64) -> Vec<u8> {
     let mut suffix = vec![0; (length.next_multiple_of(ETCDCTL_SNAPSHOT_ALIGNMENT_BYTES) - length) as usize];
     let sum = hash.chain_update(&suffix).finalize();
     suffix.extend_from_slice(&sum);
@@ -279,7 +279,7 @@ impl BackupReader {
                     self.verify_trailer()?;
                 }
                 BackupSection::End
-                    if self.buffer.is_empty() || self.snapshot_suffix().starts_with(&self.buffer) =>
+                    if self.buffer.is_empty() || self.etcdctl_snapshot_suffix().starts_with(&self.buffer) =>
                 {
                     return Ok(None);
                 }
@@ -297,7 +297,7 @@ impl BackupReader {
             return Err(truncated);
         }
         if !self.buffer.is_empty() {
-            if self.buffer != self.snapshot_suffix() {
+            if self.buffer != self.etcdctl_snapshot_suffix() {
                 return Err(BackupError::corruption_error("unexpected data after the end"));
             }
             self.sha256 = self.hash.clone().chain_update(&self.buffer).finalize().into();
@@ -381,8 +381,8 @@ impl BackupReader {
 
     /// Returns the only bytes that may follow the backup's trailer: the padding and checksum that the v3 `Snapshot`
     /// call appends for `etcdctl`.
-    fn snapshot_suffix(&self) -> Vec<u8> {
-        snapshot_suffix(self.hash.clone(), self.bytes - self.buffer.len() as u64)
+    fn etcdctl_snapshot_suffix(&self) -> Vec<u8> {
+        etcdctl_snapshot_suffix(self.hash.clone(), self.bytes - self.buffer.len() as u64)
     }
 
     /// Removes `length` bytes from the buffer and adds them to the file checksum.

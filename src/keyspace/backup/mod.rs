@@ -14,8 +14,8 @@ pub use check::RESTORABLE_STORE_INDEX_LIMIT;
 pub use check::{BackupValidator, InvalidRecordError, KeyCounts};
 pub use deferred_drop::DeferredDrops;
 pub use format::{
-    BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, MAX_FRAME_BYTES, for_each_record,
-    snapshot_suffix,
+    BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, MAX_FRAME_BYTES,
+    etcdctl_snapshot_suffix, for_each_record,
 };
 pub use restore::StagedRestore;
 pub use step::{CompletedRestore, Digest, RestoreError, RestoreStep, StagedRestoreHeader};

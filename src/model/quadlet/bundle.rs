@@ -32,7 +32,8 @@ impl QuadletFiles {
         }
         let mut files = Self::default();
         // Find the companion files by their section headers, because a file with an empty section has no entries.
-        for (file, _) in lines_with_section_names(text).filter_map(|(_, header)| split_section_name(header?)) {
+        for (file, _) in lines_with_section_names(text).filter_map(|(_, header)| split_section_name(header?))
+        {
             files.companions.entry(file.into()).or_default();
         }
         for entry in entries {

@@ -2,7 +2,8 @@
 //! depend on its version.
 
 use super::bundle::{
-    MAX_COMPANION_FILES, QuadletFiles, is_companion_file, is_safe_file_name, main_section, referenced_resource_name,
+    MAX_COMPANION_FILES, QuadletFiles, is_companion_file, is_safe_file_name, main_section,
+    referenced_resource_name,
 };
 use super::service::{DEPENDENCY_KEYS, ENVIRONMENT_KEYS};
 use crate::ids::UnitName;

@@ -61,7 +61,7 @@ pub struct ContainerService {
 impl ContainerService {
     /// Returns a oneshot service that pulls the images with the container's credentials. It writes podman's output to
     /// the file `output_path`.
-    pub fn pull_service(&self, unit: &UnitName, output_path: &str) -> String {
+    pub fn pull_service_unit_file(&self, unit: &UnitName, output_path: &str) -> String {
         format!(
             "[Unit]\nDescription=Muster image pull for {unit}\nCollectMode=inactive-or-failed\n\
              [Service]\nType=oneshot\nTimeoutStartSec={}\nTimeoutStopSec=5\nStandardOutput=truncate:{output_path}\n{}",
@@ -119,7 +119,8 @@ impl QuadletFiles {
                 command = apply_pull_policy(policy, podman, image, &command);
                 pulls.push((image, command.clone()));
             }
-            entries.extend(service.into_iter().filter(|it| is_dependency_entry(it) || is_environment_entry(it)));
+            entries
+                .extend(service.into_iter().filter(|it| is_dependency_entry(it) || is_environment_entry(it)));
             let (section, key) = ("Service".into(), "ExecStartPre".into());
             entries.push(UnitFileEntry { section, key, value: command, line: 0 });
         }
@@ -277,7 +278,7 @@ mod tests {
         assert_eq!(service.text, expected);
         assert_eq!(service.images, ["r/a:1"]);
         let directives = format!("LoadCredential=a:/a\nExecStart={}\n", pull.replace("%i", "1"));
-        assert!(service.pull_service(&unit(), "/out").ends_with(&directives));
+        assert!(service.pull_service_unit_file(&unit(), "/out").ends_with(&directives));
         assert!(assemble(source, &generated[1..]).unwrap_err().ends_with("did not write d-volume.service"));
     }
 

@@ -42,7 +42,8 @@ pub async fn run(
         snapshot_index = raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
         let purge_limit = max_purgeable_index(&raft, &holds, snapshot_index);
         let upto = snapshot_index.saturating_sub(settings.entries_kept_after_snapshot()).min(purge_limit);
-        let is_purge_due = upto + 1 >= log.last_purged_id().map_or(0, |id| id.index + 1) + MIN_ENTRIES_PER_PURGE;
+        let is_purge_due =
+            upto + 1 >= log.last_purged_id().map_or(0, |id| id.index + 1) + MIN_ENTRIES_PER_PURGE;
         if is_purge_due && raft.trigger().purge_log(upto).await.is_err() {
             return;
         }

@@ -57,7 +57,8 @@ impl DiskUsage {
         // Estimate the size of the next snapshot. `live_data` excludes the event history, so use the size of the
         // previous snapshot if that is larger.
         let snapshot_bytes = self.live_data.max(self.newest_snapshot);
-        entries >= MIN_ENTRIES_BETWEEN_SNAPSHOTS && self.unsnapshotted_log >= LOG_TO_SNAPSHOT_RATIO * snapshot_bytes
+        entries >= MIN_ENTRIES_BETWEEN_SNAPSHOTS
+            && self.unsnapshotted_log >= LOG_TO_SNAPSHOT_RATIO * snapshot_bytes
     }
 }
 

@@ -89,9 +89,13 @@ pub async fn fetch_peer_identity(dialer: &Dialer, peer_urls: &[String]) -> Optio
         let Ok(Ok(stream)) = tokio::time::timeout(CONNECT_TIMEOUT, dialer.connect(&address)).await else {
             continue;
         };
-        let opened =
-            PeerConnection::open(stream, &HandshakeRequest::anonymous(), &ClusterVersion::before_join(), None)
-                .await;
+        let opened = PeerConnection::open(
+            stream,
+            &HandshakeRequest::anonymous(),
+            &ClusterVersion::before_join(),
+            None,
+        )
+        .await;
         if let Ok((_, identity)) = opened {
             return Some(identity);
         }

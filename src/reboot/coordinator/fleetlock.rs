@@ -243,7 +243,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
             tokio::try_join!(self.client.read_tree(MACHINES_DIR), self.client.read_tree(REBOOT_DIR))
                 .map_err(store_error)?;
         // Include machines that have a rebootd but no running agent.
-        reboots.files.keys().filter_map(|key| parse_rebootd_info_key(key)).for_each(|id| cache.add_machine(&id));
+        reboots
+            .files
+            .keys()
+            .filter_map(|key| parse_rebootd_info_key(key))
+            .for_each(|id| cache.add_machine(&id));
         for (key, file) in &machines.files {
             if let Some((_, MachineKey::Info)) = parse_machine_key(key)
                 && let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value)

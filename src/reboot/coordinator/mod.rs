@@ -37,7 +37,7 @@ use crate::config::{RebootStrategy, RebootdSettings};
 use crate::ids::MachineId;
 use crate::model::RecordTime;
 use crate::model::calendar::CalendarSpec;
-use crate::model::duplicate_id::PresenceOwner;
+use crate::model::duplicate_id::MachineIdOwner;
 use crate::model::machine::RefusedMachineRecord;
 use crate::model::reboot::{RebootPhase, RebootRecord, RebootSchedule, RebootdInfo, RequiredReboot};
 use crate::systemd::notify;
@@ -212,7 +212,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let boot_id = self.host.boot_id()?;
         let found = claim::read_registration(&self.client, &self.id, &boot_id, false).await;
         let found = found.map_err(RebootError::store("read the owner of this machine id"))?;
-        if found.is_some_and(|found| matches!(found.owner, PresenceOwner::OtherBoot(_))) {
+        if found.is_some_and(|found| matches!(found.owner, MachineIdOwner::OtherBoot(_))) {
             claim::wait_until_id_available(&self.client, &self.id, &boot_id, false).await?;
         }
         Ok(())

@@ -227,7 +227,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(None);
         }
         let records = self.records.list_reboot_records().await?;
-        reboot.queue.load_queue(&records, &(reboot.record.since, self.id.clone()), &[RebootQueueState::Queued]);
+        reboot.queue.load_queue(
+            &records,
+            &(reboot.record.since, self.id.clone()),
+            &[RebootQueueState::Queued],
+        );
         let snapshot = self.observe_lock(reboot).await?;
         if let Some((machine, _)) = find_stuck_machine(&records, &snapshot.semaphore, &self.id) {
             // Remember the unhealthy machine, so that the next `check_preconditions` reports it.
@@ -266,7 +270,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
         }
         self.load_reboot_queue(reboot, &[RebootQueueState::Queued]).await?;
-        Ok(reboot.queue.predecessor_to_watch().map(|key| QueuePredecessor { key, state: RebootQueueState::Queued }))
+        Ok(reboot
+            .queue
+            .predecessor_to_watch()
+            .map(|key| QueuePredecessor { key, state: RebootQueueState::Queued }))
     }
 
     /// Waits for the reboot queue to change after store index `index`.

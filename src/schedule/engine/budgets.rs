@@ -69,8 +69,15 @@ impl ActiveScheduler<'_> {
             .update(budgets.iter().flat_map(named).collect(), self.scheduler.epoch.elapsed());
         let now = RecordTime::new(wall_time());
         let planned = actions.len();
-        let updates =
-            budget_updates::update_budget_slots(cluster, budgets, error.as_deref(), actions, runs, &slot_ages, now);
+        let updates = budget_updates::update_budget_slots(
+            cluster,
+            budgets,
+            error.as_deref(),
+            actions,
+            runs,
+            &slot_ages,
+            now,
+        );
         if updates.actions.len() < planned && self.budget_error != *error {
             tracing::warn!(
                 error = error.as_deref(),

@@ -21,7 +21,10 @@ const SLOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 impl ActiveScheduler<'_> {
     /// Keeps the disruption budget slot of a moved replica reserved until the replica sends a heartbeat. To do so, adds
     /// the replica to `cluster.starting`. Returns the time of the next check.
-    pub(super) fn keep_budget_slots_until_heartbeat(&mut self, cluster: &mut ClusterState) -> Option<Instant> {
+    pub(super) fn keep_budget_slots_until_heartbeat(
+        &mut self,
+        cluster: &mut ClusterState,
+    ) -> Option<Instant> {
         let mut waiting = moved_units_needing_heartbeat(cluster);
         if waiting.is_empty() {
             self.slot_heartbeats = None;

@@ -21,7 +21,9 @@ impl Planner<'_> {
     pub(super) fn machines_lacking_resource(&self, unit: usize, resource: Resource) -> MachineSet {
         let planned = &self.units[unit];
         let mut lacking = self.room.machines_with_less_than(resource, planned.claim().get(resource));
-        for machine in planned.copies.iter().filter(|machine| self.resource_shortfall(unit, *machine, resource) == 0) {
+        for machine in
+            planned.copies.iter().filter(|machine| self.resource_shortfall(unit, *machine, resource) == 0)
+        {
             lacking.remove(machine);
         }
         lacking

@@ -225,8 +225,11 @@ impl TemplateUpdate<'_> {
             _ => step_size.saturating_sub(self.all_replicas().filter(is_changing).count()),
         };
         let min_available = count.saturating_sub(policy.max_unavailable(count)) as usize;
-        let steps =
-            self.plan_version_switches(target, self.all_replicas(), VersionSwitchLimits { min_available, max_new_steps });
+        let steps = self.plan_version_switches(
+            target,
+            self.all_replicas(),
+            VersionSwitchLimits { min_available, max_new_steps },
+        );
         next.waiting_for = match next.phase {
             UpdatePhase::Canary => "muster unit resume".into(),
             _ if self.request.paused => "muster unit resume".into(),

@@ -177,7 +177,8 @@ impl Simulation {
             self.write(progress_key(&template), progress);
         }
         let (runs, now) = (RunsSnapshot::default(), RecordTime::new(jiff::Timestamp::MIN));
-        let allowed = update_budget_slots(&cluster, &self.budgets, None, actions, &runs, &BTreeMap::new(), now);
+        let allowed =
+            update_budget_slots(&cluster, &self.budgets, None, actions, &runs, &BTreeMap::new(), now);
         self.budgets.extend(allowed.budgets);
         for action in allowed.actions.into_iter().map(|(action, _)| action).collect::<Vec<PlacementAction>>()
         {

@@ -21,8 +21,8 @@ impl Store {
     /// Loads the CA for signing. Fails if this node has no usable CA files.
     pub(super) async fn load_signer(&self) -> Result<CertificateSigner, AdmissionError> {
         let trusted = self.local_ca_certificates().await?;
-        let keys =
-            PrivateKey::all_from_pem(&self.ca_private_keys_pem().await?).map_err(AdmissionError::Authority)?;
+        let keys = PrivateKey::all_from_pem(&self.ca_private_keys_pem().await?)
+            .map_err(AdmissionError::Authority)?;
         let authority = CertificateAuthority::from_pem(&trusted, &keys).map_err(AdmissionError::Authority)?;
         Ok(CertificateSigner { authority, trusted_ca_pem: trusted })
     }

@@ -11,10 +11,10 @@ use super::records::{MAX_CAS_ATTEMPTS, StoredRecord};
 use crate::clock::wall_time;
 use crate::ids::{AdmissionId, MachineId};
 use crate::model::certificate::{
-    self, ADMISSION_TTL_SECONDS, AdmissionRecord, CertificateRequests, HolderCaState, IssuedKeys,
+    self, ADMISSION_TTL_SECONDS, AdmissionRecord, CaFingerprints, CertificateRequests, IssuedKeys,
     JoinRequest, JoinResponse, RevocationRecord, StoreCertificates,
 };
-use crate::model::duplicate_id::{PresenceOwner, presence_owner};
+use crate::model::duplicate_id::{MachineIdOwner, machine_id_owner};
 use crate::model::machine::MachineInfo;
 use crate::model::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodeExists, StoreNodes};
 use crate::model::token::{self, JoinRole, JoinToken, TOKEN_RETENTION_SECONDS, TokenUse};
@@ -125,9 +125,9 @@ impl Store {
     fn require_unused_machine_id(&self, id: &MachineId) -> Result<(), AdmissionError> {
         let info: Option<StoredRecord<MachineInfo>> = self.read_record(&model::machine_info_key(id))?;
         // Pass `true` for "has a TTL". The machine record has no TTL of its own, but its parent directory does.
-        match presence_owner(info.map(|record| record.value), true, PLACEHOLDER_BOOT_ID) {
-            PresenceOwner::Unowned | PresenceOwner::ThisBoot => Ok(()),
-            PresenceOwner::OtherBoot(other) => {
+        match machine_id_owner(info.map(|record| record.value), true, PLACEHOLDER_BOOT_ID) {
+            MachineIdOwner::Unowned | MachineIdOwner::ThisBoot => Ok(()),
+            MachineIdOwner::OtherBoot(other) => {
                 Err(AdmissionError::MachineIdInUse { id: id.clone(), hostname: other.hostname })
             }
         }
@@ -232,7 +232,7 @@ impl Store {
             since: RecordTime::new(now),
             expires_at: RecordTime::new(now + CERTIFICATE_LIFETIME),
             // Empty for now. The machine's agent reports the CAs that it uses after it starts.
-            ca_state: HolderCaState::default(),
+            ca_state: CaFingerprints::default(),
         };
         self.write_record(&certificate::admission_record_key(admission), &record, ADMISSION_TTL_SECONDS)
             .await?;

@@ -7,7 +7,7 @@ use super::AdmissionError;
 use crate::clock::wall_time;
 use crate::ids::AdmissionId;
 use crate::model::certificate::{
-    self, ADMISSION_TTL_SECONDS, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, HolderCaState,
+    self, ADMISSION_TTL_SECONDS, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, CaFingerprints,
     RenewRequest, RenewResponse, RevocationRecord,
 };
 use crate::model::{RecordTime, builtin_roles};
@@ -63,7 +63,7 @@ impl Store {
     pub async fn record_ca_status(
         &self,
         presented: &Certificate,
-        reported: &HolderCaState,
+        reported: &CaFingerprints,
     ) -> Result<(), AdmissionError> {
         self.wait_for_consistency(Consistency::Linearizable).await?;
         let (name, admission) = self.verify_issued_by_cluster(presented)?;
@@ -131,7 +131,7 @@ impl Store {
             hostname: hostname.into(),
             since: RecordTime::new(now),
             expires_at: RecordTime::new(now + CERTIFICATE_LIFETIME),
-            ca_state: HolderCaState::default(),
+            ca_state: CaFingerprints::default(),
         };
         Ok(self.write_record(&key, &holder, ADMISSION_TTL_SECONDS).await?)
     }

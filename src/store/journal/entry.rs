@@ -260,10 +260,12 @@ impl<'a> StoredEntry<'a> {
             position.term = input.number()?;
             return Ok(Self { position, time, user, body: StoredBody::Note(input.bytes()?) });
         }
-        let action =
-            *ACTIONS_BY_TAG.get((tag & NON_KEY_ENTRY_TAG) as usize).ok_or_else(|| corruption_error("an action is unknown"))?;
+        let action = *ACTIONS_BY_TAG
+            .get((tag & NON_KEY_ENTRY_TAG) as usize)
+            .ok_or_else(|| corruption_error("an action is unknown"))?;
         let (key, node) = (input.bytes()?, StoredNode::decode(position.index, input)?);
-        let prev = (tag & HAS_PREV_NODE_FLAG != 0).then(|| StoredNode::decode(position.index, input)).transpose()?;
+        let prev =
+            (tag & HAS_PREV_NODE_FLAG != 0).then(|| StoredNode::decode(position.index, input)).transpose()?;
         let count = if tag & HAS_REMOVED_KEYS_FLAG == 0 { 0 } else { input.number()? };
         let removed = (0..count >> 1).map(|_| input.bytes()).collect::<io::Result<_>>()?;
         let change = StoredChange { action, key, node, prev, removed, removed_more: count & 1 == 1 };
@@ -312,7 +314,8 @@ impl<'a> Decoder<'a> {
 
     pub fn bytes(&mut self) -> io::Result<&'a [u8]> {
         let length = usize::try_from(self.number()?).unwrap_or(usize::MAX);
-        let (bytes, rest) = self.0.split_at_checked(length).ok_or_else(|| corruption_error("a value is truncated"))?;
+        let (bytes, rest) =
+            self.0.split_at_checked(length).ok_or_else(|| corruption_error("a value is truncated"))?;
         self.0 = rest;
         Ok(bytes)
     }

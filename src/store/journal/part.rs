@@ -254,13 +254,17 @@ impl Part {
     ) -> impl DoubleEndedIterator<Item = io::Result<(u32, u64)>> + use<> {
         self.database.0.range(topic_key(topic, range.start)..topic_key(topic, range.end)).map(|pair| {
             let (key, chunks) = pair?;
-            let chunks =
-                chunks.as_ref().try_into().map_err(|_| corruption_error("the index of a topic is malformed"))?;
+            let chunks = chunks
+                .as_ref()
+                .try_into()
+                .map_err(|_| corruption_error("the index of a topic is malformed"))?;
             Ok((segment_number(&key)?, u64::from_le_bytes(chunks)))
         })
     }
 }
 
 fn segment_number(key: &[u8]) -> io::Result<u32> {
-    key.last_chunk().map(|number| u32::from_be_bytes(*number)).ok_or_else(|| corruption_error("a key is too short"))
+    key.last_chunk()
+        .map(|number| u32::from_be_bytes(*number))
+        .ok_or_else(|| corruption_error("a key is too short"))
 }

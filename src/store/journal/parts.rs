@@ -156,7 +156,8 @@ impl JournalParts {
 
     /// Deletes closed parts until none is too old and the journal can grow by `incoming_bytes`.
     fn delete_oldest_parts(&mut self, incoming_bytes: u64, now: i64) -> io::Result<()> {
-        let (max_age, closed) = (duration_to_millis(self.limits.max_age), self.closed.iter().map(|(_, size)| size));
+        let (max_age, closed) =
+            (duration_to_millis(self.limits.max_age), self.closed.iter().map(|(_, size)| size));
         let mut total = closed.sum::<u64>() + self.newest_bytes + incoming_bytes + DISK_SIZE_MARGIN_BYTES;
         while let Some((oldest, size)) = self.closed.first()
             && (total > self.limits.max_bytes

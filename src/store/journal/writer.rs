@@ -88,7 +88,8 @@ impl JournalWriter {
             buffer = input.entries;
             buffer.clear();
             buffer.shrink_to(2 * entry_count);
-            if is_written && let Err(error) = self.catch_panic(|writer| writer.flush(entry_count > 0, is_closed))
+            if is_written
+                && let Err(error) = self.catch_panic(|writer| writer.flush(entry_count > 0, is_closed))
             {
                 self.handle_failure(&error);
             }
@@ -102,7 +103,8 @@ impl JournalWriter {
 
     /// Runs `work` and converts a panic into an error, because sled panics on some kinds of corruption.
     fn catch_panic<T>(&mut self, work: impl FnOnce(&mut Self) -> io::Result<T>) -> io::Result<T> {
-        catch_unwind(AssertUnwindSafe(|| work(self))).unwrap_or_else(|_| Err(corruption_error("using it panicked")))
+        catch_unwind(AssertUnwindSafe(|| work(self)))
+            .unwrap_or_else(|_| Err(corruption_error("using it panicked")))
     }
 
     fn process(&mut self, input: &WriterInput) -> Result<Arc<JournalView>, String> {
@@ -160,7 +162,11 @@ impl JournalWriter {
             self.gap_reason = format!("the journal was damaged and started anew ({problem})");
         } else {
             if !is_repeat {
-                tracing::warn!(directory, error = problem, "cannot write the store's change journal; some changes will be missing from it");
+                tracing::warn!(
+                    directory,
+                    error = problem,
+                    "cannot write the store's change journal; some changes will be missing from it"
+                );
             }
             if !self.was_damaged {
                 self.gap_reason = format!("the journal could not be written ({problem})");

@@ -89,7 +89,7 @@ async fn propose_upgrade_test_command(store: &Store) -> bool {
     };
     if let Some(text) = crate::format::upgrade_test_field_value("said")
         && !has_remark
-        && store.node().state().cluster_version().current() >= crate::format::NEXT
+        && store.node().state().cluster_version().current() >= crate::format::SIMULATED_NEXT_VERSION
         && let Err(error) = store.propose(Command::Remark { id, text }).await
     {
         tracing::info!(%error, "cannot propose the upgrade test command; retrying");

@@ -70,8 +70,12 @@ pub async fn promote(
     call: &V3Call,
     request: proto::MemberPromoteRequest,
 ) -> Result<proto::MemberPromoteResponse, V3Error> {
-    call.run_audited("v3 member promote", format!("{:x}", request.id), promote_learner_if_caught_up(call, request.id))
-        .await?;
+    call.run_audited(
+        "v3 member promote",
+        format!("{:x}", request.id),
+        promote_learner_if_caught_up(call, request.id),
+    )
+    .await?;
     Ok(proto::MemberPromoteResponse { header: call.header(0), members: members(call) })
 }
 

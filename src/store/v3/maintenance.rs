@@ -6,7 +6,7 @@ use tokio::sync::Semaphore;
 use super::call::{V3Call, unexpected_response};
 use super::cluster;
 use super::reply::Responses;
-use crate::keyspace::backup::snapshot_suffix;
+use crate::keyspace::backup::etcdctl_snapshot_suffix;
 use crate::keyspace::v3::{V3Request, V3Response};
 use crate::proto::{self, AlarmAction, AlarmType, Bytes, Code, DowngradeAction, V3Error};
 use crate::store::backup::live::LiveBackupError;
@@ -95,7 +95,7 @@ pub async fn hash_kv(call: &V3Call, request: proto::HashKvRequest) -> Result<pro
 }
 
 /// Serves `Snapshot`: streams a backup of the v2 and v3 keys. Appends the padding and checksum that `etcdctl` expects
-/// (see [`snapshot_suffix`]).
+/// (see [`etcdctl_snapshot_suffix`]).
 pub async fn snapshot(
     call: &V3Call,
     _: proto::SnapshotRequest,
@@ -125,7 +125,7 @@ pub async fn snapshot(
             out.send(&message(blob, (chunk.len() + Sha256::output_size()) as u64)).await?;
         }
     }
-    out.send(&message(snapshot_suffix(hash, length).into(), 0)).await
+    out.send(&message(etcdctl_snapshot_suffix(hash, length).into(), 0)).await
 }
 
 pub async fn move_leader(

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::change::{RecordChange, str_or_empty};
-use crate::model::journal::ClusterKey;
+use crate::model::journal::TimelineKey;
 use crate::timeline::event::{EventKind, State, TimelineEvent};
 
 pub(super) fn presence_events(change: &RecordChange, id: &str) -> Vec<TimelineEvent> {
@@ -15,8 +15,8 @@ pub(super) fn presence_events(change: &RecordChange, id: &str) -> Vec<TimelineEv
         "expire" => change.event(EventKind::MachineLost, format!("{host} became unreachable")).into_error(),
         _ => change.event(EventKind::MachineLost, format!("{host} went offline")).into_warning(),
     };
-    let units = change.raw.removed.iter().filter_map(|key| match ClusterKey::parse(key)? {
-        ClusterKey::UnitState { unit, .. } => {
+    let units = change.raw.removed.iter().filter_map(|key| match TimelineKey::parse(key)? {
+        TimelineKey::UnitState { unit, .. } => {
             let event = change.event(EventKind::UnitLost, format!("{unit} is no longer reported by {host}"));
             Some(event.with_unit(unit).with_machine(id).into_warning().with_state(State::Unknown))
         }
@@ -158,7 +158,10 @@ pub(super) fn reboot_pause_event(change: &RecordChange, group: &str, machine: Op
         true => change.event(EventKind::RebootsResumed, format!("reboots of {scope} were resumed")),
         false => change.event(EventKind::RebootsPaused, format!("reboots of {scope} were paused")),
     };
-    TimelineEvent { machine: machine.map(String::from), ..event.with_reason(str_or_empty(&change.new["reason"])) }
+    TimelineEvent {
+        machine: machine.map(String::from),
+        ..event.with_reason(str_or_empty(&change.new["reason"]))
+    }
 }
 
 pub(super) fn scheduler_lease_event(change: &RecordChange) -> Option<TimelineEvent> {

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::event::{EventKind, Severity, State, TimelineEvent};
 use crate::model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
-use crate::model::journal::{ClusterKey, JournalChange, JournalEntry, JournalKeyChange};
+use crate::model::journal::{JournalChange, JournalEntry, JournalKeyChange, TimelineKey};
 pub(super) use change::hostname_or_id;
 use change::{RecordChange, str_or_empty};
 
@@ -67,36 +67,36 @@ impl JournalInterpreter {
     }
 
     fn events_of_key_change(&mut self, raw: &JournalKeyChange, blank: TimelineEvent) -> Vec<TimelineEvent> {
-        let Some(key) = ClusterKey::parse(&raw.key) else { return Vec::new() };
-        if raw.dir != matches!(key, ClusterKey::Presence(_)) {
+        let Some(key) = TimelineKey::parse(&raw.key) else { return Vec::new() };
+        if raw.dir != matches!(key, TimelineKey::Presence(_)) {
             return Vec::new();
         }
         let (old, new) = RecordChange::parse_values(raw);
-        if let ClusterKey::MachineInfo(id) = key
+        if let TimelineKey::MachineInfo(id) = key
             && !str_or_empty(&new["hostname"]).is_empty()
         {
             self.hostnames.insert(id.into(), str_or_empty(&new["hostname"]).into());
         }
         let change = RecordChange { raw, old, new, blank, hostnames: &self.hostnames };
         let event = match key {
-            ClusterKey::Unit(unit) => return units::unit_record_events(&change, unit),
-            ClusterKey::Presence(id) => return machines::presence_events(&change, id),
-            ClusterKey::RebootLock => return machines::reboot_lock_events(&change),
-            ClusterKey::Placement(unit) => units::placement_event(&change, unit),
-            ClusterKey::Update(unit) => units::update_event(&change, unit),
-            ClusterKey::UnitState { machine, unit } => units::unit_state_event(&change, machine, unit),
-            ClusterKey::Heartbeat { machine, name } => units::heartbeat_event(&change, machine, name),
-            ClusterKey::MachineInfo(id) => machines::machine_info_event(&change, id),
-            ClusterKey::MachineSettings(id) => machines::settings_event(&change, id),
-            ClusterKey::RebootRequest(id) => {
+            TimelineKey::Unit(unit) => return units::unit_record_events(&change, unit),
+            TimelineKey::Presence(id) => return machines::presence_events(&change, id),
+            TimelineKey::RebootLock => return machines::reboot_lock_events(&change),
+            TimelineKey::Placement(unit) => units::placement_event(&change, unit),
+            TimelineKey::Update(unit) => units::update_event(&change, unit),
+            TimelineKey::UnitState { machine, unit } => units::unit_state_event(&change, machine, unit),
+            TimelineKey::Heartbeat { machine, name } => units::heartbeat_event(&change, machine, name),
+            TimelineKey::MachineInfo(id) => machines::machine_info_event(&change, id),
+            TimelineKey::MachineSettings(id) => machines::settings_event(&change, id),
+            TimelineKey::RebootRequest(id) => {
                 machines::reboot_request_event(&change, id, self.unanswered.contains(id))
             }
-            ClusterKey::Reboot(id) => machines::reboot_phase_event(&change, id),
-            ClusterKey::RebootPause { group, machine } => {
+            TimelineKey::Reboot(id) => machines::reboot_phase_event(&change, id),
+            TimelineKey::RebootPause { group, machine } => {
                 Some(machines::reboot_pause_event(&change, group, machine))
             }
-            ClusterKey::SchedulerLease => machines::scheduler_lease_event(&change),
-            ClusterKey::Record(noun, name) => other_record_event(&change, noun, name),
+            TimelineKey::SchedulerLease => machines::scheduler_lease_event(&change),
+            TimelineKey::Record(noun, name) => other_record_event(&change, noun, name),
         };
         event.into_iter().collect()
     }

@@ -77,8 +77,11 @@ pub(super) fn placement_event(change: &RecordChange, unit: &str) -> Option<Timel
     };
     if let Some(machine) = new["preempted"]["machine"].as_str().filter(|_| change.changes_field("preempted"))
     {
-        let what =
-            format!("was preempted on {} by {}", change.hostname(machine), str_or_empty(&new["preempted"]["by"]));
+        let what = format!(
+            "was preempted on {} by {}",
+            change.hostname(machine),
+            str_or_empty(&new["preempted"]["by"])
+        );
         return Some(event(EventKind::UnitPreempted, what).into_warning().with_state(State::Pending));
     }
     let placed = match (from, to) {

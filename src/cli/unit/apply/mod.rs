@@ -98,8 +98,9 @@ pub(in crate::cli) fn run(args: &Args, context: &Context) -> Result<(), Failure>
 fn require_no_failed_update(plan: &ApplyPlan, view: &ClusterView) -> Result<(), Failure> {
     let kept =
         plan.steps.iter().filter(|step| !matches!(step.action, ApplyAction::Update | ApplyAction::Prune));
-    let failed =
-        kept.filter_map(|step| UpdateStatus::of(view, &step.unit)).filter(|it| !it.failure.is_empty());
+    let failed = kept
+        .filter_map(|step| UpdateStatus::latest_for_template(view, &step.unit))
+        .filter(|it| !it.failure.is_empty());
     super::combine_failures(failed.map(|it| Failure::new(format!("{}: {}", it.unit, it.summary()))).collect())
 }
 
@@ -210,7 +211,7 @@ fn add_placement_notes(
         };
     }
     replicas::expand_templates(&mut cluster.units);
-    timer_services::link_to_timers(&mut cluster.units);
+    timer_services::colocate_with_timers(&mut cluster.units);
     let actions = schedule::forecast(&cluster);
     for step in plan.steps.iter_mut().filter(|step| step.action != ApplyAction::Unchanged) {
         let note = actions.iter().find_map(|action| match action {

@@ -158,7 +158,10 @@ pub(super) fn replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitN
 }
 
 pub(super) fn running_replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
-    replicas_or_self(view, unit).into_iter().filter(|unit| view.running_on(unit).is_some()).collect()
+    replicas_or_self(view, unit)
+        .into_iter()
+        .filter(|unit| view.machine_running_unit(unit).is_some())
+        .collect()
 }
 
 /// Finds the folder's timer, path, socket and automount units. Returns them keyed by the unit that each activates.
@@ -240,7 +243,9 @@ fn plan_step_for_file(
 /// Returns a note for the plan if a unit's file is unchanged, but the unit has failed or its rolling update is
 /// incomplete.
 fn unchanged_unit_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
-    if let Some(update) = UpdateStatus::of(view, unit).filter(|update| update.state != UpdateState::Done) {
+    if let Some(update) =
+        UpdateStatus::latest_for_template(view, unit).filter(|update| update.state != UpdateState::Done)
+    {
         return Some(format!("update not complete ({}); see `muster unit status {unit}`", update.state));
     }
     let units = replicas_or_self(view, unit);

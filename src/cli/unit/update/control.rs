@@ -123,7 +123,7 @@ async fn read_template(client: &Client, argument: &str) -> Result<(UnitName, Uni
 }
 
 async fn read_status(client: &Client, template: &UnitName) -> Result<Option<UpdateStatus>, Failure> {
-    Ok(UpdateStatus::of(&ClusterView::load(client).await?, template))
+    Ok(UpdateStatus::latest_for_template(&ClusterView::load(client).await?, template))
 }
 
 async fn show_latest_update(
@@ -134,7 +134,9 @@ async fn show_latest_update(
 ) -> Result<(), Failure> {
     match read_status(client, template).await? {
         Some(status) if watch => watch_update(client, template, status.id, None, format).await,
-        Some(status) => print_update_status(&status, format).and_then(|()| require_update_not_failed(&status)),
+        Some(status) => {
+            print_update_status(&status, format).and_then(|()| require_update_not_failed(&status))
+        }
         None if format == Format::Json => {
             jsonln!(serde_json::json!({"unit": template, "state": "none"}).to_string());
             Ok(())

@@ -70,7 +70,7 @@ pub(super) async fn print_history(
 ) -> Result<(), Failure> {
     let history = UnitHistory::load(client, argument).await?;
     if let Some(number) = revision {
-        return say::data(&history.read_text(client, number).await?);
+        return say::print_data(&history.read_text(client, number).await?);
     }
     let view = ClusterView::load(client).await?;
     let is_own = |unit: &UnitName| *unit == history.unit || unit.template().as_ref() == Some(&history.unit);
@@ -81,7 +81,9 @@ pub(super) async fn print_history(
         let is_latest = !history.revisions.iter().any(|it| it.hash == *hash && it.revision > *number);
         let active = states().filter(|state| is_latest && state.active == "active" && state.hash == *hash);
         let current = *number == history.current_revision();
-        let update = UpdateStatus::of(&view, &history.unit).filter(|_| current).map(|status| status.state);
+        let update = UpdateStatus::latest_for_template(&view, &history.unit)
+            .filter(|_| current)
+            .map(|status| status.state);
         HistoryRow { revision: revision.clone(), current, active: active.count(), update }
     };
     let rows: Vec<HistoryRow> = history.revisions.iter().map(row).collect();

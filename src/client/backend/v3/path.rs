@@ -47,7 +47,8 @@ impl KeyPath {
             status: 400,
             message: format!("cannot use the key {text} with client.api = 3: {reason}"),
         };
-        let Some(root) = TOP_LEVEL_DIRS.iter().find(|root| text == **root || relative_path(&text, root).is_some())
+        let Some(root) =
+            TOP_LEVEL_DIRS.iter().find(|root| text == **root || relative_path(&text, root).is_some())
         else {
             return Err(invalid(format!("it is not below {}", TOP_LEVEL_DIRS.join(" or "))));
         };

@@ -116,7 +116,8 @@ fn reattach_contents_to_lease(state: &PathState, lease: i64) -> Result<Vec<Reque
     let puts: Vec<RequestOp> = moved.map(|entry| attach(entry.key.clone())).collect();
     if puts.len() > MAX_KEYS_PER_DIR_TTL_CHANGE {
         let dir = state.path.as_str();
-        let message = format!("cannot change the TTL of {dir}: it has more than {MAX_KEYS_PER_DIR_TTL_CHANGE} keys");
+        let message =
+            format!("cannot change the TTL of {dir}: it has more than {MAX_KEYS_PER_DIR_TTL_CHANGE} keys");
         return Err(ClientError::Http { status: 400, message });
     }
     let nested = |puts: &[RequestOp]| TxnRequest { success: puts.to_vec(), ..Default::default() };

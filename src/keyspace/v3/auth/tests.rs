@@ -25,9 +25,13 @@ fn grant_permission(role: &str, key: &[u8], range_end: &[u8], read: bool, write:
 
 /// Returns commands that create the users `root` and `ann` and enable auth. `ann` gets the empty roles `a` and `b`.
 fn enable_auth_commands() -> Vec<V3AuthCommand> {
-    let roles =
-        ["a", "b"].into_iter().flat_map(|role| [V3AuthCommand::AddRole { name: role.into() }, grant_role("ann", role)]);
-    [add_user("root"), grant_role("root", "root"), add_user("ann"), V3AuthCommand::Enable].into_iter().chain(roles).collect()
+    let roles = ["a", "b"]
+        .into_iter()
+        .flat_map(|role| [V3AuthCommand::AddRole { name: role.into() }, grant_role("ann", role)]);
+    [add_user("root"), grant_role("root", "root"), add_user("ann"), V3AuthCommand::Enable]
+        .into_iter()
+        .chain(roles)
+        .collect()
 }
 
 fn state_with_auth_enabled() -> V3AuthState {
@@ -74,7 +78,10 @@ fn refused_commands_change_nothing() {
     ] {
         assert_eq!(state.apply(&command), Err(error));
     }
-    assert_eq!(state.apply(&add_user(&"x".repeat(MAX_AUTH_BYTES))).unwrap_err().code(), Code::ResourceExhausted);
+    assert_eq!(
+        state.apply(&add_user(&"x".repeat(MAX_AUTH_BYTES))).unwrap_err().code(),
+        Code::ResourceExhausted
+    );
     assert_eq!(state, state_with_auth_enabled());
 }
 
@@ -114,11 +121,16 @@ fn short_key() -> impl Strategy<Value = Vec<u8>> {
 #[test]
 fn writes_are_checked_when_they_are_applied() {
     let mut keyspace = Keyspace::new(10);
-    let rights = [grant_permission("a", b"w", b"x", false, true), grant_permission("b", b"r", b"", true, true)];
+    let rights =
+        [grant_permission("a", b"w", b"x", false, true), grant_permission("b", b"r", b"", true, true)];
     let leases = [1, 2].map(|id| V3Request::LeaseGrant(LeaseGrantRequest { id, ttl: 60 }));
     let keys = [put("r", 1, false), put("secret", 1, false), put("w1", 1, false), put("w2", 2, false)];
-    for request in
-        enable_auth_commands().into_iter().chain(rights).map(V3Request::Auth).chain(leases).chain(keys.map(V3Request::Put))
+    for request in enable_auth_commands()
+        .into_iter()
+        .chain(rights)
+        .map(V3Request::Auth)
+        .chain(leases)
+        .chain(keys.map(V3Request::Put))
     {
         apply(&mut keyspace, V3Principal::Unrestricted, request).unwrap();
     }

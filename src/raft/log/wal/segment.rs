@@ -182,7 +182,8 @@ fn write_zeroed_file(fs: &dyn Filesystem, name: &str, size: u64) -> io::Result<(
     let zeros = vec![0; ZERO_FILL_CHUNK_BYTES];
     let mut offset = 0;
     while offset < size {
-        let length = usize::try_from(size - offset).unwrap_or(ZERO_FILL_CHUNK_BYTES).min(ZERO_FILL_CHUNK_BYTES);
+        let length =
+            usize::try_from(size - offset).unwrap_or(ZERO_FILL_CHUNK_BYTES).min(ZERO_FILL_CHUNK_BYTES);
         file.write_all_at(&zeros[..length], offset)?;
         // Sync each chunk, so that log flushes do not queue behind one large sync.
         file.sync_data()?;

@@ -132,7 +132,11 @@ fn purge_deletes_segments_and_persists_the_purge_point() {
     assert!(log.contains_exactly(81, 100));
     assert_eq!(log.reopen().unwrap().last_purged_id.unwrap(), b"id of 80");
     assert!(log.contains_exactly(81, 100));
-    assert!(log.segment_paths().len() < before / 2, "{} of {before} files are left", log.segment_paths().len());
+    assert!(
+        log.segment_paths().len() < before / 2,
+        "{} of {before} files are left",
+        log.segment_paths().len()
+    );
     log.write_durably(|wal, completion| wal.purge(500, b"id of 500".to_vec(), completion));
     log.reopen().unwrap();
     assert_eq!(log.wal().index_range(), (501, 501));

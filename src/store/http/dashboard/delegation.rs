@@ -67,13 +67,19 @@ impl DashboardCaller {
         if !self.is_node_ready() || certificate.is_some_and(|it| it.is_expired(wall_time().as_second())) {
             return None;
         }
-        self.user_if_sign_in_valid(certificate.and_then(|it| it.common_name.clone()), IdentityProof::AccessControlOff)
+        self.user_if_sign_in_valid(
+            certificate.and_then(|it| it.common_name.clone()),
+            IdentityProof::AccessControlOff,
+        )
     }
 
     /// Returns the user that the caller's client certificate names, if that user exists.
     pub fn sign_in_with_certificate(&self) -> Option<DelegatedUser> {
         let certificate = self.connection.certificate.clone()?;
-        self.user_if_sign_in_valid(Some(certificate.common_name.clone()?), IdentityProof::Certificate(certificate))
+        self.user_if_sign_in_valid(
+            Some(certificate.common_name.clone()?),
+            IdentityProof::Certificate(certificate),
+        )
     }
 
     pub async fn sign_in_with_password(&self, name: &str, password: &str) -> Option<DelegatedUser> {

@@ -133,7 +133,8 @@ fn replace_scheme_separator(value: &mut [u8], is_huffman_coded: bool) {
     for (scheme, scheme_bits) in SCHEME_HUFFMAN_CODES {
         let shift = u64::BITS - scheme_bits - SCHEME_SEPARATOR_HUFFMAN_BITS;
         if bits >> shift == (scheme << SCHEME_SEPARATOR_HUFFMAN_BITS) | SCHEME_SEPARATOR_HUFFMAN_CODE {
-            *start = (bits ^ ((SCHEME_SEPARATOR_HUFFMAN_CODE ^ SEPARATOR_REPLACEMENT_HUFFMAN_CODE) << shift)).to_be_bytes();
+            *start = (bits ^ ((SCHEME_SEPARATOR_HUFFMAN_CODE ^ SEPARATOR_REPLACEMENT_HUFFMAN_CODE) << shift))
+                .to_be_bytes();
         }
     }
 }

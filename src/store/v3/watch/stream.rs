@@ -260,8 +260,9 @@ impl WatchStream<'_> {
                 Ok(events) => {
                     let unshared_memory_bytes = events.len() * size_of::<Event>();
                     let is_large = events.len() > MAX_SMALL_BATCH_EVENTS;
-                    let _memory =
-                        is_large.then(|| self.call.store.v3.reserve_result_memory(unshared_memory_bytes)).transpose()?;
+                    let _memory = is_large
+                        .then(|| self.call.store.v3.reserve_result_memory(unshared_memory_bytes))
+                        .transpose()?;
                     self.send_batch(&events, only, Some(replay.next - 1)).await?;
                 }
                 Err(compacted) => {
@@ -274,7 +275,11 @@ impl WatchStream<'_> {
         Ok(())
     }
 
-    async fn cancel_compacted_watches(&mut self, compact_revision: i64, only: Option<i64>) -> Result<(), V3Error> {
+    async fn cancel_compacted_watches(
+        &mut self,
+        compact_revision: i64,
+        only: Option<i64>,
+    ) -> Result<(), V3Error> {
         let candidates = self.watchers.range(only.map_or(i64::MIN..=i64::MAX, |id| id..=id));
         let behind = candidates.filter(|(_, watcher)| watcher.next_revision < compact_revision);
         for id in behind.map(|(id, _)| *id).collect::<Vec<_>>() {
