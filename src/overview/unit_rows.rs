@@ -30,7 +30,7 @@ pub struct UnitRow {
 }
 
 impl UnitRow {
-    /// Returns the note, with systemd's result (such as `exit-code`) replaced by the exit status or signal if known.
+    /// Returns [`Self::note`], but names a failed unit's exit status or signal instead of systemd's `Result`.
     pub fn note_with_exit_status(&self) -> String {
         let replace_result = |state: &UnitState| {
             let rest = self.note.strip_prefix(&result_note(state))?;

@@ -21,7 +21,7 @@ const MAX_BUFFERED_BODY_BYTES: usize = 64 << 20;
 /// Largest request body that is read without reserving memory from the shared budget.
 pub const SMALL_BODY_BYTES: usize = 16 << 10;
 
-/// Largest response that is rendered at once, without reserving memory from the shared budget.
+/// Responses up to this size are rendered without reserving memory from the shared budget.
 pub const SMALL_RESPONSE_BYTES: usize = 64 << 10;
 
 /// Approximate chunk size of a large response.

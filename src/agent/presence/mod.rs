@@ -32,7 +32,7 @@ use crate::schedule::StoreReachability;
 use super::facts::{self, PodmanProbe};
 use publish::{PublishError, StatePublisher};
 use refresh::PresenceRefresher;
-use tracked_client::ReachabilityClient;
+use tracked_client::TrackedClient;
 
 /// Timeout for recording in the store that the agent has stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,7 +41,7 @@ pub type UnitStates = BTreeMap<UnitName, UnitState>;
 
 /// Keeps this machine registered and publishes its unit states.
 pub struct MachinePresence {
-    store: ReachabilityClient,
+    store: TrackedClient,
     info: MachineInfo,
     podman: PodmanProbe,
     ttl: Duration,
@@ -71,7 +71,7 @@ impl MachinePresence {
         states: watch::Receiver<UnitStates>,
         registered: watch::Sender<Option<watch::Receiver<Instant>>>,
     ) -> Self {
-        let store = ReachabilityClient { client, reachability, epoch };
+        let store = TrackedClient { client, reachability, epoch };
         Self { store, info, podman: PodmanProbe::default(), ttl, states, registered }
     }
 

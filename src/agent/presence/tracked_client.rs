@@ -9,14 +9,14 @@ use crate::schedule::StoreReachability;
 
 /// A store client that records whether its requests reach the store. Clones share that record.
 #[derive(Clone)]
-pub(in crate::agent) struct ReachabilityClient {
+pub(in crate::agent) struct TrackedClient {
     pub client: Client,
     pub reachability: Arc<Mutex<StoreReachability>>,
     /// The instant from which the times in `reachability` are measured.
     pub epoch: Instant,
 }
 
-impl ReachabilityClient {
+impl TrackedClient {
     /// Awaits a request and records whether the store responded.
     pub async fn track_request(
         &self,

@@ -178,8 +178,8 @@ impl SelectedMachines {
     }
 }
 
-/// Maps each machine of another reboot group to that group. Omits machines that are also registered in `group` or hold
-/// its reboot lock.
+/// Returns the machines outside `group`, each with its own reboot group. A machine is inside `group` if it is
+/// registered there or holds that group's reboot lock.
 async fn machines_in_other_groups(
     client: &Client,
     group: &RebootGroup,

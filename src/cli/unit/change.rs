@@ -197,7 +197,7 @@ pub(super) async fn stop_units(
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
     let abort = unprocessed_units_error_mapper("stopped", arguments);
-    let (units, records) = names::resolve_units_with_records(client, arguments).await.map_err(abort)?;
+    let (units, records) = names::resolve_units_and_read_records(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,
         &names::expand_replicas(client, &units).await.map_err(abort)?,
@@ -218,7 +218,7 @@ pub(super) async fn destroy_units(
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
     let abort = unprocessed_units_error_mapper("destroyed", arguments);
-    let (units, records) = names::resolve_units_with_records(client, arguments).await.map_err(abort)?;
+    let (units, records) = names::resolve_units_and_read_records(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,
         &names::expand_replicas(client, &units).await.map_err(abort)?,

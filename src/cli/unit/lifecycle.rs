@@ -21,7 +21,7 @@ pub(super) async fn restart_units(
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
     let abort = unprocessed_units_error_mapper("restarted", arguments);
-    let (units, records) = names::resolve_units_with_records(client, arguments).await.map_err(abort)?;
+    let (units, records) = names::resolve_units_and_read_records(client, arguments).await.map_err(abort)?;
     let view = ClusterView::load_units(client).await.map_err(|error| abort(error.into()))?;
     for unit in &units {
         source::parse_startable_unit(unit.as_str(), &view)?;

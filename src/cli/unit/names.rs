@@ -39,7 +39,7 @@ pub(super) async fn resolve_units(client: &Client, arguments: &[String]) -> Resu
 }
 
 /// Like [`resolve_units`], but also prefetches all unit records if there is more than one unit.
-pub(super) async fn resolve_units_with_records(
+pub(super) async fn resolve_units_and_read_records(
     client: &Client,
     arguments: &[String],
 ) -> Result<(Vec<UnitName>, DirectoryTree), Failure> {

@@ -97,7 +97,7 @@ impl RebootdInfo {
         self.blackout_dates.iter().filter_map(|text| parse_calendar(text, "UTC")).collect()
     }
 
-    /// Parses the windows, skipping entries that this version or machine cannot read.
+    /// Returns the reboot windows. Skips a window with unknown syntax, or with a time zone that this machine lacks.
     pub fn windows(&self) -> Vec<TimeWindow> {
         let window = |window: &RebootWindowRecord| {
             let start = parse_calendar(&window.start, &window.time_zone)?;

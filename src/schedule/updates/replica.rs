@@ -61,7 +61,7 @@ pub(super) struct Replica {
     pub has_latest_request: bool,
     /// Whether the replica has been out of service discovery for `UpdateDrain=`, so that it may be stopped.
     pub is_drained: bool,
-    /// The replica has been healthy for `UpdateHealthy=`.
+    /// Whether the replica has stayed healthy for the time set in `UpdateHealthy=`.
     pub is_verified: bool,
     /// The replica has exceeded a time limit for becoming healthy; the value is that limit.
     pub exceeded_limit: Option<Duration>,

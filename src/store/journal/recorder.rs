@@ -77,7 +77,7 @@ pub struct WriterInput {
     pub index: u64,
     /// Sequence number of the latest [`JournalRecorder::request_write`] call.
     pub request: u64,
-    /// Corruption that a reader has found: the `generation` of the journal view that it read, and the error message.
+    /// Corruption reported by a reader: the `generation` of the damaged journal, and the error message.
     pub damage: Option<(u64, String)>,
     pub is_closed: bool,
 }

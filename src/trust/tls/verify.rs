@@ -134,8 +134,8 @@ impl ExtraCertificateChecks {
     }
 }
 
-/// Parses `der`, and returns `None` unless it is an X.509 v1 certificate. Version 1 has no extensions, so Muster
-/// accepts it only for client certificates.
+/// Parses `der`, and returns `None` unless it is an X.509 v1 certificate. Muster accepts version 1 only from
+/// clients, because a server needs the subjectAltName extension, which version 1 lacks.
 fn parse_x509_v1<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     (certificate.version() == X509Version::V1).then_some(certificate)
