@@ -227,7 +227,7 @@ mod tests {
         for part in [".SS \"muster reboot request\"", ".SS \"muster reboot plan\"", "\\-\\-wait"] {
             assert!(reboot.contains(part), "{part}: {reboot}");
         }
-        assert!(page_of("muster-budget.1").contains("counts units by patterns"));
+        assert!(page_of("muster-budget.1").contains("covers the units whose names match"));
         assert!(page_of("muster-agent.8").contains("presence_ttl"));
         assert!(page_of("muster-heartbeat.1").contains("file\\-based service discovery"));
         assert!(page_of("muster.1").contains("muster\\-agent(8)"));
