@@ -44,14 +44,22 @@ pub(super) fn init_with(level: LevelFilter, output: LogOutput) -> Result<(), Fai
         Ok(_) | Err(VarError::NotPresent) => filter_for_level(level),
         Err(error @ VarError::NotUnicode(_)) => return Err(invalid_log_filter_failure(error)),
     };
+    let (subscriber, set_level) = filtered_subscriber(filter, output);
+    log_level::install_setter(set_level);
+    subscriber.init();
+    Ok(())
+}
+
+/// Returns a subscriber that writes the events that pass `filter`, and a function that changes its level.
+fn filtered_subscriber(
+    filter: Targets,
+    output: LogOutput,
+) -> (impl Subscriber + Send + Sync, impl Fn(LevelFilter) -> Result<(), String> + Send + Sync) {
     let (filter, handle) = reload::Layer::new(filter);
-    log_level::install_setter(move |level| {
-        handle.reload(self::filter_for_level(level)).map_err(|error| error.to_string())
-    });
+    let set_level = move |level| handle.reload(filter_for_level(level)).map_err(|error| error.to_string());
     // The filter must be the outermost layer, so that `tracing` knows the maximum enabled level. Otherwise every
     // `trace!` call in a library would query the subscriber.
-    build_log_subscriber(output).with(filter).init();
-    Ok(())
+    (build_log_subscriber(output).with(filter), set_level)
 }
 
 /// Returns a subscriber that writes all events: audit events in their own format, the others as log lines.
@@ -158,11 +166,8 @@ mod tests {
 
     #[test]
     fn subscriber_reports_the_configured_level_as_its_maximum() {
-        let (filter, _handle) = reload::Layer::new(filter_for_level(LevelFilter::INFO));
-        assert_eq!(
-            build_log_subscriber(LogOutput::Stderr).with(filter).max_level_hint(),
-            Some(LevelFilter::INFO)
-        );
+        let (subscriber, _) = filtered_subscriber(filter_for_level(LevelFilter::INFO), LogOutput::Stderr);
+        assert_eq!(subscriber.max_level_hint(), Some(LevelFilter::INFO));
     }
 
     #[test]
