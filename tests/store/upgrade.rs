@@ -212,6 +212,11 @@ fn a_cluster_of_the_released_binary_is_upgraded_and_downgraded_one_member_at_a_t
             cluster.nodes[leader].start();
             assert_no_lost_writes(writing, &cluster);
         }
+        if round == 0 {
+            let reply = cluster.nodes[0].request("POST", "/v3/kv/put", Some(r#"{"key":"YQ=="}"#));
+            assert_eq!(reply.status, 412, "{}", reply.text());
+            assert!(reply.text().contains("member n2 runs 0.1"), "{}", reply.text());
+        }
     }
     assert!(cluster.nodes.iter().any(|node| node.log().contains("snapshot sent")));
     wait_for("this version", TIMEOUT, || cluster_version(&cluster.nodes[0]) == "0.2");
