@@ -17,9 +17,10 @@ use super::rows::{self, Problem, Table};
 use super::tables::{TableUpdate, Tables};
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, GetOptions, Mirror};
 use crate::model::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
+use crate::model::heartbeat_record::parse_heartbeat_key;
 use crate::model::reboot::{RebootGroup, parse_group_from_key};
 use crate::model::tree::DirectoryTree;
-use crate::model::{LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR};
+use crate::model::{LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR};
 use crate::overview::{ClusterView, EnrolledMachines};
 use crate::reboot::RebootError;
 use crate::reboot::overview::RebootGroupStatus;
@@ -153,9 +154,8 @@ impl ClusterMirrors {
 
 /// Drains `feeds`, and returns whether any change affects the dashboard's tables. Heartbeat changes are ignored.
 fn take_visible_changes(feeds: &[ChangeFeed]) -> bool {
-    let is_heartbeat = |key: &str| key.starts_with(MACHINES_DIR) && key.contains("/beats/");
     let is_visible = |feed: &&ChangeFeed| match feed.take() {
-        ChangedMirrorKeys::Files(keys) => keys.iter().any(|key| !is_heartbeat(key)),
+        ChangedMirrorKeys::Files(keys) => keys.iter().any(|key| parse_heartbeat_key(key).is_none()),
         ChangedMirrorKeys::Everything => true,
     };
     feeds.iter().filter(is_visible).count() > 0
