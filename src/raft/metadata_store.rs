@@ -61,7 +61,7 @@ impl MetadataStore {
     /// uses it to discard delayed proposals from before a restart.
     ///
     /// The new epoch exceeds both the saved epoch and `applied`, the highest epoch of this node in the state machine.
-    /// It is also at least the wall time in nanoseconds, so that it increases even if the data directory is replaced.
+    /// The epoch is at least the wall time in nanoseconds, so it increases even if the data directory is replaced.
     pub fn next_start_epoch(&self, applied: u64) -> io::Result<u64> {
         let earlier = self.last_start_epoch()?.max(applied);
         // Add a random amount, so that two copies of one data directory get different epochs even if the wall clock is

@@ -178,7 +178,7 @@ impl RaftNode {
     }
 
     /// Returns whether to keep several requests in flight at once. This requires a voter with a long round-trip time.
-    /// It also requires a healthy leader, because the extra requests would otherwise have to be retried.
+    /// Pipelining also requires a healthy leader, because the extra requests would otherwise have to be retried.
     pub fn should_pipeline(&self) -> bool {
         self.timeouts().round_trip >= MIN_RTT_FOR_PIPELINING && self.healthy_leader().is_some()
     }

@@ -49,7 +49,7 @@ pub struct AssignmentChanges {
     pub waiting_for_stop: BTreeMap<UnitName, (MachineId, Option<Duration>)>,
 }
 
-/// What to do with an assignment that names a machine on which the unit should no longer run.
+/// Action for an assignment that names a machine on which the unit should no longer run.
 enum StaleAssignmentAction {
     Write(AssignmentRecord),
     Delete,

@@ -116,7 +116,7 @@ pub enum BootstrapStep {
     /// Switch to this cluster id and member id, then probe the peers again. An existing cluster has reported these ids
     /// for this node's peer URLs.
     ///
-    /// They can differ from the configured ids if the cluster has grown or was restored from a backup.
+    /// The reported ids can differ from the configured ids if the cluster has grown or was restored from a backup.
     AdoptIdentity {
         cluster: u64,
         member: u64,

@@ -8,8 +8,8 @@ use crate::keyspace::v3::V3Import;
 
 /// Writes the imported v3 data to `output` as a backup file.
 ///
-/// The same import always gives the same bytes, so the file has no source name and no timestamp. Each member converts
-/// the import separately and derives the cluster id from the checksum of its file.
+/// The file has no source name and no timestamp, so that all members write identical bytes. Each member converts the
+/// import separately and derives the cluster id from the checksum of its file.
 pub fn write_imported_backup(import: &V3Import, output: &mut impl Write) -> io::Result<()> {
     let info = BackupInfo {
         cluster_id: 0,

@@ -7,7 +7,7 @@ use crate::keyspace::v3::command::V3Request;
 use crate::keyspace::v3::lease::LeaseTable;
 use crate::proto::{DeleteRangeRequest, PutRequest, TxnOperation, TxnRequest, V3Error};
 
-/// What a client may do in the v3 API, according to the users and roles at the time of the check.
+/// A client's permissions in the v3 API, according to the users and roles at the time of the check.
 #[derive(Clone, Copy, Debug)]
 pub enum V3Rights<'a> {
     All,
