@@ -1,11 +1,11 @@
 //! The scenarios that run a store. contrib/doc/scale.md describes them.
 
 use std::os::unix::process::CommandExt;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
-use muster::client::{GetOptions, Mirror};
+use muster::client::{Client, GetOptions, Mirror};
 use muster::model::reboot::RebootGroup;
 use muster::model::{
     HEARTBEATS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, RecordTime,
@@ -18,7 +18,10 @@ use crate::machines::{Machines, SCHEDULER, Services, machine_id};
 use crate::probes::{DNS_ADDRESS, LatencyProbe};
 use crate::progress::{begin_step, megabytes, milliseconds, observe, report, seconds, timed};
 use crate::scheduler::Scheduler;
-use crate::store::{MEMBERS, Process, Store, client_command, client_settings};
+use crate::store::{
+    MEMBERS, Process, Store, client_command, client_settings, client_url, dashboard_stream_command,
+    run_client,
+};
 use crate::workload::{
     POLL_INTERVAL, UNITS_PER_MACHINE, UNPLACEABLE, active_units, put_value, submit_units, wait_for,
     wait_for_machines, wait_for_mirror, wait_for_units,
@@ -34,6 +37,7 @@ const LISTING_INTERVAL: Duration = Duration::from_millis(250);
 const SECONDS_PER_DAY: f64 = 86_400.0;
 const MEASURED_REBOOTS: usize = 5;
 const VIEWERS: usize = 10;
+const UPDATED_REPLICAS: usize = 10;
 /// Machines and units start in batches, because all machines share this computer's processors and one open-file limit.
 const MACHINES_PER_BATCH: usize = 50;
 const MAX_UNITS_PER_BATCH: usize = 250;
@@ -154,6 +158,7 @@ pub async fn reboots(size: usize) {
     });
     timed("queue all machines", all_ready).await;
     report("  traffic", megabytes(network_bytes() - bytes));
+    forecast_reboots(client).await;
     observe(SETTLE_TIME).await;
 
     let wait_for_reboots = async |count| {
@@ -178,6 +183,45 @@ pub async fn reboots(size: usize) {
         "  scheduler CPU",
         format!("{:.2} s", (cpu_seconds(cluster.scheduler.pid()) - cpu) / count as f64),
     );
+    cluster.scheduler.report_stall();
+}
+
+async fn forecast_reboots(client: &Client) {
+    timed("forecast the reboots for the dashboard", async {
+        let reply = client.get_raw(&client_url(0), "/ui/api/reboot-plan").await;
+        let (status, body) = reply.expect("request the forecast");
+        assert_eq!(status, 200, "{body}");
+    })
+    .await;
+    timed("muster reboot plan", async { run_client(&["reboot", "plan"]) }).await;
+}
+
+pub async fn updates(size: usize) {
+    const TEMPLATE: &str = "app@.service";
+    let write_version = |version: u32| {
+        let text = format!(
+            "[Service]\nExecStart=/bin/app {version}\n[X-Muster]\nReplicas={UPDATED_REPLICAS}\n\
+             Update=canary\nUpdateHealthy=1s\nUpdateDrain=1s\n"
+        );
+        std::fs::write(TEMPLATE, text).expect("write the unit file");
+    };
+    let mut cluster = Cluster::with_units(size, Services::Agent).await;
+    let scheduler = cluster.scheduler.pid();
+    let report_cpu_rate = async |name| {
+        observe(SETTLE_TIME).await;
+        report(name, percent_of_core(rate(async || cpu_seconds(scheduler)).await, 1.0));
+    };
+    write_version(1);
+    timed("start a template's replicas", async { run_client(&["unit", "start", TEMPLATE]) }).await;
+    report_cpu_rate("scheduler CPU without an update").await;
+
+    write_version(2);
+    timed("update the canary", async { run_client(&["unit", "update", TEMPLATE, "--watch"]) }).await;
+    report_cpu_rate("scheduler CPU while the canary waits").await;
+
+    let (cpu, started) = (cpu_seconds(scheduler), Instant::now());
+    timed("update the other replicas", async { run_client(&["unit", "resume", TEMPLATE, "--watch"]) }).await;
+    report("  scheduler CPU", percent_of_core(cpu_seconds(scheduler) - cpu, started.elapsed().as_secs_f64()));
     cluster.scheduler.report_stall();
 }
 
@@ -287,22 +331,37 @@ pub async fn viewers(size: usize) {
     .await;
     let started = Instant::now();
     let bytes = cluster.store.metrics(0).await.0.len();
-    report("scrape a member for a dashboard", format!("{}, {bytes} bytes", milliseconds(started.elapsed())));
+    report("scrape a member's metrics", format!("{}, {bytes} bytes", milliseconds(started.elapsed())));
 
     let idle_rate = rate(async || network_bytes()).await;
+    // A full screen names the leader.
+    let status = || client_command(&["status", "--watch"]);
+    measure_viewers(&mut cluster, "status --watch: first screen of all viewers", status, "leader", idle_rate)
+        .await;
+    let pages = "web dashboard: first snapshot of all pages";
+    measure_viewers(&mut cluster, pages, dashboard_stream_command, "event: snapshot", idle_rate).await;
+}
+
+/// Starts [`VIEWERS`] copies of `command`, waits until each has printed `first_output`, and measures them while units
+/// start. `idle_rate` is the cluster's traffic without viewers, in bytes per second.
+async fn measure_viewers(
+    cluster: &mut Cluster,
+    step: &'static str,
+    command: impl Fn() -> Command,
+    first_output: &str,
+    idle_rate: f64,
+) {
     let start_viewer = |number| {
         let path = format!("viewer{number}.txt");
         let screen = std::fs::File::create(&path).expect("create the output file");
-        (Process::spawn(client_command(&["status", "--watch"]).stdout(screen)), path)
+        (Process::spawn(command().stdout(screen)), path)
     };
     let (viewers, screens): (Vec<_>, Vec<_>) = (0..VIEWERS).map(start_viewer).unzip();
-    timed("status --watch: first screen of all viewers", async {
-        // A full screen names the leader.
-        while screens
-            .iter()
-            .any(|path| !std::fs::read_to_string(path).is_ok_and(|text| text.contains("leader")))
-        {
-            sleep(POLL_INTERVAL).await;
+    timed(step, async {
+        for path in &screens {
+            while !std::fs::read_to_string(path).is_ok_and(|text| text.contains(first_output)) {
+                sleep(POLL_INTERVAL).await;
+            }
         }
     })
     .await;

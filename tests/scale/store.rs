@@ -77,6 +77,21 @@ pub fn client_command(args: &[&str]) -> Command {
     command
 }
 
+/// Runs a `muster` command to its end.
+pub fn run_client(args: &[&str]) {
+    let status = client_command(args).status().expect("run muster");
+    assert!(status.success(), "muster {} failed: {status}", args.join(" "));
+}
+
+/// Returns a command that prints the event stream of a dashboard page on the first member.
+pub fn dashboard_stream_command() -> Command {
+    let mut command = Command::new("curl");
+    command.args(["--silent", "--show-error", "--fail", "--no-buffer", "--noproxy", "*"]);
+    command.args(["--cacert", CA_FILE, "--cert", CERT_FILE, "--key", KEY_FILE]);
+    command.arg(format!("{}ui/api/stream", client_url(0)));
+    command
+}
+
 /// A child process that is killed when dropped.
 pub struct Process(pub Child);
 
