@@ -1,6 +1,9 @@
 //! Caches the parsed cluster state between scheduling rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::changed_units::ChangedUnits;
 use super::cluster::{ClusterEntries, ClusterState, MachineState, RebootingMachine};
@@ -8,12 +11,16 @@ use super::mirrors::StoreMirrors;
 use super::writer::{ModifiedIndexes, key_and_modified_index};
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Mirror};
 use crate::ids::{MachineId, UnitName};
+use crate::model::adoption::{adopted_units, is_adoption_key};
 use crate::model::run::parse_run_assignment_key;
 use crate::model::timer_services::timers_with_services;
 use crate::model::{self, MachineKey};
 
 /// Maximum number of changed units that are parsed individually. Above it, the whole cluster is parsed again.
 const MAX_INCREMENTAL_UNITS: usize = 100;
+
+/// Time after which a round that plans all units also parses them again, instead of relying on incremental updates.
+pub(super) const FULL_PARSE_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) struct ClusterCache {
     /// The parsed cluster state, including the placements that the scheduler has just written.
@@ -32,6 +39,10 @@ pub(super) struct ClusterCache {
     uncached_dir_feeds: [ChangeFeed; 5],
     /// The next refresh must parse everything.
     is_stale: bool,
+    /// The next refresh must report [`ChangeScope::Everything`], even if it parses nothing.
+    needs_full_round: bool,
+    /// Time of the last full parse.
+    parsed_at: Instant,
 }
 
 /// The part of the cluster state that has changed since the cache was last refreshed.
@@ -57,6 +68,8 @@ impl ClusterCache {
             cluster_feeds,
             uncached_dir_feeds: other_feeds,
             is_stale: true,
+            needs_full_round: false,
+            parsed_at: Instant::now(),
         }
     }
 
@@ -65,13 +78,24 @@ impl ClusterCache {
         self.is_stale = true;
     }
 
+    /// Makes the scheduler plan all units in its next round. Parsing costs more than planning, so the cached state is
+    /// kept unless it is older than [`FULL_PARSE_INTERVAL`].
+    pub fn request_full_round(&mut self) {
+        self.needs_full_round = true;
+        self.is_stale |= self.parsed_at.elapsed() >= FULL_PARSE_INTERVAL;
+    }
+
     /// Updates the cached cluster state from `mirrors`, the local copies of the store directories. Returns which parts
     /// have changed and the store index. Returns `None` if a required directory has not loaded or is missing.
     pub fn refresh(&mut self, mirrors: &StoreMirrors) -> Option<(ChangeScope, u64)> {
         // Drain the feeds first, so that a concurrent change is read twice rather than missed.
         let keys = take_changed_keys(&self.cluster_feeds).filter(|_| !self.is_stale);
+        let has_adoption_changed = keys.iter().flatten().any(|key| is_adoption_key(key));
+        let was_requested = std::mem::take(&mut self.needs_full_round);
         let needs_full_round = take_changed_keys(&self.uncached_dir_feeds)
             .is_none_or(|keys| !keys.is_empty())
+            || was_requested
+            || has_adoption_changed
             || keys.iter().flatten().any(|key| parse_run_assignment_key(key).is_some());
         let result = mirrors.read_entries(|entries| {
             let Some(touched) = keys.and_then(|keys| self.changed_units(entries, &keys)) else {
@@ -80,6 +104,9 @@ impl ClusterCache {
             };
             self.cluster.reread_units(entries, &touched, &mut self.record_errors);
             update_indexes(&mut self.modified_indexes, entries, &touched);
+            if has_adoption_changed {
+                self.cluster.adopted = adopted_units(entries.settings, entries.machines);
+            }
             if needs_full_round {
                 ChangeScope::Everything
             } else if touched.is_empty() {
@@ -94,6 +121,7 @@ impl ClusterCache {
 
     fn rebuild_cluster_state(&mut self, entries: &ClusterEntries<'_>) {
         (self.cluster, self.record_errors) = ClusterState::read(entries);
+        self.parsed_at = Instant::now();
         self.modified_indexes =
             entries.assignments.iter().chain(entries.placements).map(key_and_modified_index).collect();
         let reboots = entries.reboots.iter();
@@ -114,7 +142,6 @@ impl ClusterCache {
             };
             let reboot = entries.reboots.get(key).and_then(|file| RebootingMachine::parse(key, file));
             if reboot.as_ref() != self.reboots.get(key)
-                || model::adoption::is_adoption_key(key)
                 || model::update::parse_progress_key(key).is_some()
                 || machine.is_some_and(|id| self.has_machine_changed(entries, &id))
             {

@@ -62,12 +62,9 @@ impl EmptyStore {
     }
 }
 
-#[tokio::test]
-async fn only_changes_that_affect_scheduling_cause_a_plan() {
-    let (_, client) = EmptyStore::start(1).await;
-    let registry = prometheus::Registry::new();
-    let engine = Scheduler {
-        client,
+async fn test_scheduler(registry: &prometheus::Registry) -> Scheduler {
+    Scheduler {
+        client: EmptyStore::start(1).await.1,
         machine_id: "m1".parse().unwrap(),
         lease_ttl: TIMEOUT,
         // Automatic rebalancing rules out incremental rounds.
@@ -75,19 +72,69 @@ async fn only_changes_that_affect_scheduling_cause_a_plan() {
         reachability: Arc::new(Mutex::new(StoreReachability::new(Duration::ZERO, Duration::ZERO))),
         epoch: Instant::now(),
         id_claim: MachineIdClaim::new(watch::channel(None).1),
-        metrics: SchedulerMetrics::new(&registry).unwrap(),
-    };
-    let mut active = ActiveScheduler::new(&engine, watch::channel(None).1, 1);
+        metrics: SchedulerMetrics::new(registry).unwrap(),
+    }
+}
+
+/// Makes `scheduler` active and runs its first round.
+async fn activate(scheduler: &Scheduler) -> ActiveScheduler<'_> {
+    let mut active = ActiveScheduler::new(scheduler, watch::channel(None).1, 1);
     let mut mirrors = active.mirrors.clone();
     while mirrors.all().iter().any(|mirror| mirror.read(|_| ()).is_none()) {
         timeout(TIMEOUT, mirrors.changed()).await.unwrap();
     }
     active.schedule_once().await;
-    let plans = || {
-        let family =
-            registry.gather().into_iter().find(|family| family.name() == "muster_engine_plan_seconds");
-        family.unwrap().get_metric()[0].get_histogram().get_sample_count()
+    active
+}
+
+fn plan_count(registry: &prometheus::Registry) -> u64 {
+    let family = registry.gather().into_iter().find(|family| family.name() == "muster_engine_plan_seconds");
+    family.unwrap().get_metric()[0].get_histogram().get_sample_count()
+}
+
+/// Sets `/muster/KEY` in the scheduler's mirrors. A null value deletes the key.
+fn change_key(active: &ActiveScheduler<'_>, key: &str, value: &serde_json::Value, index: u64) {
+    let node = json!({"key": format!("/muster/{key}"), "value": value.to_string(), "modifiedIndex": index, "createdIndex": index});
+    let response = KeyResponse {
+        action: if value.is_null() { "delete" } else { "set" }.into(),
+        node: serde_json::from_value(node).unwrap(),
+        prev_node: None,
+        index,
+        raft_index: 0,
+        raft_term: 0,
     };
+    active.mirrors.all().into_iter().for_each(|mirror| Mirror::apply_response(mirror, &response));
+}
+
+#[tokio::test]
+async fn timers_and_adoptions_cause_a_plan_but_no_full_parse() {
+    let registry = prometheus::Registry::new();
+    let scheduler = test_scheduler(&registry).await;
+    let mut active = activate(&scheduler).await;
+    // Only a full parse removes this entry, which the store lacks.
+    active.cache.cluster.rebooting.insert("m9".parse().unwrap());
+    let before = plan_count(&registry);
+
+    active.next_full_plan_at = Some(Instant::now());
+    active.schedule_once().await;
+    assert_eq!(plan_count(&registry) - before, 1);
+
+    let key = model::adoption::record_key(&"m1".parse().unwrap(), &"db.service".parse().unwrap());
+    change_key(&active, key.strip_prefix("/muster/").unwrap(), &json!({}), 2);
+    active.schedule_once().await;
+    assert_eq!((plan_count(&registry) - before, active.cache.cluster.adopted.len()), (2, 1));
+    assert_eq!(active.cache.cluster.rebooting.len(), 1);
+
+    active.cache.invalidate();
+    active.schedule_once().await;
+    assert!(active.cache.cluster.rebooting.is_empty());
+}
+
+#[tokio::test]
+async fn only_changes_that_affect_scheduling_cause_a_plan() {
+    let registry = prometheus::Registry::new();
+    let scheduler = test_scheduler(&registry).await;
+    let mut active = activate(&scheduler).await;
     let info = |boot, leaving| json!({"id": "m1", "hostname": "m1", "boot_id": boot, "leaving": leaving});
     let reboot = |phase, note| json!({"since": "2026-01-31T12:00:00Z", "boot_id": "a", "reason": "", "drains": true, "phase": phase, "waits_for": note});
     let changes = [
@@ -109,19 +156,10 @@ async fn only_changes_that_affect_scheduling_cause_a_plan() {
         ("machines/m1/info", json!(null), 1),
     ];
     for ((key, value, expected), index) in changes.into_iter().zip(2..) {
-        let node = json!({"key": format!("/muster/{key}"), "value": value.to_string(), "modifiedIndex": index, "createdIndex": index});
-        let response = KeyResponse {
-            action: if value.is_null() { "delete" } else { "set" }.into(),
-            node: serde_json::from_value(node).unwrap(),
-            prev_node: None,
-            index,
-            raft_index: 0,
-            raft_term: 0,
-        };
-        mirrors.all().into_iter().for_each(|mirror| Mirror::apply_response(mirror, &response));
-        let before = plans();
+        change_key(&active, key, &value, index);
+        let before = plan_count(&registry);
         active.schedule_once().await;
-        assert_eq!(plans() - before, expected, "{key} = {value}");
+        assert_eq!(plan_count(&registry) - before, expected, "{key} = {value}");
     }
 }
 

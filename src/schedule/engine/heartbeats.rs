@@ -39,9 +39,10 @@ impl ActiveScheduler<'_> {
         if waiting.is_empty() {
             return None;
         }
-        cluster.starting.extend(waiting);
-        // Invalidate the cache, so that the entries just added to `cluster.starting` do not survive this round.
-        self.cache.invalidate();
+        waiting.retain(|replica| cluster.starting.insert(replica.clone()));
+        self.replicas_without_heartbeat = waiting;
+        // The cache ignores heartbeats, so the one that ends this wait would not cause a round by itself.
+        self.cache.request_full_round();
         Some(Instant::now() + SLOT_POLL_INTERVAL)
     }
 }

@@ -29,7 +29,7 @@ use super::assignments::{self, AssignmentChange, AssignmentChanges};
 use super::balance;
 use super::changed_units::ChangedUnits;
 use super::cluster::{ClusterState, UnitFailure};
-use super::cluster_cache::{ChangeScope, ClusterCache};
+use super::cluster_cache::{ChangeScope, ClusterCache, FULL_PARSE_INTERVAL};
 use super::first_seen::FirstSeenTracker;
 use super::incremental::IncrementalPlanner;
 use super::lease::{self, LeaseReceiver, wait_for_lease_loss};
@@ -52,8 +52,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Interval at which the scheduler reads the store's member list during a `muster run` with `--max-away` or `--budget`.
 /// The list is needed to check that the command does not endanger the quorum.
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum time for which the scheduler plans only the changed units. After this time, it plans all units again.
-const FULL_PLAN_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum time for which the scheduler plans only the changed units. After this time, it parses and plans all units
+/// again.
+const FULL_PLAN_INTERVAL: Duration = FULL_PARSE_INTERVAL;
 
 /// The scheduler, which places units on machines. It acts only while this machine holds the scheduler lease.
 #[derive(Clone)]
@@ -120,7 +121,7 @@ struct ActiveScheduler<'a> {
     cache: ClusterCache,
     /// Fast planner for changes that affect only a few units. It is `None` until all placements are up to date.
     incremental_planner: Option<IncrementalPlanner>,
-    /// Time at which all units must be read and planned again even if nothing changes.
+    /// Time at which all units must be planned again even if nothing changes.
     next_full_plan_at: Option<Instant>,
     /// Units whose invalid records have already been logged.
     logged_unreadable_units: BTreeSet<UnitName>,
@@ -140,6 +141,8 @@ struct ActiveScheduler<'a> {
     /// Local copy of the store's heartbeat directory. It exists only while the scheduler waits for a moved replica's
     /// heartbeat in order to release a disruption budget slot.
     slot_heartbeats: Option<Mirror>,
+    /// Running replicas that count as starting in the current round only, because they have sent no heartbeat yet.
+    replicas_without_heartbeat: Vec<(UnitName, MachineId)>,
 }
 
 impl<'a> ActiveScheduler<'a> {
@@ -168,6 +171,7 @@ impl<'a> ActiveScheduler<'a> {
             budget_error: None,
             updates: RunningUpdates::default(),
             slot_heartbeats: None,
+            replicas_without_heartbeat: Vec::new(),
         }
     }
 
@@ -195,7 +199,7 @@ impl<'a> ActiveScheduler<'a> {
     async fn schedule_once(&mut self) -> Option<Instant> {
         let (may_declare_dead, recheck_at) = self.may_declare_dead();
         if self.next_full_plan_at.is_some_and(|due| due <= Instant::now()) {
-            self.cache.invalidate();
+            self.cache.request_full_round();
         }
         let Some((scope, index)) = self.cache.refresh(&self.mirrors) else { return recheck_at };
         if scope == ChangeScope::Nothing && may_declare_dead == self.cache.cluster.may_declare_dead {
@@ -211,6 +215,9 @@ impl<'a> ActiveScheduler<'a> {
         };
         if !done {
             self.next_full_plan_at = self.schedule_all_units(&mut cluster, index, recheck_at).await;
+            for replica in self.replicas_without_heartbeat.drain(..) {
+                cluster.starting.remove(&replica);
+            }
         }
         self.cache.cluster = cluster;
         self.next_full_plan_at
@@ -235,6 +242,7 @@ impl<'a> ActiveScheduler<'a> {
         let (assigned, next) = self.write_assignments(changes).await;
         if !placed || !assigned || next.is_some() {
             // `cluster` lacks the assignments just written: read it again before planning more.
+            self.cache.invalidate();
             self.next_full_plan_at = Some(Instant::now());
             return true;
         }

@@ -57,7 +57,11 @@ impl ActiveScheduler<'_> {
         for ((template, next), _) in progress.iter().zip(&written).filter(|(_, written)| **written) {
             log_phase_change(template, cluster.updates.get(template), next.as_ref());
         }
-        if is_advancing || written.contains(&false) {
+        let has_failed_write = written.contains(&false);
+        if has_failed_write {
+            self.cache.invalidate();
+        }
+        if is_advancing || has_failed_write {
             return retry_at;
         }
         is_unfinished.then(|| Instant::now() + IDLE_POLL_INTERVAL)
