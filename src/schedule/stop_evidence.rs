@@ -10,6 +10,7 @@ use crate::ids::UnitName;
 use crate::model;
 use crate::model::machine::MachineInfo;
 use crate::model::tree::DirectoryTree;
+use crate::repeats::LogThrottle;
 
 const MAX_CONCURRENT_READS: usize = 16;
 
@@ -41,9 +42,12 @@ fn stop_evidence_key(evidence: &StopEvidence) -> String {
 }
 
 async fn read_tree(client: &Client, key: String) -> (String, Option<DirectoryTree>) {
+    static LOG_THROTTLE: LogThrottle = LogThrottle::new();
     let tree = client.read_tree(&key).await;
-    if let Err(error) = &tree {
-        tracing::warn!(key, %error, "cannot confirm that a unit has stopped; it is not started elsewhere yet");
+    if let Err(error) = &tree
+        && let Some(suppressed) = LOG_THROTTLE.should_log(&())
+    {
+        tracing::warn!(key, %error, suppressed, "cannot confirm that a unit has stopped; it is not started elsewhere yet");
     }
     (key, tree.ok())
 }

@@ -22,6 +22,7 @@ use crate::model::adoption::{self, AdoptionRecord, AdoptionReport, MAX_ADOPTED_U
 use crate::model::heartbeat_record::{HeartbeatRecord, HeartbeatSource, ServiceInfo, machine_heartbeat_key};
 use crate::model::tree::{DirectoryTree, VersionedValue};
 use crate::model::unit::UnitState;
+use crate::repeats::LogThrottle;
 use crate::systemd::{Systemd, UnitChange};
 
 pub(in crate::agent) struct AdoptionObserver {
@@ -39,6 +40,8 @@ pub(in crate::agent) struct AdoptionObserver {
     reports: BTreeMap<String, String>,
     /// Reports known to be in the store, by key; `None` if they must be read again.
     stored_reports: Option<BTreeMap<String, String>>,
+    /// Limits the warning about failed systemd queries to one until a query succeeds.
+    query_log_throttle: LogThrottle,
 }
 
 #[derive(Default)]
@@ -94,6 +97,7 @@ impl AdoptionObserver {
             units: BTreeMap::new(),
             reports: BTreeMap::new(),
             stored_reports: None,
+            query_log_throttle: LogThrottle::log_once_until_reset(),
         }
     }
 
@@ -118,10 +122,15 @@ impl AdoptionObserver {
             return true;
         }
         let names: Vec<UnitName> = records.into_keys().collect();
-        let statuses = self.systemd.status(&names).await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read the state of adopted units; they count as unhealthy");
-            Vec::new()
-        });
+        let statuses = self.systemd.status(&names).await;
+        match &statuses {
+            Ok(_) => drop(self.query_log_throttle.reset()),
+            Err(error) if self.query_log_throttle.should_log_now() => {
+                tracing::warn!(%error, "cannot read the state of adopted units; they count as unhealthy");
+            }
+            Err(_) => {}
+        }
+        let statuses = statuses.unwrap_or_default();
         for (unit, observed) in &mut self.units {
             let mut state = match statuses.iter().find(|status| status.name == *unit) {
                 Some(status) => report::unit_state(status, None, None, describe_load_error(&status.load)),
