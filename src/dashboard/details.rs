@@ -26,6 +26,8 @@ use crate::schedule::budget;
 
 /// How far the reboot plan looks ahead, as in `muster reboot plan`.
 const REBOOT_PLAN_LOOKAHEAD: Duration = Duration::from_secs(7 * 86_400);
+/// Number of upcoming reboots for which the plan lists the units that move. Each costs a plan of the whole cluster.
+const MAX_SIMULATED_DRAINS: usize = 10;
 /// Time that an agent has to report its machine's usage.
 const USAGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -177,9 +179,9 @@ pub async fn show_reboot_plan(call: &ApiCall, client: &Client) -> ApiResult {
     let mut cluster = budget::read_cluster(client).await?;
     cluster.may_declare_dead = true;
     let simulate = move || {
-        let turns = reboots.iter().map(|reboot| {
+        let turns = reboots.iter().enumerate().map(|(position, reboot)| {
             let (from, to) = reboot.downtime.map(|(from, to)| (RecordTime::new(from), RecordTime::new(to))).unzip();
-            let moves = simulate_drain(&mut cluster, reboot);
+            let moves = if position < MAX_SIMULATED_DRAINS { simulate_drain(&mut cluster, reboot) } else { Vec::new() };
             json!({ "machine": reboot.id, "from": from, "to": to, "moves": moves, "blocked_by": blocked.get(&reboot.id) })
         });
         turns.collect::<Vec<_>>()

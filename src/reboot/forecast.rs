@@ -67,17 +67,19 @@ pub fn forecast(
         let down: Vec<_> = reboots.iter().filter(|(_, ends_at, _)| *ends_at > time).collect();
         let has_quorum_headroom =
             down.iter().filter(|(_, _, id)| runs_store_member(id)).count() < max_members_down;
-        let first = waiting.iter().position(|candidate| {
+        // Evaluate the windows only if a slot is free. Otherwise each reboot would cost a pass over the whole queue.
+        let contenders = if down.len() < slots { waiting.as_slice() } else { &[] };
+        let first = contenders.iter().position(|candidate| {
             (has_quorum_headroom || !candidate.runs_store_member)
                 && candidate.earliest_start(time) == Some(time)
         });
-        if let Some(first) = first.filter(|_| down.len() < slots) {
+        if let Some(first) = first {
             let candidate = waiting.remove(first);
             reboots.push((time, end(time, candidate), &candidate.id));
             continue;
         }
         let ends_at = reboots.iter().map(|(_, ends_at, _)| *ends_at).filter(|ends_at| *ends_at > time);
-        let opens = waiting
+        let opens = contenders
             .iter()
             .filter_map(|candidate| candidate.earliest_start(time))
             .filter(|start| *start > time);

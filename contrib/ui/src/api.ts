@@ -200,6 +200,7 @@ export interface RebootPlan {
     /** Null if the reboot is blocked or more than a week away. */
     from: Time | null;
     to: Time | null;
+    /** Empty after the first ten turns. */
     moves: [unit: string, to: MachineId][];
     blocked_by: string | null;
   }[];
