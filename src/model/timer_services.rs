@@ -17,12 +17,13 @@ pub fn timers_with_services(
     })
 }
 
-/// Returns a loaded or started timer that starts `service`.
-pub fn find_timer_for_service<'a>(
-    units: &'a BTreeMap<UnitName, UnitRecord>,
-    service: &UnitName,
-) -> Option<&'a UnitName> {
-    timers_with_services(units).find(|(_, started)| *started == service).map(|(timer, _)| timer)
+/// Maps each service that a loaded or started timer starts to the first such timer.
+pub fn timers_by_service(units: &BTreeMap<UnitName, UnitRecord>) -> BTreeMap<UnitName, UnitName> {
+    let mut timers = BTreeMap::new();
+    for (timer, service) in timers_with_services(units) {
+        timers.entry(service.clone()).or_insert_with(|| timer.clone());
+    }
+    timers
 }
 
 /// Changes the records in `units` so that each timer and its service are loaded on the same machine. The changed

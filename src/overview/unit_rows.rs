@@ -9,7 +9,6 @@ use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::adoption::AdoptedUnit;
 use crate::model::replicas;
-use crate::model::timer_services::find_timer_for_service;
 use crate::model::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState, describe_exit};
 
 /// One row of `muster unit ls`: a unit on one machine, or an unplaced unit.
@@ -27,6 +26,8 @@ pub struct UnitRow {
     pub note: String,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub adopted: bool,
+    #[serde(skip)]
+    is_adopted_and_unhealthy: bool,
 }
 
 impl UnitRow {
@@ -42,9 +43,7 @@ impl UnitRow {
     /// Whether the unit has failed, or should run but is neither running nor starting.
     pub fn needs_attention(&self, view: &ClusterView) -> bool {
         if self.adopted {
-            return view
-                .adoptions_of(&self.unit)
-                .any(|it| self.machine.as_ref() == Some(&it.machine) && !it.is_healthy());
+            return self.is_adopted_and_unhealthy;
         }
         let record = view.units.get(&self.unit);
         let should_run = self.desired == Some(DesiredUnitState::Launched)
@@ -108,6 +107,7 @@ pub fn unit_rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
             state: None,
             note,
             adopted: false,
+            is_adopted_and_unhealthy: false,
         });
     }
     rows.extend(view.adopted.iter().map(|adopted| UnitRow {
@@ -118,6 +118,7 @@ pub fn unit_rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
         state: adopted.report.as_ref().map(|report| report.state.clone()),
         note: adoption_note(view, adopted),
         adopted: true,
+        is_adopted_and_unhealthy: !adopted.is_healthy(),
     }));
     rows.sort_by(|a, b| (&a.unit, &a.machine).cmp(&(&b.unit, &b.machine)));
     rows
@@ -139,6 +140,7 @@ fn row_from_unit_state(
         state: Some(state.clone()),
         note: note_cell(view, unit, record, id, state),
         adopted: false,
+        is_adopted_and_unhealthy: false,
     }
 }
 
@@ -194,7 +196,7 @@ fn explain_unit_state(
     }
     if record.desired == DesiredUnitState::Loaded
         && state.active != "failed"
-        && let Some(timer) = find_timer_for_service(&view.units, unit)
+        && let Some(timer) = view.timers_by_service.get(unit)
     {
         return format!("triggered by {timer}");
     }
@@ -244,6 +246,7 @@ fn row_without_unit_state(view: &ClusterView, unit: &UnitName, record: &UnitReco
         state: None,
         note,
         adopted: false,
+        is_adopted_and_unhealthy: false,
     }
 }
 

@@ -29,6 +29,8 @@ pub struct ClusterView {
     /// Records of timers and their services, exactly as stored. The copies in `units` differ: [`timer_services`] adds
     /// constraints that place a timer and its service on the same machine.
     pub unlinked_records: BTreeMap<UnitName, UnitRecord>,
+    /// For each service that a loaded or started timer starts, that timer.
+    pub timers_by_service: BTreeMap<UnitName, UnitName>,
     /// Locally installed units that the cluster observes but never starts, stops or moves.
     pub adopted: Vec<AdoptedUnit>,
     /// Placements chosen by the scheduler.
@@ -125,6 +127,7 @@ impl ClusterView {
         view.updates = update::parse_progress(&schedule.files);
         update::select_replica_versions(&mut view.units, &view.placements, &view.updates);
         view.unlinked_records = timer_services::colocate_with_timers(&mut view.units);
+        view.timers_by_service = timer_services::timers_by_service(&view.units);
         for (key, file) in &machines.files {
             match model::parse_machine_key(key) {
                 Some((id, MachineKey::Info)) => {

@@ -1,7 +1,8 @@
 //! Reads and updates the disruption budgets in the store. Before a caller takes units or machines down, it reserves
 //! budget slots by compare-and-swap. The scheduler releases the slots when the units or machines are available again.
 
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::sync::OnceCell;
 
@@ -14,7 +15,7 @@ use crate::model::RecordTime;
 use crate::model::budget::{
     BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_budget_key, record_key,
 };
-use crate::model::timer_services::find_timer_for_service;
+use crate::model::timer_services::timers_with_services;
 use crate::model::tree::DirectoryTree;
 use crate::model::unit::DesiredUnitState;
 use crate::model::update::is_extra_replica;
@@ -48,6 +49,7 @@ pub enum BudgetError {
 pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> BudgetMembers {
     let mut coverage = BudgetMembers::default();
     let patterns = budget.unit_patterns();
+    let timer_services = LazyCell::new(|| services_with_running_timer(cluster));
     for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| !record.options.global) {
         if !patterns.matches(unit) && !record.options.budgets.iter().any(|known| known == name) {
             continue;
@@ -60,7 +62,7 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
         coverage.members.insert(unit.to_string());
         let is_available = record.desired == DesiredUnitState::Launched
             && (is_unit_running(cluster, unit) || cluster.is_finished(unit) || cluster.is_loaded_job(unit));
-        if !is_available && !has_running_timer(cluster, unit) {
+        if !is_available && !timer_services.contains(unit) {
             coverage.down.insert(unit.to_string());
         }
     }
@@ -112,11 +114,15 @@ pub(super) fn moved_units_needing_heartbeat(cluster: &ClusterState) -> Vec<(Unit
     slots.filter(|slot| slot.cause == DisruptionCause::Move).filter_map(needs_heartbeat).collect()
 }
 
-/// Returns whether `unit` is a service with the desired state `loaded` and a running timer. Disruption budgets count
-/// such a service as available even while it is idle.
-pub(super) fn has_running_timer(cluster: &ClusterState, unit: &UnitName) -> bool {
-    cluster.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Loaded)
-        && find_timer_for_service(&cluster.units, unit).is_some_and(|timer| is_unit_running(cluster, timer))
+/// Returns the services that have the desired state `loaded` and a running timer. Disruption budgets count such a
+/// service as available even while it is idle.
+pub(super) fn services_with_running_timer(cluster: &ClusterState) -> BTreeSet<&UnitName> {
+    let is_loaded =
+        |unit| cluster.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Loaded);
+    timers_with_services(&cluster.units)
+        .filter(|(timer, service)| is_loaded(*service) && is_unit_running(cluster, timer))
+        .map(|(_, service)| service)
+        .collect()
 }
 
 /// Returns the machines that match a disruption budget but are not in its `known_machines` yet.

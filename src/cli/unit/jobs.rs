@@ -14,7 +14,6 @@ use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::UnitName;
 use crate::model::job::{FinishedRun, JobState, RunOutcome, RunStart};
-use crate::model::timer_services::find_timer_for_service;
 use crate::model::unit::{DesiredUnitState, UnitRecord};
 use crate::overview::job_status::{job_state, next_run_text, result_text, run_cause_text, run_machine_name};
 use crate::overview::{ClusterView, LiveClusterView};
@@ -60,8 +59,7 @@ fn require_job<'a>(view: &'a ClusterView, unit: &UnitName) -> Result<&'a UnitRec
     if record.options.job.is_scheduled() {
         return Ok(record);
     }
-    let service =
-        record.options.job.service.as_ref().or(find_timer_for_service(&view.units, unit).map(|_| unit));
+    let service = record.options.job.service.as_ref().or(view.timers_by_service.get(unit).map(|_| unit));
     let hint = service.map(|service| {
         format!("; `muster unit start {service}` runs a timer's service, and `muster unit logs {service}` shows its runs")
     });

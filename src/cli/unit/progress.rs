@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{MachineId, UnitName};
-use crate::model::timer_services::find_timer_for_service;
 use crate::model::trigger::parse_missing_target;
 use crate::model::unit::{DesiredUnitState, UnitJobType, UnitState};
 use crate::overview::ClusterView;
@@ -58,7 +57,7 @@ pub(super) fn unit_operation_status(
         }
         AwaitedUnitState::Removed(_)
             if view.units.get(unit).is_some_and(|record| record.desired > DesiredUnitState::Inactive)
-                && find_timer_for_service(&view.units, unit).is_some() =>
+                && view.timers_by_service.contains_key(unit) =>
         {
             Reached("stays loaded while its timer is loaded".into())
         }
@@ -213,7 +212,7 @@ fn will_retry(view: &ClusterView, unit: &UnitName) -> bool {
 
 /// Formats a failed unit's result and last log lines.
 fn failure_text(state: &UnitState) -> String {
-    let status = match (state.result.as_str(), state.exit_status) {
+    let status = match (state.result.as_str(), state.exit_status.filter(|status| *status != 0)) {
         ("exit-code", Some(status)) => format!("exit-code, status {status}"),
         ("signal" | "core-dump", Some(signal)) => format!("{}, signal {signal}", state.result),
         _ => state.result.clone(),
