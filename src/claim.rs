@@ -178,6 +178,6 @@ pub async fn record_duplicate_id(client: &Client, id: &MachineId, record: &Refus
     let put =
         PutOptions { value: Some(value), ttl: Some(DUPLICATE_RECORD_TTL_SECONDS), ..Default::default() };
     if let Err(error) = client.put(&model::refused_machine_key(id, &record.boot_id), &put).await {
-        tracing::warn!(%error, "cannot record the duplicate machine id in the store");
+        tracing::warn!(%error, "another machine has this machine's id; cannot record the conflict in the store");
     }
 }

@@ -44,7 +44,7 @@ pub(super) async fn pull_images(
         return Ok(());
     }
     let images = service.images.join(", ");
-    tracing::info!(%unit, %images, "pulling images before the running version stops");
+    tracing::info!(%unit, %images, "pulling the unit's container images before stopping its old container");
     // The service name is deterministic, so a restarted agent finds a pull that is still running and waits for it.
     let id: String = unitfile::hash(&service.pull_service_unit_file(unit, "")).chars().take(16).collect();
     let instance = unit.instance().map(|instance| format!("@{instance}")).unwrap_or_default();

@@ -61,7 +61,7 @@ pub async fn run(
         let next = match refreshed {
             Some(()) => {
                 if confirmed.replace(sent).is_none() {
-                    tracing::info!("lease guard is active; OnPartition=stop units can start");
+                    tracing::info!("lease guard is active; units with OnPartition=stop can start");
                     notify::ready();
                 }
                 notify::ping_watchdog();

@@ -62,7 +62,7 @@ pub async fn run(files: &AgentFiles) -> Result<(), AgentFileError> {
             return Ok(());
         }
         for (unit, orphan) in orphans.iter().filter(|(_, orphan)| orphan.time_left().is_zero()) {
-            tracing::warn!(%unit, "OnPartition=stop unit missed its stop deadline; killing the unit");
+            tracing::warn!(%unit, "killing a unit that did not stop within its stop deadline (the unit has OnPartition=stop)");
             systemctl::kill_cgroup(&orphan.cgroup);
         }
         let next = orphans.values().map(InvocationToStop::time_left).min().unwrap_or(POLL_INTERVAL);

@@ -172,7 +172,7 @@ impl ListenerKind {
         }
     }
 
-    /// Returns the name of the TLS table within its section.
+    /// Returns the name of the TOML table with this listener's TLS settings, such as `peer_tls` for `[store.peer_tls]`.
     pub fn table(self) -> &'static str {
         match self {
             Self::Clients | Self::FleetLock | Self::Agent => "tls",

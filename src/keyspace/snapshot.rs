@@ -146,10 +146,10 @@ impl Keyspace {
         }
     }
 
-    /// Loads the next snapshot record into a keyspace created by [`Keyspace::new`].
+    /// Loads one snapshot record. To load a snapshot, start with [`Keyspace::new`] and call this for each record in order.
     ///
     /// # Errors
-    /// The events are out of order, or the snapshot contains an unfinished backup restore with an invalid record.
+    /// Fails if the snapshot is damaged, for example if its events are out of order or a record is invalid.
     pub fn load_record(&mut self, record: KeyspaceRecord) -> Result<(), BackupError> {
         match record {
             KeyspaceRecord::Head { index, now, members } => {

@@ -269,7 +269,7 @@ impl fmt::Debug for JoinRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinResponse {
     pub admission: AdmissionId,
-    /// The daemons' certificate, as PEM.
+    /// PEM certificate for the joining machine's agent, rebootd and heartbeat senders.
     pub machine: String,
     /// Additional certificates, present only if the machine becomes a store member.
     #[serde(default, skip_serializing_if = "Option::is_none")]

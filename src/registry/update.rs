@@ -80,8 +80,8 @@ pub(super) fn build_update_request(
     }))
 }
 
-/// Applies `change` to the template's update request, unless the request `id` has been replaced by a newer one. The
-/// record's generation is not raised, because agents would then start the replicas.
+/// Applies `change` to the template's current update request if its id is `id`; a newer request is left unchanged.
+/// Keeps the generation of the template's record, because a higher generation would make agents start the replicas.
 pub async fn modify_update_request(
     client: &Client,
     template: &UnitName,

@@ -145,7 +145,7 @@ impl StoreMirrors {
                     snapshot.runs.voter_urls = Some(voters.map(|member| member.client_urls).collect());
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "cannot list the store members to check the quorum; delaying `muster run` commands that use --max-away or --budget")
+                    tracing::debug!(%error, "cannot list the store members, so the quorum is unknown; delaying `muster run` commands that use --max-away or --budget")
                 }
             }
         }

@@ -95,7 +95,7 @@ impl LockSession {
                 }
                 Err(error) if error.is_unavailable() => {
                     if outage_log.should_log_now() {
-                        tracing::warn!(%error, "store unreachable; still trying to queue for the lock");
+                        tracing::warn!(%error, "cannot join the lock's wait queue: store unreachable; retrying");
                     }
                     backoff.wait().await;
                     continue;

@@ -26,7 +26,7 @@ pub async fn watch_certificates(
     let mut hang_up = match signal(SignalKind::hangup()) {
         Ok(signals) => signals,
         Err(error) => {
-            tracing::warn!(%error, "cannot install the SIGHUP handler, so certificate expiry is not monitored; new certificate files are still loaded");
+            tracing::warn!(%error, "cannot install the SIGHUP handler; certificate expiry warnings are disabled, but changed certificate files are still reloaded");
             return;
         }
     };

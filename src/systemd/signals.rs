@@ -166,7 +166,7 @@ fn handle_owner_changed(
     // Spawn a task: blocking the signal listener would keep the reply from arriving.
     tokio::spawn(async move {
         if let Err(error) = subscribe(&connection).await {
-            tracing::warn!(%error, "cannot subscribe after systemd restarted; unit changes may be missed");
+            tracing::warn!(%error, "cannot resubscribe to systemd's D-Bus signals after systemd restarted; unit changes may be missed");
         }
     });
     Some(UnitChange::Everything)

@@ -412,7 +412,7 @@ impl UnitDriver {
         if let Err(error) = self.context.files.write_completed_request(unit, &completed) {
             tracing::error!(
                 error = %format_error_chain(&error), %unit,
-                "cannot record a completed unit request; a restarted agent may repeat the request"
+                "cannot record on disk that a request for the unit is complete; a restarted agent may repeat the request"
             );
         }
         if let Some(installed) = self.managed.get_mut(unit) {

@@ -27,7 +27,7 @@ impl UnitDriver {
         }
         tracing::warn!(
             units = missing.len(),
-            "store unreachable; starting the units that ran before the boot"
+            "store unreachable; starting the units that were running before this machine rebooted"
         );
         let mut desired = BTreeMap::new();
         for (unit, SavedUnit { assignment: assigned, text }) in missing {

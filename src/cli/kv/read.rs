@@ -9,8 +9,8 @@ use crate::timeline::PointInTime;
 /// Consistency of a read.
 #[derive(clap::Args, Debug)]
 struct QuorumArgs {
-    /// Require a quorum read; =false reads the node's local copy, which works without a quorum but may be stale
-    /// [default: the store's default]
+    /// Require a quorum for the read. With --quorum=false, read the node's local copy, which may be stale
+    /// [default: true on a Muster store]
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     quorum: Option<bool>,
 }

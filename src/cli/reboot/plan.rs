@@ -24,7 +24,7 @@ pub(super) struct Args {
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", default_value = "7days")]
     until: Duration,
 
-    /// Assume that every machine of the group is requested to reboot now
+    /// Simulate an immediate reboot request for every machine in the group
     #[arg(long)]
     all: bool,
 }

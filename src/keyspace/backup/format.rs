@@ -37,9 +37,9 @@ const TRAILER_BYTES: usize = 8 + 32;
 /// `etcdctl` requires the size of a snapshot file, without its trailing checksum, to be a multiple of this value.
 const ETCDCTL_SNAPSHOT_ALIGNMENT_BYTES: u64 = 512;
 
-/// Returns the bytes to append to a backup so that `etcdctl snapshot save` accepts it. They are zero padding to a
-/// multiple of 512 bytes, then a SHA-256 of the padded backup. `hash` has consumed the backup, which is `length` bytes
-/// long.
+/// Returns the suffix that `etcdctl snapshot save` requires after a backup: zero padding to a multiple of 512 bytes,
+/// then the SHA-256 of the backup and the padding. The caller must already have fed the whole backup into `hash`.
+/// `length` is the size of the backup in bytes.
 pub fn etcdctl_snapshot_suffix(hash: Sha256, length: u64) -> Vec<u8> {
     let mut suffix = vec![0; (length.next_multiple_of(ETCDCTL_SNAPSHOT_ALIGNMENT_BYTES) - length) as usize];
     let sum = hash.chain_update(&suffix).finalize();
@@ -211,8 +211,8 @@ fn append_frame(output: &mut Vec<u8>, bytes: &[u8]) -> Result<(), BackupError> {
     Ok(())
 }
 
-/// Incremental backup parser that yields validated chunks of records. The file as a whole is valid only if
-/// [`Self::finish`] succeeds.
+/// Streaming parser for a backup file. It takes the file's bytes in pieces and returns validated chunks of records. The
+/// file as a whole is valid only if [`Self::finish`] succeeds.
 #[derive(Debug, Default)]
 pub struct BackupReader {
     buffer: BytesMut,

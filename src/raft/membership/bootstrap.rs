@@ -369,7 +369,7 @@ impl BootstrapDriver {
                     Ok(PeerResponse::Entered(info)) => {
                         tracing::info!(
                             member = format!("{member:x}"),
-                            "the cluster accepted this member's data directory"
+                            "the cluster has registered the id of this member's data directory; starting as a member"
                         );
                         let (bootstrap_id, data_dir_ids) = (info.incarnation, info.folders);
                         let initial_members = BTreeMap::new();

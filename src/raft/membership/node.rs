@@ -28,7 +28,7 @@ impl RaftNode {
                     tracing::debug!(response = ?other, "leader did not return the replication progress; retrying")
                 }
                 Err(NodeError::Unreached(error)) => {
-                    tracing::debug!(%error, "cannot reach the Raft leader to fetch the members' replication progress; retrying")
+                    tracing::debug!(%error, "replication progress query did not reach the Raft leader; retrying")
                 }
                 Err(error) => return Err(error),
             }

@@ -26,13 +26,13 @@ pub async fn run(node: Arc<RaftNode>) {
             let commands = match batch::encode(&[command], node.state().cluster_version().current()) {
                 Ok(commands) => commands.into(),
                 Err(error) => {
-                    tracing::error!(%error, "cannot encode the cluster's first log command; new members cannot join");
+                    tracing::error!(%error, "cannot encode the Raft log entry that records the cluster's bootstrap; new members cannot join");
                     return;
                 }
             };
             let batch_id = BatchId { node: incarnation, start_epoch: 1, seq: 1 };
             if let Err(error) = node.propose(batch_id, commands, deadline).await {
-                tracing::info!(%error, "cannot commit the cluster's first log command yet; retrying");
+                tracing::info!(%error, "cannot commit the Raft log entry that records the cluster's bootstrap; retrying");
             }
         }
         if matches!(tokio::time::timeout(POLL_INTERVAL, applied.changed()).await, Ok(Err(_))) {

@@ -18,8 +18,8 @@ pub struct PeerIdentity {
     pub folder: u64,
     /// Number that increases each time the member starts.
     pub run: u64,
-    /// Start epoch (`run`) of the member's previous start from this data directory; 0 on the first start. If a peer has
-    /// seen a start between the two, the directory is an outdated copy.
+    /// Value that `run` had at the previous start from this data directory; 0 on the first start. If a peer has seen
+    /// the member start after `previous` but before `run`, this data directory is an outdated copy.
     pub previous: u64,
 }
 crate::format::extendable!(PeerIdentity);

@@ -45,7 +45,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 while let Err(error) =
                     self.ensure_aborted_reboot_is_retried(reboot, &trigger.description).await
                 {
-                    tracing::warn!(%error, "cannot store a new request for the aborted reboot; retrying");
+                    tracing::warn!(%error, "cannot reschedule the aborted reboot; retrying");
                     tokio::time::sleep(self.settings.check_interval).await;
                 }
             }
@@ -77,7 +77,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.records.put_request(&self.id, &request).await?;
         tracing::warn!(
             reason,
-            "reboot trigger is gone after an aborted reboot; stored a reboot request to retry the reboot"
+            "rescheduled the aborted reboot with a reboot request, because its original trigger is gone"
         );
         Ok(())
     }

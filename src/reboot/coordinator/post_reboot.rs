@@ -91,7 +91,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(argv) = &self.settings.notify_command
             && let Err(failure) = self.run_configured_command("notify", argv, failure_reason).await
         {
-            tracing::error!(error = %failure, "notify_command failed; no alert was sent that this machine blocks further reboots");
+            tracing::error!(error = %failure, "notify_command failed; this machine blocks its group's reboots, but no alert was sent");
         }
         Ok(())
     }

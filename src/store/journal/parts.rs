@@ -86,7 +86,7 @@ impl JournalParts {
             let path = part_directory(directory, number);
             // A crash has interrupted the part's creation or deletion.
             if !Part::is_complete(&path)? {
-                tracing::warn!(directory = %path.display(), "deleting an incomplete part of the journal");
+                tracing::warn!(directory = %path.display(), "deleting a part of the store's change journal that a crash left incomplete");
                 fs::remove_dir_all(path)?;
                 continue;
             }

@@ -186,7 +186,7 @@ fn run(hub: &WatcherHub, metrics: &StoreMetrics, queue: &FanoutQueue) {
             FanoutItem::SnapshotInstalled(index) => hub.resume_after_snapshot(index),
             FanoutItem::Gap { includes_restore } => {
                 metrics.fanout_overflows.inc();
-                tracing::info!("watch event queue overflowed; watchers continue from the history");
+                tracing::info!("watch event queue overflowed; watchers read the missed events from the event history");
                 if includes_restore { hub.close_all_watches() } else { hub.resume_after_overflow() }
             }
         }

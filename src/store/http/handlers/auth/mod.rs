@@ -150,7 +150,7 @@ async fn read_barrier(api: &HandlerContext, query: &str) -> Result<(), AuthReque
         RequestForm::parse(None, query).is_ok_and(|form| form.get(FormField::QUORUM) == Some(b"false"));
     let consistency = if local { Consistency::Local } else { Consistency::Linearizable };
     api.store.wait_for_consistency(consistency).await.map_err(|error| {
-        tracing::info!(%error, "cannot catch up with the leader to read users and roles; the request fails");
+        tracing::info!(%error, "request for users or roles failed: this node cannot catch up with the leader");
         AuthRequestError::Server
     })
 }
@@ -160,7 +160,7 @@ async fn propose_auth_command(
     command: AuthCommand,
 ) -> Result<AuthChange, AuthRequestError> {
     let applied = api.store.propose(Command::Auth(Box::new(command))).await.map_err(|error| {
-        tracing::info!(%error, "cannot commit a change of users, roles or auth state; after a timeout it may still take effect");
+        tracing::info!(%error, "cannot commit a change to users, roles or auth settings; if the error is a timeout, the change may still take effect");
         AuthRequestError::Server
     })?;
     Ok((*applied.auth.ok_or(AuthRequestError::Server)?)?)
