@@ -18,7 +18,7 @@ use crate::repeats::LogThrottle;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// TTL of the record that reports a duplicate machine id. It is long enough for an operator to find the record.
-const DUPLICATE_RECORD_TTL_SECONDS: u64 = 24 * 60 * 60;
+const DUPLICATE_ID_RECORD_TTL_SECONDS: u64 = 24 * 60 * 60;
 
 /// Error returned when another running machine has the same machine id. The local machine has made no changes at that
 /// point.
@@ -58,7 +58,7 @@ impl StoredRegistration {
 
     /// Returns the fields of this registration that the duplicate id detector needs. `boot_id` is the registered boot
     /// id.
-    fn to_presence_observation<'a>(&'a self, boot_id: &'a str) -> RegistrationSample<'a> {
+    fn to_registration_sample<'a>(&'a self, boot_id: &'a str) -> RegistrationSample<'a> {
         let remaining_seconds = self.dir.ttl.and_then(|seconds| seconds.try_into().ok()).unwrap_or_default();
         let expires = self.dir.expiration.as_deref().unwrap_or_default();
         RegistrationSample { boot_id, remaining_ttl: Duration::from_secs(remaining_seconds), expires }
@@ -144,7 +144,7 @@ pub async fn wait_until_id_available(
                     let is_ending = is_lease && found.dir.ttl <= Some(1);
                     if !is_ending
                         && detector.confirms_duplicate(
-                            &found.to_presence_observation(&other.boot_id),
+                            &found.to_registration_sample(&other.boot_id),
                             began,
                             epoch.elapsed(),
                         )
@@ -176,7 +176,7 @@ pub async fn wait_until_id_available(
 pub async fn record_duplicate_id(client: &Client, id: &MachineId, record: &RefusedMachineRecord) {
     let value = serde_json::to_string(record).unwrap_or_default();
     let put =
-        PutOptions { value: Some(value), ttl: Some(DUPLICATE_RECORD_TTL_SECONDS), ..Default::default() };
+        PutOptions { value: Some(value), ttl: Some(DUPLICATE_ID_RECORD_TTL_SECONDS), ..Default::default() };
     if let Err(error) = client.put(&model::refused_machine_key(id, &record.boot_id), &put).await {
         tracing::warn!(%error, "another machine has this machine's id; cannot record the conflict in the store");
     }

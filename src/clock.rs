@@ -11,7 +11,7 @@ pub const NANOS_PER_SECOND: i64 = 1_000_000_000;
 /// Timestamp of a log entry. It holds the replicated cluster clock, which decides when keys expire, and the leader's
 /// wall clock, which is only displayed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogTimestamp {
+pub struct LogEntryTimestamp {
     /// Nanoseconds on the cluster clock, which starts at zero with the cluster and never goes back.
     pub clock: i64,
     /// Wall-clock time of the leader when it created the log entry, in nanoseconds since 1970.

@@ -17,7 +17,7 @@ use crate::enrollment::{
 use crate::model::certificate::CA_RECORD_KEY;
 use crate::repeats::LogThrottle;
 use crate::systemd::Bus;
-use crate::systemd::transient::{self, TransientCommand, TransientOutcome};
+use crate::systemd::transient::{self, TransientCommand, TransientUnitOutcome};
 
 /// Interval at which the agent checks whether this machine's certificates need renewal, for example because its IP
 /// addresses have changed.
@@ -142,7 +142,7 @@ impl CertificateRenewer {
             timeout: CA_KEY_FETCH_TIMEOUT,
         };
         match transient::run(&Bus::system(), &command).await {
-            Ok(TransientOutcome::Exited(0)) => {
+            Ok(TransientUnitOutcome::Exited(0)) => {
                 self.ca_keys_fetched = Some((trusted, Instant::now()));
                 Ok(())
             }

@@ -39,7 +39,7 @@ pub enum ClusterWatchdogError {
 
 /// Delay between starting the watchdog service and checking that it is still running. The service exits early if it
 /// cannot open the watchdog device.
-const START_CHECK_DELAY: Duration = Duration::from_secs(5);
+const POST_START_CHECK_DELAY: Duration = Duration::from_secs(5);
 
 /// Starts or stops the watchdog service. Failures are only logged.
 pub async fn set_watchdog_enabled(systemd: &Systemd, enabled: bool) {
@@ -58,7 +58,7 @@ pub async fn set_watchdog_enabled(systemd: &Systemd, enabled: bool) {
         return;
     }
     if enabled {
-        sleep(START_CHECK_DELAY).await;
+        sleep(POST_START_CHECK_DELAY).await;
         let statuses = systemd.status(std::slice::from_ref(&unit)).await;
         if statuses.is_ok_and(|statuses| !statuses.iter().any(UnitStatus::is_running)) {
             tracing::error!(

@@ -46,13 +46,13 @@ pub(super) async fn pull_images(
     let images = service.images.join(", ");
     tracing::info!(%unit, %images, "pulling the unit's container images before stopping its old container");
     // The service name is deterministic, so a restarted agent finds a pull that is still running and waits for it.
-    let id: String = unitfile::hash(&service.pull_service_unit_file(unit, "")).chars().take(16).collect();
+    let id: String = unitfile::hash(&service.render_image_pull_service(unit, "")).chars().take(16).collect();
     let instance = unit.instance().map(|instance| format!("@{instance}")).unwrap_or_default();
     let pull = async {
         let name = format!("muster-pull-{id}{instance}.service");
         let name = name.parse::<UnitName>().map_err(|error| error.to_string())?;
         let output_path = files.pull_output_path(&id);
-        let text = service.pull_service_unit_file(unit, &output_path.to_string_lossy());
+        let text = service.render_image_pull_service(unit, &output_path.to_string_lossy());
         files.write_pull_service(&name, &text).map_err(|error| format_error_chain(&error))?;
         let result = match cancel.run_until_cancelled(systemd.start(&name, &|| {})).await {
             Some(result) => result,

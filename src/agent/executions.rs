@@ -32,7 +32,7 @@ const PROGRAM_SEARCH_PATH: [&str; 6] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
 /// Directories that muster-agent.service cannot see (`ProtectHome=`, `PrivateTmp=`).
-const SANDBOX_HIDDEN_DIRS: [&str; 5] = ["/root/", "/home/", "/run/user/", "/tmp/", "/var/tmp/"];
+const DIRS_HIDDEN_FROM_AGENT: [&str; 5] = ["/root/", "/home/", "/run/user/", "/tmp/", "/var/tmp/"];
 
 /// Exit status with which systemd reports that it cannot execute a program (systemd.exec(5)).
 const EXEC_FAILED_EXIT_STATUS: i32 = 203;
@@ -49,7 +49,7 @@ pub(super) struct RunExecutor {
     id_claim: MachineIdClaim,
 }
 
-struct ActiveExecution {
+struct ExecutionHandle {
     /// Set to true to stop the command.
     stop: watch::Sender<bool>,
     task: Id,
@@ -69,7 +69,7 @@ impl RunExecutor {
     /// Executes the `muster run` commands that are assigned to this machine, until `stop` is cancelled. Commands that
     /// have started keep running afterwards.
     pub async fn run(mut self, stop: CancellationToken) {
-        let mut executions: BTreeMap<RunId, ActiveExecution> = BTreeMap::new();
+        let mut executions: BTreeMap<RunId, ExecutionHandle> = BTreeMap::new();
         let mut tasks = JoinSet::new();
         loop {
             let assigned = self.assignments.read(|tree| {
@@ -109,7 +109,7 @@ impl RunExecutor {
         }
     }
 
-    fn spawn_execution(&self, run: RunId, tasks: &mut JoinSet<()>) -> ActiveExecution {
+    fn spawn_execution(&self, run: RunId, tasks: &mut JoinSet<()>) -> ExecutionHandle {
         let (stop, stopping) = watch::channel(false);
         let execution = RunExecution {
             client: self.client.clone(),
@@ -119,7 +119,7 @@ impl RunExecutor {
             boot_id: self.boot_id.clone(),
             run,
         };
-        ActiveExecution { stop, task: tasks.spawn(execution.execute(stopping)).id() }
+        ExecutionHandle { stop, task: tasks.spawn(execution.execute(stopping)).id() }
     }
 }
 
@@ -135,7 +135,7 @@ struct RunExecution {
 /// Result of an attempt to claim a `muster run` command for execution on this machine. A task claims the command by
 /// creating an execution record in the store. The `u64` in the variants is the store index at which that record was last
 /// written.
-enum ExecutionClaim {
+enum ExecutionClaimOutcome {
     /// This task created the execution record in the store, so it must start the command.
     Start(ExecutionRecord, u64),
     /// An earlier task has already claimed the command. This task must not start the command again, and only waits for
@@ -156,13 +156,13 @@ impl RunExecution {
             return;
         };
         let (execution, index, is_new_claim) = match self.claim_execution().await {
-            ExecutionClaim::Finished => {
+            ExecutionClaimOutcome::Finished => {
                 // Give the scheduler time to see the outcome and delete the assignment.
                 sleep(RETRY_DELAY).await;
                 return;
             }
-            ExecutionClaim::Start(execution, index) => (execution, index, true),
-            ExecutionClaim::Resume(execution, index) => (execution, index, false),
+            ExecutionClaimOutcome::Start(execution, index) => (execution, index, true),
+            ExecutionClaimOutcome::Resume(execution, index) => (execution, index, false),
         };
         // Check again that the command may start: it may have been stopped, or have failed elsewhere, just before this
         // machine claimed it. The store cannot check that as part of the claim's write. A stop that comes after this
@@ -234,7 +234,7 @@ impl RunExecution {
 
     /// Claims the command for this task by creating this machine's execution record in the store. If the record already
     /// exists, the result tells whether the command is still in progress.
-    async fn claim_execution(&self) -> ExecutionClaim {
+    async fn claim_execution(&self) -> ExecutionClaimOutcome {
         let key = self.run.execution_key(&self.me);
         let execution = ExecutionRecord {
             boot_id: self.boot_id.clone(),
@@ -254,7 +254,7 @@ impl RunExecution {
         loop {
             // The assignment may have been withdrawn during a store outage.
             match self.client.get(&self.run.assignment_key(&self.me), &GetOptions::linearizable()).await {
-                Err(error) if error.is_not_found() => return ExecutionClaim::Finished,
+                Err(error) if error.is_not_found() => return ExecutionClaimOutcome::Finished,
                 Err(error) => {
                     tracing::debug!(
                         run = %self.run, %error,
@@ -266,20 +266,20 @@ impl RunExecution {
                 Ok(_) => {}
             }
             let error = match self.client.put(&key, &put).await {
-                Ok(response) => return ExecutionClaim::Start(execution, response.node.modified_index),
+                Ok(response) => return ExecutionClaimOutcome::Start(execution, response.node.modified_index),
                 Err(error) if error.is_already_exists() => {
                     match self.client.get(&key, &GetOptions::linearizable()).await {
                         Ok(response) => {
                             let index = response.node.modified_index;
                             let text = response.node.value.unwrap_or_default();
                             return match serde_json::from_str::<ExecutionRecord>(&text) {
-                                Ok(found) if found.is_finished() => ExecutionClaim::Finished,
+                                Ok(found) if found.is_finished() => ExecutionClaimOutcome::Finished,
                                 // This task's earlier write created the record, but the response was lost.
                                 Ok(found) if may_have_claimed && found.agent_instance == self.claimant_id => {
-                                    ExecutionClaim::Start(found, index)
+                                    ExecutionClaimOutcome::Start(found, index)
                                 }
-                                Ok(found) => ExecutionClaim::Resume(found, index),
-                                Err(_) => ExecutionClaim::Finished,
+                                Ok(found) => ExecutionClaimOutcome::Resume(found, index),
+                                Err(_) => ExecutionClaimOutcome::Finished,
                             };
                         }
                         Err(error) => error,
@@ -399,22 +399,22 @@ impl RunExecution {
 /// that it exists.
 fn find_program(program: &str) -> Option<String> {
     if program.contains('/') {
-        let is_hidden = SANDBOX_HIDDEN_DIRS.iter().any(|directory| program.starts_with(directory));
+        let is_hidden = DIRS_HIDDEN_FROM_AGENT.iter().any(|directory| program.starts_with(directory));
         return (is_hidden || Path::new(program).is_file()).then(|| program.into());
     }
     let paths = PROGRAM_SEARCH_PATH.iter().map(|directory| Path::new(directory).join(program));
     paths.into_iter().find(|path| path.is_file()).map(|path| path.display().to_string())
 }
 
-fn to_execution_outcome(outcome: transient::TransientOutcome) -> ExecutionOutcome {
+fn to_execution_outcome(outcome: transient::TransientUnitOutcome) -> ExecutionOutcome {
     match outcome {
-        transient::TransientOutcome::Exited(EXEC_FAILED_EXIT_STATUS) => {
+        transient::TransientUnitOutcome::Exited(EXEC_FAILED_EXIT_STATUS) => {
             ExecutionOutcome::Refused("systemd cannot run the program".into())
         }
-        transient::TransientOutcome::Exited(status) => ExecutionOutcome::Exited(status),
-        transient::TransientOutcome::Killed(signal) => ExecutionOutcome::Killed(signal),
-        transient::TransientOutcome::TimedOut => ExecutionOutcome::TimedOut,
-        transient::TransientOutcome::Interrupted(result) => {
+        transient::TransientUnitOutcome::Exited(status) => ExecutionOutcome::Exited(status),
+        transient::TransientUnitOutcome::Killed(signal) => ExecutionOutcome::Killed(signal),
+        transient::TransientUnitOutcome::TimedOut => ExecutionOutcome::TimedOut,
+        transient::TransientUnitOutcome::Interrupted(result) => {
             ExecutionOutcome::Unknown(format!("the command was interrupted: {result}"))
         }
     }

@@ -126,25 +126,25 @@ pub fn quadlet_generator() -> Option<PathBuf> {
 
 /// Identifies one version of the Quadlet generator's executable, so that an upgrade of podman can be detected.
 #[derive(Debug, PartialEq, Eq)]
-struct GeneratorFile {
+struct GeneratorFileIdentity {
     path: PathBuf,
     inode: u64,
     /// Time of the inode's last change, in seconds.
     changed_at: i64,
 }
 
-fn find_quadlet_generator(directories: &[impl AsRef<Path>]) -> Option<GeneratorFile> {
+fn find_quadlet_generator(directories: &[impl AsRef<Path>]) -> Option<GeneratorFileIdentity> {
     let mut paths = directories.iter().map(|directory| directory.as_ref().join(QUADLET_GENERATOR_NAME));
     let (file, path) = paths.find_map(|path| Some((path.metadata().ok()?, path)))?;
     // An empty file or a link to /dev/null masks the generators of lower priority.
     let is_program = file.is_file() && file.len() > 0 && file.mode() & 0o111 != 0;
-    is_program.then(|| GeneratorFile { path, inode: file.ino(), changed_at: file.ctime() })
+    is_program.then(|| GeneratorFileIdentity { path, inode: file.ino(), changed_at: file.ctime() })
 }
 
 /// Reads podman's version from its Quadlet generator. Runs the generator only when its file has changed.
 #[derive(Debug, Default)]
 pub struct PodmanProbe {
-    cached: Option<(GeneratorFile, String)>,
+    cached: Option<(GeneratorFileIdentity, String)>,
 }
 
 impl PodmanProbe {

@@ -183,7 +183,7 @@ impl AgentFiles {
     }
 
     /// Returns the unit's source text: the original Quadlet file for a container, otherwise the installed unit file.
-    pub fn read_source(&self, unit: &UnitName) -> std::io::Result<String> {
+    pub fn read_unit_source(&self, unit: &UnitName) -> std::io::Result<String> {
         match self.read_quadlet_origin(unit) {
             Some(origin) => Ok(origin.source),
             None => std::fs::read_to_string(self.unit_path(unit)),
@@ -268,7 +268,7 @@ impl AgentFiles {
         let file = self.unit_path(unit);
         let source = || std::fs::read_to_string(&file).map_err(file_error("cannot read", &file));
         if unit.suffix() == "timer" {
-            text.push_str(&trigger::initial_timer_directives(&source()?));
+            text.push_str(&trigger::timer_first_run_directives(&source()?));
         }
         if stop_within.is_some() {
             // Add an `ExecCondition=` that asks the store for permission before every start, even one by a timer or an
@@ -444,11 +444,11 @@ mod tests {
         let is_unit_file_modified =
             |source: &str| files.is_unit_file_modified(&unit, &unitfile::hash(source));
         files.write_quadlet_service(&unit, "quadlet", "service").unwrap();
-        assert!(files.read_source(&unit).unwrap() == "quadlet" && !is_unit_file_modified("quadlet"));
+        assert!(files.read_unit_source(&unit).unwrap() == "quadlet" && !is_unit_file_modified("quadlet"));
         std::fs::write(files.unit_path(&unit), "edited").unwrap();
-        assert!(files.read_source(&unit).unwrap() == "quadlet" && is_unit_file_modified("quadlet"));
+        assert!(files.read_unit_source(&unit).unwrap() == "quadlet" && is_unit_file_modified("quadlet"));
         files.write_unit(&unit, "ordinary").unwrap();
-        assert!(files.read_source(&unit).unwrap() == "ordinary" && !is_unit_file_modified("ordinary"));
+        assert!(files.read_unit_source(&unit).unwrap() == "ordinary" && !is_unit_file_modified("ordinary"));
     }
 
     #[test]

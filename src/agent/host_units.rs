@@ -3,7 +3,7 @@
 
 use crate::ids::UnitName;
 use crate::model::reserved_units::reserved_name_reason;
-use crate::systemd::UnitOrigin;
+use crate::systemd::UnitLookupResult;
 
 /// Returns an error message if a local, non-cluster unit already has the name `unit`.
 ///
@@ -13,7 +13,7 @@ use crate::systemd::UnitOrigin;
 /// The message suggests a daemon-reload, because the agent repeats this check after each reload.
 pub fn describe_name_conflict(
     unit: &UnitName,
-    origin: &UnitOrigin,
+    origin: &UnitLookupResult,
     files: &[String],
     agent_paths: &[String],
 ) -> Option<String> {
@@ -49,11 +49,16 @@ pub fn describe_name_conflict(
 mod tests {
     use super::*;
 
-    fn origin(id: &str, load: &str, fragment: &str, active: &str) -> UnitOrigin {
-        UnitOrigin { id: id.into(), load: load.into(), fragment_path: fragment.into(), active: active.into() }
+    fn origin(id: &str, load: &str, fragment: &str, active: &str) -> UnitLookupResult {
+        UnitLookupResult {
+            id: id.into(),
+            load: load.into(),
+            fragment_path: fragment.into(),
+            active: active.into(),
+        }
     }
 
-    fn conflict_for(name: &str, origin: &UnitOrigin, files: &[&str]) -> Option<String> {
+    fn conflict_for(name: &str, origin: &UnitLookupResult, files: &[&str]) -> Option<String> {
         let files: Vec<String> = files.iter().map(ToString::to_string).collect();
         describe_name_conflict(
             &name.parse().unwrap(),

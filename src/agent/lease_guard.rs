@@ -13,13 +13,13 @@ use crate::client::{Backoff, Client, ClientError, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model;
-use crate::model::partition::{LEASE_TTL, REFRESH_INTERVAL, WATCHDOG_TIMEOUT};
+use crate::model::partition::{LEASE_REFRESH_INTERVAL, LEASE_TTL, WATCHDOG_TIMEOUT};
 use crate::systemd::notify;
 
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a lease refresh at a single store endpoint. It is shorter than `REFRESH_TIMEOUT`, so that the client
 /// switches to another endpoint before the whole refresh is cancelled.
-const ATTEMPT_TIMEOUT: Duration = REFRESH_TIMEOUT.saturating_sub(Duration::from_millis(100));
+const PER_ENDPOINT_TIMEOUT: Duration = REFRESH_TIMEOUT.saturating_sub(Duration::from_millis(100));
 
 /// Maximum delay before a failed lease refresh is retried. The delay is short, because units are stopped if no refresh
 /// succeeds within `WATCHDOG_TIMEOUT`.
@@ -45,7 +45,7 @@ pub async fn run(
     boot_id: &str,
     stop: CancellationToken,
 ) -> Result<(), LeaseGuardExpired> {
-    let client = &client.clone().with_attempt_timeout(ATTEMPT_TIMEOUT);
+    let client = &client.clone().with_attempt_timeout(PER_ENDPOINT_TIMEOUT);
     let mut confirmed: Option<Instant> = None;
     let mut backoff = Backoff::for_ttl_refresh(WATCHDOG_TIMEOUT);
     loop {
@@ -66,7 +66,7 @@ pub async fn run(
                 }
                 notify::ping_watchdog();
                 backoff = Backoff::with_max_delay(MAX_RETRY_DELAY);
-                sent + REFRESH_INTERVAL
+                sent + LEASE_REFRESH_INTERVAL
             }
             None => Instant::now() + backoff.next_delay(),
         };

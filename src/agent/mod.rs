@@ -53,7 +53,7 @@ use crate::systemd::{Systemd, notify};
 use driver::{DriverContext, LostHeartbeats, UnitDriver};
 use executions::RunExecutor;
 use files::{AgentFileError, AgentFiles};
-use heartbeats::{AdoptionObserver, UnitHeartbeatSender};
+use heartbeats::{AdoptedUnitObserver, UnitHeartbeatSender};
 pub use metrics::AgentMetrics;
 use presence::{MachinePresence, UnitStates};
 use saved_units::SavedUnits;
@@ -107,7 +107,7 @@ pub async fn run(
     };
     let executor = RunExecutor::new(&context, &info.boot_id);
     let heartbeats = UnitHeartbeatSender::new(&context, settings, published.clone(), losses);
-    let adopted = AdoptionObserver::new(&context, info.since.clone(), ttl);
+    let adopted = AdoptedUnitObserver::new(&context, info.since.clone(), ttl);
     let mut driver = UnitDriver::new(context).await?;
     let (me, store_status) = (info.id.clone(), Arc::clone(&reachability));
     let presence =

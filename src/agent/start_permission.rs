@@ -59,7 +59,7 @@ async fn check_assignment(
 ///
 /// # Errors
 /// The state cannot be written, or the assignment does not allow the start.
-pub async fn request_start(
+pub async fn request_start_permission(
     client: &Client,
     me: &MachineId,
     unit: &UnitName,
@@ -87,14 +87,14 @@ pub async fn request_start(
     check_assignment(client, me, unit, generation, may_start).await
 }
 
-/// Returns the placeholder state that [`request_start`] writes if the agent has not published a state for the unit.
+/// Returns the placeholder state that [`request_start_permission`] writes if the agent has not published a state for the unit.
 fn placeholder_state() -> UnitState {
     UnitState { active: "activating".into(), ..report::not_installed_state("") }
 }
 
 /// Periodically deletes stale unit states from the store, for units that were removed from this machine.
 ///
-/// [`request_start`] writes a placeholder state before a unit starts. If the unit is removed at the same time, the
+/// [`request_start_permission`] writes a placeholder state before a unit starts. If the unit is removed at the same time, the
 /// placeholder can be left behind. The scheduler would then assume that the unit still runs here, and would not start it
 /// elsewhere.
 pub(super) async fn clean_up_placeholder_states(

@@ -271,12 +271,12 @@ pub(super) async fn reserve_slots<'a>(
     if force {
         return Ok(());
     }
-    budget_store::reserve_slots(client, &budget_store::stop_slots(units, reason)).await.map_err(|error| {
-        match error {
+    budget_store::reserve_slots(client, &budget_store::budget_slots_for_stop(units, reason)).await.map_err(
+        |error| match error {
             budget_store::BudgetError::Exhausted { .. } => {
                 Failure::new(format!("nothing was changed: {error}; use --force to override"))
             }
             error => Failure::new(error),
-        }
-    })
+        },
+    )
 }

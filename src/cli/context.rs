@@ -18,7 +18,7 @@ use crate::heartbeat::export::ServiceListFormat;
 const STORE_UNAVAILABLE_MESSAGE_PREFIX: &str = "no store endpoint is available";
 
 /// Parts of the client's error message when the server has no v2 API.
-const V2_API_MISSING_MESSAGE_PARTS: [&str; 2] = ["not an etcd v2 API response", "404 page not found"];
+const NO_V2_API_ERROR_SUBSTRINGS: [&str; 2] = ["not an etcd v2 API response", "404 page not found"];
 
 /// Flags that every command takes.
 #[derive(Args, Clone, Debug)]
@@ -195,7 +195,7 @@ impl Context {
             {
                 format!("{}\n{hint}", failure.message)
             }
-            _ if V2_API_MISSING_MESSAGE_PARTS.iter().all(|part| failure.message.contains(part)) => format!(
+            _ if NO_V2_API_ERROR_SUBSTRINGS.iter().all(|part| failure.message.contains(part)) => format!(
                 "{}\nmuster: if this is an etcd without the v2 API, set `api = 3` in [client], or MUSTER_CLIENT_API=3",
                 failure.message
             ),

@@ -44,7 +44,8 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         let generation =
             generation.ok_or_else(|| Failure::usage(format!("{PLACEMENT_GENERATION_ENV_VAR} is not set")))?;
         let check = async {
-            let permission = start_permission::request_start(&client, &machine_id, &unit, generation).await;
+            let permission =
+                start_permission::request_start_permission(&client, &machine_id, &unit, generation).await;
             permission.map_err(|reason| Failure::new(format!("refusing to start {unit}: {reason}")))
         };
         return block_on(check);

@@ -150,7 +150,7 @@ fn run(argv: &[String]) -> Result<(), Failure> {
             }
         },
         "status" | "lock" | "unlock" | "set-max" | "reboot" => {
-            let (lock, records) = reboot_lock_and_records(&flags)?;
+            let (lock, records) = open_reboot_lock_and_records(&flags)?;
             block_on(dispatch(command, arguments, &lock, &records))
         }
         "send-need-reboot" => Err(Failure::new(
@@ -165,7 +165,7 @@ fn run(argv: &[String]) -> Result<(), Failure> {
 
 /// Connects to the store and returns the reboot lock and reboot records of the group given by `--group`. Without
 /// `--endpoint`, takes the endpoints from this machine's Muster configuration.
-fn reboot_lock_and_records(flags: &LocksmithFlags) -> Result<(RebootLock, RebootRecords), Failure> {
+fn open_reboot_lock_and_records(flags: &LocksmithFlags) -> Result<(RebootLock, RebootRecords), Failure> {
     let to_failure =
         |reason: &dyn std::fmt::Display| Failure::new(format!("Error initializing etcd client: {reason}"));
     let group = match flags.last_flag_value("group") {

@@ -209,7 +209,7 @@ fn run(cli: Cli) -> Result<(), Failure> {
     if needs_muster_store
         && context.section::<ClientFragment>().is_ok_and(|client| client.api == Some(ClientApi::V3))
     {
-        return Err(Failure::new(crate::client::NEEDS_MUSTER_STORE));
+        return Err(Failure::new(crate::client::NEEDS_MUSTER_STORE_MESSAGE));
     }
     dispatch(cli.command, &context).map_err(|failure| context.add_hint_to_failure(failure))
 }

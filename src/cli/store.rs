@@ -74,7 +74,7 @@ fn tls_settings_for_join(member: ClientTls, client: ClientTls) -> ClientTls {
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let fragment = args.tls.merge_over(args.settings.merge_over(context.section()?));
     if fragment.listen_client_urls.is_none() {
-        refuse_start_on_non_member_machine()?;
+        refuse_non_member_machine()?;
     }
     let mut settings = StoreSettings::try_from(fragment)?;
     if context.has_client_tls()? {
@@ -84,14 +84,14 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if settings.join_urls.is_some() && settings.join_credentials.is_none() {
         settings.join_credentials = context.client_settings()?.credentials;
     }
-    refuse_root_if_service_owns_data_dir(&settings.data_dir)?;
+    refuse_root_on_service_data_dir(&settings.data_dir)?;
     logging::init()?;
     run_node(settings)
 }
 
 /// Fails if this process runs as root and the data directory belongs to the `muster` user. Root would create files there
 /// that `muster-store.service` could not open later.
-fn refuse_root_if_service_owns_data_dir(data_dir: &Path) -> Result<(), Failure> {
+fn refuse_root_on_service_data_dir(data_dir: &Path) -> Result<(), Failure> {
     // If the directory does not exist yet, check its nearest existing ancestor.
     let absolute = std::path::absolute(data_dir)?;
     let existing =
@@ -124,7 +124,7 @@ fn is_data_dir_in_use(data_dir: &Path) -> bool {
 
 /// Fails if this machine belongs to a cluster but is not a store member. A node started here would bootstrap a second,
 /// separate store.
-fn refuse_start_on_non_member_machine() -> Result<(), Failure> {
+fn refuse_non_member_machine() -> Result<(), Failure> {
     // Without the service user, this machine cannot have joined a cluster.
     let Ok(directory) = EnrollmentDir::system() else { return Ok(()) };
     let has = |file| directory.read(file).is_ok_and(|text| text.is_some());

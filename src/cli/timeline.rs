@@ -13,7 +13,7 @@ use super::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::timeline::{
-    self, Explanation, MAX_EVENTS, Severity, Subject, TimelineError, TimelineEvent, TimelineFeed,
+    self, Explanation, ExplanationSubject, MAX_EVENTS, Severity, TimelineError, TimelineEvent, TimelineFeed,
     TimelineQuery,
 };
 
@@ -176,7 +176,8 @@ impl WhyArgs {
         let machines = MachineLookup::load(client, []).await?;
         let is_machine = machines.names_and_ids().any(|name| name == self.name);
         if !is_machine && let Ok(unit) = unit_name(&self.name) {
-            let explanation = timeline::fetch_explanation(client, &Subject::Unit(unit.to_string())).await?;
+            let explanation =
+                timeline::fetch_explanation(client, &ExplanationSubject::Unit(unit.to_string())).await?;
             if explanation.state.is_some() {
                 return Ok(explanation);
             }
@@ -185,7 +186,8 @@ impl WhyArgs {
             true => failure,
             false => Failure::new(format!("no unit is named {}, and {}", self.name, failure.message)),
         })?;
-        let explanation = timeline::fetch_explanation(client, &Subject::Machine(id.to_string())).await?;
+        let explanation =
+            timeline::fetch_explanation(client, &ExplanationSubject::Machine(id.to_string())).await?;
         if explanation.state.is_some() { Ok(explanation) } else { Err(Failure::new(explanation.summary)) }
     }
 }

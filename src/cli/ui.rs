@@ -10,7 +10,7 @@ use super::terminal::this_machine;
 use super::{Context, Failure, Format, block_on};
 use crate::client::{Client, GetOptions};
 use crate::config::ClientSettings;
-use crate::dashboard::{Dashboard, DashboardOptions, LINK_LIFETIME};
+use crate::dashboard::{Dashboard, DashboardOptions, SIGN_IN_LINK_LIFETIME};
 use crate::model::UNITS_DIR;
 use crate::serve::HttpServer;
 use crate::trust::Certificate;
@@ -53,11 +53,11 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         let print_link = || {
             let url = format!(
                 "http://{address}/ui/#link={}",
-                dashboard.create_link_token(client.clone(), user.clone())?
+                dashboard.create_sign_in_token(client.clone(), user.clone())?
             );
             match context.output {
                 Format::Json => jsonln!(
-                    serde_json::json!({ "url": url, "user": user, "seconds": LINK_LIFETIME.as_secs() })
+                    serde_json::json!({ "url": url, "user": user, "seconds": SIGN_IN_LINK_LIFETIME.as_secs() })
                 ),
                 Format::Simple | Format::Extended => outln!("{url}"),
             }
@@ -71,7 +71,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         let (handler, store) = (dashboard.clone(), client.clone());
         let serving = server
             .allow_large_bodies()
-            .serve(move |request| handler.clone().handle_on_loopback(request, store.clone()));
+            .serve(move |request| handler.clone().handle_standalone_request(request, store.clone()));
         let (mut serving, mut lines) = (Box::pin(serving), stdin_line_notifications());
         loop {
             tokio::select! {

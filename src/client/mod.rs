@@ -24,11 +24,11 @@ mod tests;
 pub mod v3;
 mod watch;
 
-pub use api::agents::{AgentClient, ResponseLines};
+pub use api::agents::{AgentClient, ResponseLineReader};
 pub use api::auth::{AuthRole, PermissionKind, RolePermissions, UserInfo};
 pub use api::backup::{BackupDownload, BackupTransferError, RestoreUpload};
 pub use api::batch::WriteOp;
-pub use api::directory::RemoteDirectory;
+pub use api::directory::EtcdDirectoryClient;
 pub use api::journal::JournalError;
 pub use api::members::EarlyExpiryRisk;
 pub use api::one_off::send_json_request;
@@ -60,14 +60,14 @@ use crate::model::builtin_roles::ON_BEHALF_OF_HEADER;
 use crate::model::tree::DirectoryTree;
 use crate::repeats::LogThrottle;
 use crate::trust::{self, Certificate};
-use backend::{Backend, RemainingTtls, V3Backend};
+use backend::{Backend, TtlRequirement, V3Backend};
 use endpoints::Endpoints;
 use request::{EndpointRequest, HttpReply};
 
 /// Target of the log messages that show each request as a curl command.
 pub const CURL_LOG_TARGET: &str = "muster::client::curl";
 /// Error message for an operation that is not available with `[client] api = 3`.
-pub const NEEDS_MUSTER_STORE: &str = "this needs a Muster store, but client.api is 3; use etcd's own tools for an \
+pub const NEEDS_MUSTER_STORE_MESSAGE: &str = "this needs a Muster store, but client.api is 3; use etcd's own tools for an \
                                       etcd, or set MUSTER_CLIENT_API=2 for a Muster store";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -196,7 +196,9 @@ impl Client {
     fn require_v2(&self) -> Result<(), ClientError> {
         match self.api() {
             ClientApi::V2 => Ok(()),
-            ClientApi::V3 => Err(ClientError::Http { status: 400, message: NEEDS_MUSTER_STORE.into() }),
+            ClientApi::V3 => {
+                Err(ClientError::Http { status: 400, message: NEEDS_MUSTER_STORE_MESSAGE.into() })
+            }
         }
     }
 
@@ -226,7 +228,7 @@ impl Client {
     /// empty result.
     pub async fn read_tree(&self, directory: &str) -> Result<DirectoryTree, ClientError> {
         let options = GetOptions { recursive: true, ..GetOptions::linearizable() };
-        match self.backend().read(directory, &options, RemainingTtls::Unused).await {
+        match self.backend().read(directory, &options, TtlRequirement::Unused).await {
             Ok(response) => Ok(watch::tree_from_response(&response)),
             Err(error) if error.is_not_found() => Ok(DirectoryTree::default()),
             Err(error) => Err(error),
@@ -238,7 +240,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Api`] with code 100 if the key is missing.
     pub async fn get(&self, key: &str, options: &GetOptions) -> Result<KeyResponse, ClientError> {
-        self.backend().read(key, options, RemainingTtls::Needed).await
+        self.backend().read(key, options, TtlRequirement::Needed).await
     }
 
     /// Writes a key if the conditions in `options` hold.
@@ -290,20 +292,20 @@ impl Client {
     /// Returns the current time of the server at `endpoint`, read from the HTTP `Date` header with a precision of one
     /// second. Returns `None` if the server does not respond or omits the header.
     pub async fn server_time(&self, endpoint: &Url) -> Option<Timestamp> {
-        let response = self.version_response(endpoint).await?;
+        let response = self.request_version(endpoint).await?;
         let date = response.headers().get(reqwest::header::DATE)?.to_str().ok()?;
         jiff::fmt::rfc2822::parse(date).ok().map(|date| date.timestamp())
     }
 
     /// Returns an endpoint's server certificate; `None` without TLS or without a response.
     pub async fn server_certificate(&self, endpoint: &Url) -> Option<Certificate> {
-        let response = self.version_response(endpoint).await?;
+        let response = self.request_version(endpoint).await?;
         let der = response.extensions().get::<reqwest::tls::TlsInfo>()?.peer_certificate()?;
         Certificate::from_der(der).ok()
     }
 
     /// Requests `/version`, which needs no credentials, and returns once the headers arrive.
-    async fn version_response(&self, endpoint: &Url) -> Option<reqwest::Response> {
+    async fn request_version(&self, endpoint: &Url) -> Option<reqwest::Response> {
         let request = EndpointRequest::get("/version");
         tokio::time::timeout(self.timeout, request.send(&self.http, endpoint)).await.ok()?.ok()
     }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::capacity::{CapacitySettings, PerResourceSetting};
-use super::listen::{ListenAddress, parse_listen};
+use super::listen::{ListenUrlWithTls, parse_listen};
 use super::lists::deserialize_string_list;
 use super::{
     ClientCertAuth, ConfigError, ConfigSection, HumanDuration, ListenerKind, ListenerTlsFragment,
-    is_plaintext_remote,
+    is_remote_plain_http,
 };
 use crate::ids::{MachineId, UnitName};
 
@@ -54,7 +54,7 @@ pub struct AgentFragment {
 
 impl ConfigSection for AgentFragment {
     const NAME: &'static str = "agent";
-    const TABLES: &'static [&'static str] = &["tls"];
+    const NESTED_TABLES: &'static [&'static str] = &["tls"];
 }
 
 /// Validated `[agent]` settings.
@@ -76,7 +76,7 @@ pub struct AgentSettings {
     /// Local systemd units for which the agent sends heartbeats.
     pub heartbeat_units: Vec<UnitName>,
     /// Network address on which the agent serves its API, in addition to the local Unix socket.
-    pub listen: Option<ListenAddress>,
+    pub listen: Option<ListenUrlWithTls>,
     /// Whether the machine reboots itself after it loses contact with the cluster.
     pub machine_watchdog: bool,
     /// Hardware watchdog that resets the machine unless it is written to regularly.
@@ -151,12 +151,13 @@ impl TryFrom<AgentFragment> for AgentSettings {
 fn parse_secure_listener(
     text: Option<&str>,
     tls: Option<ListenerTlsFragment>,
-) -> Result<Option<ListenAddress>, ConfigError> {
+) -> Result<Option<ListenUrlWithTls>, ConfigError> {
     let address = parse_listen(text, tls, ListenerKind::Agent, 2390)?;
-    let is_unprotected = |(url, tls): &ListenAddress| match tls.as_ref().filter(|_| url.scheme() == "https") {
-        Some(tls) => tls.auth != ClientCertAuth::Required,
-        None => is_plaintext_remote(url),
-    };
+    let is_unprotected =
+        |(url, tls): &ListenUrlWithTls| match tls.as_ref().filter(|_| url.scheme() == "https") {
+            Some(tls) => tls.auth != ClientCertAuth::Required,
+            None => is_remote_plain_http(url),
+        };
     match address.filter(|address| !is_unprotected(address)) {
         None if text.is_some_and(|text| !text.is_empty()) => Err(ConfigError::for_key(
             "agent",

@@ -4,10 +4,10 @@
 use serde::Deserialize;
 
 use super::error::ConfigError;
-use crate::model::resources::{Resource, ResourceAmounts, scale_decimal};
+use crate::model::resources::{Resource, ResourceAmounts, parse_scaled_decimal};
 
 /// Scale of reserve shares and overcommit factors, which are stored in thousandths.
-const THOUSANDTHS_PER_WHOLE: u64 = 1000;
+const PER_MILLE_SCALE: u64 = 1000;
 const MAX_OVERCOMMIT_FACTOR: u64 = 100;
 const DEFAULT_CPU_RESERVE: ReservedCapacity = ReservedCapacity::PerMille(50);
 const DEFAULT_MEMORY_RESERVE: ReservedCapacity = ReservedCapacity::PerMille(100);
@@ -74,7 +74,7 @@ impl CapacitySettings {
     ) -> Result<Self, ConfigError> {
         let mut settings = Self {
             reserve: [DEFAULT_CPU_RESERVE, DEFAULT_MEMORY_RESERVE],
-            overcommit_per_mille: [THOUSANDTHS_PER_WHOLE; 2],
+            overcommit_per_mille: [PER_MILLE_SCALE; 2],
         };
         for resource in Resource::ALL {
             if let Some(given) = &reserve
@@ -86,8 +86,8 @@ impl CapacitySettings {
                     })?;
             }
             if let Some(text) = overcommit.as_ref().and_then(|given| given.value_text_for(resource)) {
-                let factor = scale_decimal(&text, THOUSANDTHS_PER_WHOLE).filter(|factor| {
-                    (THOUSANDTHS_PER_WHOLE..=MAX_OVERCOMMIT_FACTOR * THOUSANDTHS_PER_WHOLE).contains(factor)
+                let factor = parse_scaled_decimal(&text, PER_MILLE_SCALE).filter(|factor| {
+                    (PER_MILLE_SCALE..=MAX_OVERCOMMIT_FACTOR * PER_MILLE_SCALE).contains(factor)
                 });
                 let problem = format!("\"{text}\": expected a factor from 1 to {MAX_OVERCOMMIT_FACTOR}");
                 settings.overcommit_per_mille[resource as usize] =
@@ -104,10 +104,10 @@ impl CapacitySettings {
             let total = total.get(resource);
             let reserved = match self.reserve[resource as usize] {
                 ReservedCapacity::Amount(amount) => amount,
-                ReservedCapacity::PerMille(share) => total.saturating_mul(share) / THOUSANDTHS_PER_WHOLE,
+                ReservedCapacity::PerMille(share) => total.saturating_mul(share) / PER_MILLE_SCALE,
             };
             total.saturating_sub(reserved).saturating_mul(self.overcommit_per_mille[resource as usize])
-                / THOUSANDTHS_PER_WHOLE
+                / PER_MILLE_SCALE
         })
     }
 }
@@ -119,8 +119,8 @@ fn parse_reserve(
 ) -> Result<ReservedCapacity, &'static str> {
     match text.strip_suffix('%') {
         Some(percent) => {
-            let share = scale_decimal(percent, THOUSANDTHS_PER_WHOLE / 100)
-                .filter(|share| *share <= THOUSANDTHS_PER_WHOLE);
+            let share = parse_scaled_decimal(percent, PER_MILLE_SCALE / 100)
+                .filter(|share| *share <= PER_MILLE_SCALE);
             share.map(ReservedCapacity::PerMille).ok_or("expected a percentage from 0% to 100%")
         }
         None if matches!(given, PerResourceSetting::All(_)) && text != "0" => {

@@ -58,7 +58,7 @@ impl ConfigSection for ClientFragment {
     const NAME: &'static str = "client";
     const ALIASES: &'static [(&'static str, &'static str)] =
         &[("MUSTER_PASSWORD", "password"), ("MUSTER_PASSWORD_FILE", "password_file")];
-    const TABLES: &'static [&'static str] = &["tls"];
+    const NESTED_TABLES: &'static [&'static str] = &["tls"];
 }
 
 /// Validated `[client]` settings.

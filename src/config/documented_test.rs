@@ -6,7 +6,7 @@ use serde::de::value::Error;
 use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor};
 use serde::forward_to_deserialize_any;
 
-use super::rebootd::WindowFragment;
+use super::rebootd::RebootWindowFragment;
 use super::*;
 
 const SETTINGS_REFERENCE: &str = include_str!("../../contrib/doc/settings.md");
@@ -95,14 +95,14 @@ fn assert_defaults_match<T: DeserializeOwned + Default, S: std::fmt::Debug>(
 
 #[test]
 fn reference_lists_exactly_the_existing_keys() {
-    assert_keys_documented::<ClientFragment>("[client]", ClientFragment::TABLES);
+    assert_keys_documented::<ClientFragment>("[client]", ClientFragment::NESTED_TABLES);
     assert_keys_documented::<ClientTlsFragment>("[client.tls]", &[]);
-    assert_keys_documented::<StoreFragment>("[store]", StoreFragment::TABLES);
+    assert_keys_documented::<StoreFragment>("[store]", StoreFragment::NESTED_TABLES);
     assert_keys_documented::<AuthorityFragment>("[store.authority]", &[]);
     assert_keys_documented::<ListenerTlsFragment>("[store.tls]", &[]);
-    assert_keys_documented::<AgentFragment>("[agent]", AgentFragment::TABLES);
-    assert_keys_documented::<RebootdFragment>("[rebootd]", RebootdFragment::TABLES);
-    assert_keys_documented::<WindowFragment>("[[rebootd.windows]]", &[]);
+    assert_keys_documented::<AgentFragment>("[agent]", AgentFragment::NESTED_TABLES);
+    assert_keys_documented::<RebootdFragment>("[rebootd]", RebootdFragment::NESTED_TABLES);
+    assert_keys_documented::<RebootWindowFragment>("[[rebootd.windows]]", &[]);
     assert_keys_documented::<HeartbeatFragment>("[heartbeat]", &[]);
     assert_keys_documented::<DnsFragment>("[dns]", &[]);
 }

@@ -2,17 +2,17 @@
 
 use toml::{Table, Value};
 
-use super::sources::KeySources;
+use super::sources::SettingSources;
 use super::{ConfigError, ConfigSection};
 
 /// Applies the environment variables of configuration section `T` to the `merged` configuration.
 pub(super) fn apply_environment_variables<T: ConfigSection>(
     merged: &mut Table,
-    sources: &mut KeySources,
+    sources: &mut SettingSources,
     environment: &[(String, String)],
 ) -> Result<(), ConfigError> {
     let listed = T::ALIASES.iter().map(|(variable, key)| (variable.to_string(), *key));
-    let aliases = listed.chain(T::derived_aliases()).filter_map(|(variable, key)| {
+    let aliases = listed.chain(T::computed_aliases()).filter_map(|(variable, key)| {
         // As in etcd, an empty variable counts as unset.
         let (name, text) = environment.iter().find(|(name, text)| *name == variable && !text.is_empty())?;
         Some((name.as_str(), key.to_string(), text.as_str()))
@@ -38,7 +38,7 @@ pub(super) fn apply_environment_variables<T: ConfigSection>(
 pub fn setting_key_for_env_var<T: ConfigSection>(variable: &str) -> Option<String> {
     let prefix = format!("MUSTER_{}_", T::NAME.to_uppercase());
     let key = variable.strip_prefix(&prefix)?.to_lowercase();
-    let nested_key = T::TABLES.iter().find_map(|table| {
+    let nested_key = T::NESTED_TABLES.iter().find_map(|table| {
         let nested_key = key.strip_prefix(table)?.strip_prefix('_')?;
         Some(format!("{table}.{nested_key}"))
     });
@@ -54,7 +54,9 @@ pub struct SettingAssignment {
 }
 
 /// Builds a configuration section from key-value pairs. If a key occurs twice, the later value wins.
-pub fn section_from_strings<T: ConfigSection>(assignments: &[SettingAssignment]) -> Result<T, ConfigError> {
+pub fn section_from_assignments<T: ConfigSection>(
+    assignments: &[SettingAssignment],
+) -> Result<T, ConfigError> {
     let mut table = Table::new();
     for SettingAssignment { origin, key, text } in assignments {
         let value = parse_setting_value::<T>(key, text).map_err(|e| ConfigError::Value {

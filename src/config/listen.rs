@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use url::Url;
 
 use super::store::urls::parse_url;
-use super::{ConfigError, ListenerKind, ListenerTls, ListenerTlsFragment, is_plaintext_remote};
+use super::{ConfigError, ListenerKind, ListenerTls, ListenerTlsFragment, is_remote_plain_http};
 
 /// A listen URL and its TLS settings.
-pub type ListenAddress = (Url, Option<ListenerTls>);
+pub type ListenUrlWithTls = (Url, Option<ListenerTls>);
 
 /// Parses a `listen` setting. Returns `None` if the value is missing or empty.
 ///
@@ -19,7 +19,7 @@ pub fn parse_listen(
     tls: Option<ListenerTlsFragment>,
     listener: ListenerKind,
     suggested_port: u16,
-) -> Result<Option<ListenAddress>, ConfigError> {
+) -> Result<Option<ListenUrlWithTls>, ConfigError> {
     let section = listener.section();
     let invalid = |reason: String| ConfigError::for_key(section, "listen", reason);
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(None) };
@@ -31,7 +31,7 @@ pub fn parse_listen(
         "https" if tls.is_none() => {
             Err(invalid(format!("{text} needs {section}.tls.cert_file and key_file")))
         }
-        "http" if is_plaintext_remote(&url) && !text.contains("://") => Err(invalid(format!(
+        "http" if is_remote_plain_http(&url) && !text.contains("://") => Err(invalid(format!(
             "{text} is reachable from the network and needs a scheme: https://, or http:// to serve without TLS"
         ))),
         "http" | "https" if url.port().is_some() => Ok(Some((url, tls))),

@@ -30,20 +30,20 @@ pub use agent::{AgentFragment, AgentSettings};
 pub use client::{ClientApi, ClientFragment, ClientSettings, Credentials};
 pub use dns::{DnsFragment, DnsSettings};
 pub use duration::{HumanDuration, MillisDuration};
-pub use env::{SettingAssignment, parse_bool, section_from_strings, setting_key_for_env_var};
+pub use env::{SettingAssignment, parse_bool, section_from_assignments, setting_key_for_env_var};
 pub use error::ConfigError;
 pub use heartbeat::{HeartbeatFragment, HeartbeatSettings};
-pub use listen::ListenAddress;
+pub use listen::ListenUrlWithTls;
 pub use rebootd::{RebootStrategy, RebootdFragment, RebootdSettings};
 pub use store::urls::{ipv6_syntax_hint, parse_url};
 pub use store::{
     AuditScope, AuthTokenSettings, AuthorityFiles, AuthorityFragment, AutoCompaction, BootstrapMethod,
-    DiscoveryFallback, EtcdSyntax, JournalLimits, JwtSettings, STORE_SETTINGS, SettingDeclaration,
+    DiscoveryFallback, EtcdFlagValueKind, JournalLimits, JwtSettings, STORE_SETTINGS, SettingDeclaration,
     SrvDiscovery, StoreFragment, StoreSettings, StoreTlsFlags, UrlDiscovery, V3Settings,
 };
 pub use tls::{
     AllowedCertificateName, CertificateSource, ClientCertAuth, ClientTls, ClientTlsFragment, KeyPairFiles,
-    ListenerKind, ListenerTls, ListenerTlsFragment, MinTlsVersion, is_plaintext_remote,
+    ListenerKind, ListenerTls, ListenerTlsFragment, MinTlsVersion, is_remote_plain_http,
 };
 
 use std::collections::BTreeMap;
@@ -67,11 +67,11 @@ pub trait ConfigSection: DeserializeOwned + Default {
     /// key)`.
     const ALIASES: &'static [(&'static str, &'static str)] = &[];
     /// Nested tables whose keys can be set by variables such as `MUSTER_STORE_PEER_TLS_CERT_FILE`.
-    const TABLES: &'static [&'static str] = &[];
+    const NESTED_TABLES: &'static [&'static str] = &[];
 
     /// Returns `(environment variable, configuration key)` aliases that are computed at run time. They take precedence
     /// over the constant [`Self::ALIASES`].
-    fn derived_aliases() -> impl Iterator<Item = (String, &'static str)> {
+    fn computed_aliases() -> impl Iterator<Item = (String, &'static str)> {
         std::iter::empty()
     }
 }
@@ -80,7 +80,7 @@ pub trait ConfigSection: DeserializeOwned + Default {
 #[derive(Debug, Default)]
 pub struct Config {
     merged: Table,
-    sources: sources::KeySources,
+    sources: sources::SettingSources,
     /// First error of each invalid section.
     errors: BTreeMap<&'static str, ConfigError>,
 }

@@ -7,7 +7,7 @@ use jiff::tz::TimeZone;
 use serde::Deserialize;
 use url::Url;
 
-use super::listen::{ListenAddress, parse_listen};
+use super::listen::{ListenUrlWithTls, parse_listen};
 use super::lists::{deserialize_command, deserialize_date_list, deserialize_string_list};
 use super::{ConfigError, ConfigSection, HumanDuration, ListenerKind, ListenerTlsFragment};
 use crate::model::calendar::CalendarSpec;
@@ -36,7 +36,7 @@ pub struct RebootdFragment {
     pub method: Option<String>,
     #[serde(default, deserialize_with = "deserialize_command")]
     pub method_command: Option<Vec<String>>,
-    pub windows: Option<Vec<WindowFragment>>,
+    pub windows: Option<Vec<RebootWindowFragment>>,
     /// Dates without reboots: calendar expressions without a time.
     #[serde(default, deserialize_with = "deserialize_date_list")]
     pub blackout_dates: Option<Vec<String>>,
@@ -73,7 +73,7 @@ pub struct RebootdFragment {
 /// An unvalidated reboot window.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct WindowFragment {
+pub struct RebootWindowFragment {
     /// Time at which the window opens, as a systemd calendar expression.
     pub start: String,
     pub length: HumanDuration,
@@ -91,7 +91,7 @@ impl ConfigSection for RebootdFragment {
         ("LOCKSMITHD_REBOOT_WINDOW_START", "window_start"),
         ("LOCKSMITHD_REBOOT_WINDOW_LENGTH", "window_length"),
     ];
-    const TABLES: &'static [&'static str] = &["tls"];
+    const NESTED_TABLES: &'static [&'static str] = &["tls"];
 }
 
 /// Policy for automatic reboots.
@@ -152,7 +152,7 @@ pub struct RebootdSettings {
     /// keeps the lock indefinitely.
     pub lost_after: Option<Duration>,
     /// FleetLock listener; `None` disables it.
-    pub listen: Option<ListenAddress>,
+    pub listen: Option<ListenUrlWithTls>,
     /// Secret path prefix of the FleetLock listener.
     pub listen_secret: Option<String>,
     /// Interval at which rebootd polls the sentinel files, systemd's state and the health of the store members.
@@ -359,7 +359,9 @@ fn parse_lock_release_timeout(text: Option<&str>, after: Duration) -> Result<Opt
 
 fn parse_windows(fragment: &RebootdFragment) -> Result<Vec<TimeWindow>, ConfigError> {
     let single_window = match (&fragment.window_start, fragment.window_length) {
-        (Some(start), Some(length)) => Some(WindowFragment { start: start.clone(), length, time_zone: None }),
+        (Some(start), Some(length)) => {
+            Some(RebootWindowFragment { start: start.clone(), length, time_zone: None })
+        }
         (None, None) => None,
         _ => return Err(setting_error("window_start", "must be set together with window_length")),
     };

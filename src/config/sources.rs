@@ -6,9 +6,9 @@ use toml::{Table, Value};
 
 /// Maps each dotted key, such as `store.tls.cert_file`, to the file or environment variable that last set it.
 #[derive(Debug, Default)]
-pub(super) struct KeySources(BTreeMap<String, String>);
+pub(super) struct SettingSources(BTreeMap<String, String>);
 
-impl KeySources {
+impl SettingSources {
     pub fn record(&mut self, key: String, source: String) {
         self.0.insert(key, source);
     }

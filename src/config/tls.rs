@@ -11,7 +11,7 @@ use super::{ConfigError, HumanDuration, parse_bool};
 use crate::model::certificate::MAX_RENEWAL_GRACE_SECONDS;
 
 /// Returns whether `url` uses plain HTTP with a host other than loopback.
-pub fn is_plaintext_remote(url: &Url) -> bool {
+pub fn is_remote_plain_http(url: &Url) -> bool {
     let on_this_machine = match url.host() {
         Some(Host::Ipv4(address)) => address.is_loopback(),
         Some(Host::Ipv6(address)) => address.is_loopback(),
@@ -376,7 +376,7 @@ mod tests {
             ("http://[::1]:2379", false),
             ("http://localhost:2379", false),
         ] {
-            assert_eq!(is_plaintext_remote(&url.parse().unwrap()), open, "{url}");
+            assert_eq!(is_remote_plain_http(&url.parse().unwrap()), open, "{url}");
         }
     }
 

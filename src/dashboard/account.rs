@@ -17,7 +17,7 @@ use crate::store::http::dashboard::{DashboardCaller, DelegatedUser, PrivateConne
 
 /// Store directories whose contents the dashboard's event stream shows. A user needs read permission on all of them to
 /// open the stream.
-const STREAMED_DIRS: [&str; 10] = [
+const EVENT_STREAM_DIRS: [&str; 10] = [
     HEARTBEATS_DIR,
     UNITS_DIR,
     PLACEMENTS_DIR,
@@ -33,7 +33,7 @@ const STREAMED_DIRS: [&str; 10] = [
 const PERMISSION_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How the dashboard reaches the store.
-pub enum Backend {
+pub enum DashboardBackend {
     /// The dashboard runs in a store node.
     Node(DashboardCaller),
     /// The dashboard runs in `muster ui`.
@@ -67,7 +67,7 @@ pub enum StoreConnection {
 
 /// A user's rights, used only to choose which controls the page shows. The store still checks each request.
 #[derive(Default, Serialize)]
-pub struct Rights {
+pub struct UiPermissions {
     read: bool,
     units: bool,
     machines: bool,
@@ -92,8 +92,8 @@ async fn connect_to_local_store(
         .map_err(|error| ApiError::unavailable(format!("cannot connect to the store over loopback: {error}")))
 }
 
-impl Backend {
-    pub fn is_plain_loopback(&self) -> bool {
+impl DashboardBackend {
+    pub fn is_plain_http_on_loopback(&self) -> bool {
         match self {
             Self::Node(caller) => !caller.uses_tls() && caller.address().ip().to_canonical().is_loopback(),
             Self::Remote(_) => true,
@@ -110,7 +110,7 @@ impl Backend {
 
     /// Opens the store connection that reads the cluster state for all open dashboard pages. In a store node, the
     /// connection authenticates as the node, not as a signed-in user.
-    pub async fn connect_for_shared_state(&self) -> Result<StoreConnection, ApiError> {
+    pub async fn open_shared_connection(&self) -> Result<StoreConnection, ApiError> {
         match self {
             Self::Node(caller) => connect_to_local_store(caller, &caller.node_identity()).await,
             Self::Remote(client) => Ok(StoreConnection::Remote(client.clone())),
@@ -169,19 +169,19 @@ impl Account {
 
     /// Returns whether the user may read all keys that the dashboard's event stream shows. Sends no request to the
     /// store. `muster ui` cannot know the permissions without a request, so there the result is always `true`.
-    pub fn may_read_streamed_keys(&self) -> bool {
+    pub fn may_read_event_stream(&self) -> bool {
         let Self::Delegated(user, _) = self else { return true };
-        STREAMED_DIRS.iter().all(|dir| user.may_access_key(dir, true, false))
+        EVENT_STREAM_DIRS.iter().all(|dir| user.may_access_key(dir, true, false))
             && user.may_access_key(&RebootGroup::default().semaphore_key(), false, false)
             && user.may_access_key(&format!("{LOCKSMITH_DIR}/groups/"), true, false)
             && user.may_access_key(SCHEDULER_LEASE_KEY, false, false)
     }
 
     pub async fn may_read_cluster(&self) -> bool {
-        self.may_read_streamed_keys() && self.permissions(UNITS_DIR).await.read
+        self.may_read_event_stream() && self.permissions(UNITS_DIR).await.read
     }
 
-    pub async fn rights(&self) -> Rights {
+    pub async fn rights(&self) -> UiPermissions {
         let keys = [
             format!("{UNITS_DIR}/-"),
             format!("{MACHINE_SETTINGS_DIR}/-"),
@@ -193,6 +193,6 @@ impl Account {
             self.permissions(&keys[1]),
             self.permissions(&keys[2])
         );
-        Rights { read, units: units.write, machines: machines.write, reboots: reboots.write }
+        UiPermissions { read, units: units.write, machines: machines.write, reboots: reboots.write }
     }
 }

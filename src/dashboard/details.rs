@@ -11,7 +11,9 @@ use crate::client::{Client, GetOptions};
 use crate::clock::wall_time;
 use crate::heartbeat::list::list_heartbeats;
 use crate::ids::{MachineId, UnitName};
-use crate::model::certificate::{ADMISSIONS_DIR, AdmissionRecord, REVOCATIONS_DIR, revocation_key_for};
+use crate::model::certificate::{
+    ADMISSIONS_DIR, AdmissionRecord, REVOCATIONS_DIR, admission_to_revocation_key,
+};
 use crate::model::machine::MachineInfo;
 use crate::model::reboot::RebootGroup;
 use crate::model::resources::ResourceAmounts;
@@ -130,7 +132,8 @@ pub async fn show_machine(call: &ApiCall, client: &Client) -> ApiResult {
     let info = read_machine(client, &id).await?;
     let (admissions, revoked) =
         tokio::try_join!(client.read_tree(ADMISSIONS_DIR), client.read_tree(REVOCATIONS_DIR))?;
-    let is_revoked = |key: &str| revocation_key_for(key).is_some_and(|key| revoked.files.contains_key(&key));
+    let is_revoked =
+        |key: &str| admission_to_revocation_key(key).is_some_and(|key| revoked.files.contains_key(&key));
     let valid = admissions.files.iter().filter(|(key, _)| !is_revoked(key));
     let records = valid.filter_map(|(_, file)| serde_json::from_str::<AdmissionRecord>(&file.value).ok());
     let certificate = records.filter(|it| it.machine.as_ref() == Some(&id)).max_by_key(|it| it.expires_at);

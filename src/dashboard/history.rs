@@ -12,7 +12,7 @@ use super::{ApiCall, ApiResult, json_response};
 use crate::client::Client;
 use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
-use crate::timeline::{self, EventKind, Subject, TimelineEvent, TimelineFeed, TimelineQuery};
+use crate::timeline::{self, EventKind, ExplanationSubject, TimelineEvent, TimelineFeed, TimelineQuery};
 
 const DEFAULT_EVENT_LIMIT: usize = 1000;
 const MAX_EVENTS: usize = 10_000;
@@ -48,8 +48,8 @@ struct ExplanationResponse {
 pub async fn explain_unit_or_machine(call: &ApiCall, client: &Client) -> ApiResult {
     let subject =
         match (call.optional_param::<UnitName>("unit")?, call.optional_param::<MachineId>("machine")?) {
-            (Some(unit), None) => Subject::Unit(unit.to_string()),
-            (None, Some(id)) => Subject::Machine(id.to_string()),
+            (Some(unit), None) => ExplanationSubject::Unit(unit.to_string()),
+            (None, Some(id)) => ExplanationSubject::Machine(id.to_string()),
             _ => return Err(ApiError::bad_request("expected either the parameter unit or machine")),
         };
     let found = timeline::fetch_explanation(client, &subject).await?;

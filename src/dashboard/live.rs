@@ -13,8 +13,8 @@ use tokio_util::bytes::Bytes;
 
 use super::account::StoreConnection;
 use super::history;
-use super::rows::{self, Problem, Table};
-use super::tables::{TableUpdate, Tables};
+use super::rows::{self, DashboardProblem, Table};
+use super::tables::{DashboardTables, TableUpdate};
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, GetOptions, Mirror};
 use crate::model::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
 use crate::model::heartbeat_record::parse_heartbeat_key;
@@ -45,7 +45,7 @@ const MAX_REBOOT_GROUPS: usize = 64;
 const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The mirrored cluster state that all open pages share. Dropping it stops all watches and tasks.
-pub struct LiveCluster {
+pub struct LiveClusterState {
     publisher: Arc<TablePublisher>,
     _tasks: JoinSet<()>,
     _connection: StoreConnection,
@@ -53,7 +53,7 @@ pub struct LiveCluster {
 
 struct TablePublisher {
     /// The current tables and their cached encoding as a snapshot event. Each change clears the cache.
-    tables: Mutex<(Tables, Option<Bytes>)>,
+    tables: Mutex<(DashboardTables, Option<Bytes>)>,
     deltas: broadcast::Sender<Bytes>,
     is_ready: watch::Sender<bool>,
 }
@@ -64,7 +64,7 @@ pub fn encode_event(name: &str, data: &impl Serialize) -> Bytes {
 }
 
 impl TablePublisher {
-    fn tables(&self) -> MutexGuard<'_, (Tables, Option<Bytes>)> {
+    fn tables(&self) -> MutexGuard<'_, (DashboardTables, Option<Bytes>)> {
         self.tables.lock().expect("dashboard tables lock poisoned")
     }
 
@@ -82,7 +82,7 @@ impl TablePublisher {
     }
 }
 
-impl LiveCluster {
+impl LiveClusterState {
     pub fn start(connection: StoreConnection) -> Self {
         let publisher = Arc::new(TablePublisher {
             tables: Mutex::default(),
@@ -153,7 +153,7 @@ impl ClusterMirrors {
 }
 
 /// Drains `feeds`, and returns whether any change affects the dashboard's tables. Heartbeat changes are ignored.
-fn take_visible_changes(feeds: &[ChangeFeed]) -> bool {
+fn drain_and_check_for_changes(feeds: &[ChangeFeed]) -> bool {
     let is_visible = |feed: &&ChangeFeed| match feed.take() {
         ChangedMirrorKeys::Files(keys) => keys.iter().any(|key| parse_heartbeat_key(key).is_none()),
         ChangedMirrorKeys::Everything => true,
@@ -171,7 +171,7 @@ async fn publish_cluster_tables(mirrors: ClusterMirrors, publisher: Arc<TablePub
                 .await
                 .is_ok();
         let has_old_notes = has_jobs && computed_at.elapsed() >= UNIT_ROW_REFRESH_INTERVAL;
-        if !take_visible_changes(&feeds) && !has_old_notes {
+        if !drain_and_check_for_changes(&feeds) && !has_old_notes {
             continue;
         }
         computed_at = Instant::now();
@@ -208,7 +208,7 @@ async fn publish_reboot_tables(client: Client, machines: Mirror, publisher: Arc<
                 // Ignore an unavailable store here, because `poll_quorum` already reports it.
                 Err(RebootError::Store { cause, .. }) if cause.is_unavailable() => {}
                 Err(error) => {
-                    let problem = Problem { kind: "reboot", text: error.to_string(), advice: "" };
+                    let problem = DashboardProblem { kind: "reboot", text: error.to_string(), advice: "" };
                     publisher.publish(TableUpdate::Reboots(Table::new(), vec![problem]));
                 }
             }
@@ -252,7 +252,7 @@ async fn poll_members(client: Client, publisher: Arc<TablePublisher>) {
             Ok(None) => Default::default(),
             Err(error) => {
                 let text = format!("cannot read the members: {error}");
-                (Table::new(), vec![Problem { kind: "member", text, advice: "" }])
+                (Table::new(), vec![DashboardProblem { kind: "member", text, advice: "" }])
             }
         };
         publisher.publish(TableUpdate::Members(update.0, update.1));

@@ -17,7 +17,7 @@ use super::live::encode_event;
 use super::sign_in::Session;
 use super::stream::{ACCESS_CHECK_INTERVAL, event_stream};
 use super::{ApiCall, ApiResult};
-use crate::client::{Client, ResponseLines};
+use crate::client::{Client, ResponseLineReader};
 use crate::ids::{MachineId, UnitName};
 use crate::model::builtin_roles::parse_machine_or_store_user;
 use crate::model::unit_record_key;
@@ -34,7 +34,7 @@ const MAX_BATCH_BYTES: usize = 64 << 10;
 /// Time to wait for further log lines before a batch is sent.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
 /// Priority shown for a log entry that has none: syslog's `info`.
-const DEFAULT_PRIORITY: u8 = 6;
+const DEFAULT_SYSLOG_PRIORITY: u8 = 6;
 
 #[derive(Serialize)]
 struct LogLine {
@@ -55,7 +55,7 @@ impl From<JournalEntry> for LogLine {
         };
         Self {
             time: format!("{:.3}", Timestamp::from_microsecond(entry.time).unwrap_or_default()),
-            priority: entry.priority.parse().unwrap_or(DEFAULT_PRIORITY),
+            priority: entry.priority.parse().unwrap_or(DEFAULT_SYSLOG_PRIORITY),
             source: cut(entry.identifier),
             text: cut(entry.message),
         }
@@ -131,7 +131,7 @@ pub async fn open_log_stream(call: &ApiCall, client: &Client, session: Session) 
 
 /// Forwards the agent's log lines to the browser in batches. A slow browser applies backpressure to the agent.
 async fn forward_lines(
-    mut response: ResponseLines,
+    mut response: ResponseLineReader,
     id: &MachineId,
     events: &mpsc::Sender<Bytes>,
 ) -> Result<(), String> {

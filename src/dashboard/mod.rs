@@ -23,7 +23,7 @@ mod sign_in;
 mod stream;
 mod tables;
 
-pub use sessions::LINK_LIFETIME;
+pub use sessions::SIGN_IN_LINK_LIFETIME;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -44,9 +44,9 @@ use crate::ids::MachineId;
 use crate::model::machine::MachineInfo;
 use crate::serve::{self, HttpBody};
 use crate::store::http::dashboard::{DashboardCaller, DashboardHandler};
-use account::{Account, Backend};
+use account::{Account, DashboardBackend};
 use error::ApiError;
-use live::LiveCluster;
+use live::LiveClusterState;
 use sessions::{FailedSignIns, Sessions};
 
 /// Limit on requests that use the store at once. Further ones wait.
@@ -73,7 +73,7 @@ pub struct Dashboard {
     failed_sign_ins: tokio::sync::Mutex<FailedSignIns>,
     /// Mirrored cluster state that all open event streams share. The reference is weak, so that mirroring stops when
     /// the last stream closes.
-    live: tokio::sync::Mutex<Weak<LiveCluster>>,
+    live: tokio::sync::Mutex<Weak<LiveClusterState>>,
     request_permits: Semaphore,
     compute_permit: Arc<Semaphore>,
     event_stream_permits: Arc<Semaphore>,
@@ -83,7 +83,7 @@ pub struct Dashboard {
 /// A request to the dashboard's API.
 struct ApiCall {
     dashboard: Arc<Dashboard>,
-    backend: Backend,
+    backend: DashboardBackend,
     request: Request<Bytes>,
     parameters: BTreeMap<String, String>,
 }
@@ -104,25 +104,29 @@ impl Dashboard {
         })
     }
 
-    /// Returns a one-time sign-in token, valid for [`LINK_LIFETIME`]. Signing in with the token creates a session that
+    /// Returns a one-time sign-in token, valid for [`SIGN_IN_LINK_LIFETIME`]. Signing in with the token creates a session that
     /// sends its store requests through `client`. The page shows `user` as the session's user name.
-    pub fn create_link_token(&self, client: Client, user: Option<String>) -> std::io::Result<String> {
+    pub fn create_sign_in_token(&self, client: Client, user: Option<String>) -> std::io::Result<String> {
         let token = sign_in::random_token()?;
-        self.sessions().add_link(&token, Account::Configured { client, user }, Instant::now());
+        self.sessions().add_sign_in_link(&token, Account::Configured { client, user }, Instant::now());
         Ok(token)
     }
 
     /// Serves a request to `muster ui`, which listens on loopback and reaches the store through `client`.
-    pub async fn handle_on_loopback(
+    pub async fn handle_standalone_request(
         self: Arc<Self>,
         request: Request<Bytes>,
         client: Client,
     ) -> Response<HttpBody> {
-        Box::pin(self.respond(request, Backend::Remote(client))).await
+        Box::pin(self.respond(request, DashboardBackend::Remote(client))).await
     }
 
-    async fn respond(self: Arc<Self>, request: Request<Bytes>, backend: Backend) -> Response<HttpBody> {
-        let result = match request_check::reject_cross_site(&request, backend.is_plain_loopback()) {
+    async fn respond(
+        self: Arc<Self>,
+        request: Request<Bytes>,
+        backend: DashboardBackend,
+    ) -> Response<HttpBody> {
+        let result = match request_check::reject_cross_site(&request, backend.is_plain_http_on_loopback()) {
             Err(refusal) => Err(refusal),
             Ok(()) if !request.uri().path().starts_with("/ui/api/") => files::serve(&request),
             Ok(()) => {
@@ -167,7 +171,7 @@ impl DashboardHandler for Dashboard {
         request: Request<Bytes>,
         caller: DashboardCaller,
     ) -> BoxFuture<'static, Response<HttpBody>> {
-        Box::pin(self.respond(request, Backend::Node(caller)))
+        Box::pin(self.respond(request, DashboardBackend::Node(caller)))
     }
 }
 

@@ -13,14 +13,14 @@ fn header<'a, B>(request: &'a Request<B>, name: &str) -> Option<&'a str> {
     request.headers().get(name).map(|value| value.to_str().unwrap_or("invalid"))
 }
 
-/// Rejects a cross-site request. Set `is_plain_loopback` if the request came over loopback without TLS. Its `Host` must
+/// Rejects a cross-site request. Set `is_plain_http_on_loopback` if the request came over loopback without TLS. Its `Host` must
 /// then be `localhost` or an IP address, to prevent DNS rebinding.
-pub fn reject_cross_site<B>(request: &Request<B>, is_plain_loopback: bool) -> Result<(), ApiError> {
+pub fn reject_cross_site<B>(request: &Request<B>, is_plain_http_on_loopback: bool) -> Result<(), ApiError> {
     let host =
         header(request, "host").or(request.uri().authority().map(|it| it.as_str())).unwrap_or_default();
     // Another site can point its own name at 127.0.0.1 (DNS rebinding), and then counts as the same origin.
     let is_fixed_name = |url: Url| !matches!(url.host(), Some(Host::Domain(name)) if name != "localhost");
-    if is_plain_loopback && !Url::parse(&format!("http://{host}")).is_ok_and(is_fixed_name) {
+    if is_plain_http_on_loopback && !Url::parse(&format!("http://{host}")).is_ok_and(is_fixed_name) {
         return Err(ApiError::forbidden(
             "without TLS, open the dashboard on this machine as localhost or by IP address",
         ));

@@ -19,7 +19,7 @@ use crate::timeline::{EventKind, Severity, State, TimelineEvent};
 pub type Table<T> = BTreeMap<String, T>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Problem {
+pub struct DashboardProblem {
     pub kind: &'static str,
     pub text: String,
     pub advice: &'static str,
@@ -133,12 +133,12 @@ impl From<TimelineEvent> for EventRow {
 pub struct ClusterRows {
     pub machines: Table<MachineRow>,
     pub units: Table<UnitTableRow>,
-    pub problems: Vec<Problem>,
+    pub problems: Vec<DashboardProblem>,
 }
 
 pub fn cluster_rows(view: &ClusterView) -> ClusterRows {
     let rows = overview::unit_rows(view, true);
-    let problem = |kind, advice, text: Option<String>| Some(Problem { kind, text: text?, advice });
+    let problem = |kind, advice, text: Option<String>| Some(DashboardProblem { kind, text: text?, advice });
     let problems = [
         problem(
             "unit",
@@ -224,7 +224,7 @@ fn machine_row(
 }
 
 /// Returns a table row for each store member, and the members' health problems to show on the dashboard.
-pub fn member_rows(statuses: &MemberStatuses) -> (Table<MemberRow>, Vec<Problem>) {
+pub fn member_rows(statuses: &MemberStatuses) -> (Table<MemberRow>, Vec<DashboardProblem>) {
     let row = |status: &MemberStatus| {
         let MemberInfo { id, name, client_urls, peer_urls, .. } = status.member.clone();
         let is_reachable = status.reachability.is_none_or(|it| it == Reachability::Reachable);
@@ -246,25 +246,34 @@ pub fn member_rows(statuses: &MemberStatuses) -> (Table<MemberRow>, Vec<Problem>
     let members: Table<MemberRow> = statuses.members.iter().map(row).collect();
     let unhealthy =
         members.values().filter(|member| !member.healthy).map(|member| member.name.clone()).collect();
-    let unhealthy =
-        problems::format_affected_count(unhealthy, members.len(), "member", "is unhealthy", "are unhealthy");
+    let unhealthy = problems::format_affected_summary(
+        unhealthy,
+        members.len(),
+        "member",
+        "is unhealthy",
+        "are unhealthy",
+    );
     let advice = "Check `systemctl status muster-store` on that machine, and its network.";
-    let warnings = problems::store_warnings(statuses).into_iter().map(|text| Problem {
+    let warnings = problems::store_warnings(statuses).into_iter().map(|text| DashboardProblem {
         kind: "member",
         text,
         advice: "",
     });
     (
         members,
-        unhealthy.map(|text| Problem { kind: "member", text, advice }).into_iter().chain(warnings).collect(),
+        unhealthy
+            .map(|text| DashboardProblem { kind: "member", text, advice })
+            .into_iter()
+            .chain(warnings)
+            .collect(),
     )
 }
 
-/// Returns a table row for each reboot group, and a `Problem` for each stuck reboot.
-pub fn reboot_rows(groups: Vec<RebootGroupStatus>) -> (Table<RebootGroupRow>, Vec<Problem>) {
+/// Returns a table row for each reboot group, and a `DashboardProblem` for each stuck reboot.
+pub fn reboot_rows(groups: Vec<RebootGroupStatus>) -> (Table<RebootGroupRow>, Vec<DashboardProblem>) {
     let advice = "Repair the machine, or free its slot of the lock so that the others continue.";
     let stuck = groups.iter().flat_map(problems::stuck_reboot_problems);
-    let stuck = stuck.map(|text| Problem { kind: "reboot", text, advice }).collect();
+    let stuck = stuck.map(|text| DashboardProblem { kind: "reboot", text, advice }).collect();
     let row = |group: RebootGroupStatus| {
         let row = RebootGroupRow {
             id: group.group.clone(),

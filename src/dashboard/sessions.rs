@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 
 pub const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// Time within which a one-time link must be opened.
-pub const LINK_LIFETIME: Duration = Duration::from_secs(60);
+pub const SIGN_IN_LINK_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_SESSIONS: usize = 4096;
 /// Limit on one user's sessions. A sign-in beyond it ends that user's oldest session.
 const MAX_SESSIONS_PER_USER: usize = 256;
@@ -69,12 +69,12 @@ impl<A> Sessions<A> {
         self.sessions.remove(token);
     }
 
-    pub fn add_link(&mut self, token: &str, account: A, now: Instant) {
+    pub fn add_sign_in_link(&mut self, token: &str, account: A, now: Instant) {
         self.links.retain(|_, (_, expires_at)| *expires_at > now);
-        self.links.insert(hash_token(token), (account, now + LINK_LIFETIME));
+        self.links.insert(hash_token(token), (account, now + SIGN_IN_LINK_LIFETIME));
     }
 
-    pub fn redeem_link(&mut self, token: &str, now: Instant) -> Option<A> {
+    pub fn redeem_sign_in_link(&mut self, token: &str, now: Instant) -> Option<A> {
         let (account, expires_at) = self.links.remove(&hash_token(token))?;
         (expires_at > now).then_some(account)
     }
@@ -153,12 +153,12 @@ mod tests {
     #[test]
     fn a_link_works_once_and_for_a_minute() {
         let (mut sessions, now) = (Sessions::default(), Instant::now());
-        sessions.add_link("a", 1, now);
-        sessions.add_link("b", 2, now);
+        sessions.add_sign_in_link("a", 1, now);
+        sessions.add_sign_in_link("b", 2, now);
         assert_eq!(sessions.find(&hash_token("a"), now), None, "a link is no session");
-        assert_eq!(sessions.redeem_link("a", now + SECOND * 59), Some(1));
-        assert_eq!(sessions.redeem_link("a", now + SECOND * 59), None);
-        assert_eq!(sessions.redeem_link("b", now + SECOND * 60), None);
+        assert_eq!(sessions.redeem_sign_in_link("a", now + SECOND * 59), Some(1));
+        assert_eq!(sessions.redeem_sign_in_link("a", now + SECOND * 59), None);
+        assert_eq!(sessions.redeem_sign_in_link("b", now + SECOND * 60), None);
     }
 
     #[test]

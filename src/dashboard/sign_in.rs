@@ -9,7 +9,7 @@ use hyper::header::{HeaderValue, SET_COOKIE};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::account::{Account, Backend, Rights, SignInMethod};
+use super::account::{Account, DashboardBackend, SignInMethod, UiPermissions};
 use super::error::ApiError;
 use super::request_check::{cookie_name, is_insecure_origin, session_token};
 use super::sessions::{SESSION_LIFETIME, TokenHash, hash_token};
@@ -53,7 +53,7 @@ pub fn random_token() -> std::io::Result<String> {
 
 pub fn require_session(call: &ApiCall) -> Result<Session, ApiError> {
     let dashboard = call.dashboard.clone();
-    if let Backend::Node(caller) = &call.backend
+    if let DashboardBackend::Node(caller) = &call.backend
         && let Some(user) = caller.sign_in_if_auth_disabled()
     {
         return Ok(Session { account: Account::Delegated(user, SignInMethod::Open), dashboard, token: None });
@@ -66,7 +66,7 @@ pub fn require_session(call: &ApiCall) -> Result<Session, ApiError> {
         }
     }
     match &call.backend {
-        Backend::Node(caller) if !caller.is_node_ready() => Err(ApiError::unavailable(
+        DashboardBackend::Node(caller) if !caller.is_node_ready() => Err(ApiError::unavailable(
             "this member has had no leader since it started; run `muster member ls`, or open another member's dashboard",
         )),
         _ => Err(ApiError::unauthorized("sign in first")),
@@ -75,19 +75,19 @@ pub fn require_session(call: &ApiCall) -> Result<Session, ApiError> {
 
 async fn session_response(call: &ApiCall, account: Option<&Account>) -> ApiResult {
     let certificate_user = match &call.backend {
-        Backend::Node(caller) => caller.sign_in_with_certificate(),
-        Backend::Remote(_) => None,
+        DashboardBackend::Node(caller) => caller.sign_in_with_certificate(),
+        DashboardBackend::Remote(_) => None,
     };
     let rights = match account {
         Some(account) => account.rights().await,
-        None => Rights::default(),
+        None => UiPermissions::default(),
     };
     json_response(json!({
         "signed_in": account.is_some(),
         "user": account.and_then(Account::name),
         "method": account.map(Account::method),
         "certificate_user": certificate_user.as_ref().and_then(|user| user.name()),
-        "link_only": matches!(call.backend, Backend::Remote(_)),
+        "link_only": matches!(call.backend, DashboardBackend::Remote(_)),
         "rights": rights,
         "node": call.dashboard.options.node_name,
         "version": env!("CARGO_PKG_VERSION"),
@@ -109,22 +109,22 @@ pub async fn sign_in(call: &ApiCall) -> ApiResult {
     }
     let account = match (call.json_body()?, &call.backend) {
         (SignInRequest::Link { link }, _) => {
-            let account = call.dashboard.sessions().redeem_link(&link, Instant::now());
+            let account = call.dashboard.sessions().redeem_sign_in_link(&link, Instant::now());
             account.ok_or_else(|| {
                 ApiError::unauthorized(
                     "the link was used or is over a minute old; press Enter in `muster ui` for a new one",
                 )
             })?
         }
-        (_, Backend::Remote(_)) => {
+        (_, DashboardBackend::Remote(_)) => {
             return Err(ApiError::unauthorized(
                 "sign in with a link; press Enter in `muster ui` for a new one",
             ));
         }
-        (SignInRequest::Password { user, password }, Backend::Node(caller)) => {
+        (SignInRequest::Password { user, password }, DashboardBackend::Node(caller)) => {
             check_password(&call.dashboard, caller, &user, &password).await?
         }
-        (SignInRequest::Certificate { certificate }, Backend::Node(caller)) => {
+        (SignInRequest::Certificate { certificate }, DashboardBackend::Node(caller)) => {
             let user = caller.sign_in_with_certificate().filter(|_| certificate);
             let user = user
                 .ok_or_else(|| ApiError::unauthorized("the browser sent no valid certificate of a user"))?;
@@ -138,7 +138,7 @@ pub async fn sign_in(call: &ApiCall) -> ApiResult {
             "this member has too many sessions; use another member's dashboard",
         ));
     }
-    if let Backend::Node(caller) = &call.backend {
+    if let DashboardBackend::Node(caller) = &call.backend {
         tracing::info!(user, peer = %caller.address(), method = ?account.method(), "user signed in to the dashboard");
     }
     with_session_cookie(

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::bytes::Bytes;
 
 use super::error::ApiError;
-use super::live::{LiveCluster, encode_event};
+use super::live::{LiveClusterState, encode_event};
 use super::sign_in::Session;
 use super::{ApiCall, ApiResult};
 use crate::serve::HttpBody;
@@ -21,7 +21,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which an open stream checks that the user is still signed in and still has permission to read it.
 pub const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for sending the final `end` event, which tells the page why its stream is closing.
-const END_EVENT_TIMEOUT: Duration = Duration::from_secs(5);
+const END_EVENT_SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a response that streams the server-sent events from `produce`. The stream ends when the browser disconnects
 /// or when `produce` returns. The error that `produce` returns is sent as the final event.
@@ -43,7 +43,7 @@ where
         };
         tokio::select! {
             () = pinging => {}
-            reason = producing => drop(timeout(END_EVENT_TIMEOUT, events.send(encode_event("end", &reason))).await),
+            reason = producing => drop(timeout(END_EVENT_SEND_TIMEOUT, events.send(encode_event("end", &reason))).await),
         }
         drop(permit);
     });
@@ -73,7 +73,7 @@ pub async fn open_cluster_stream(call: &ApiCall, session: Session) -> ApiResult 
     let mut shared = call.dashboard.live.lock().await;
     let live = match shared.upgrade() {
         Some(live) => live,
-        None => Arc::new(LiveCluster::start(call.backend.connect_for_shared_state().await?)),
+        None => Arc::new(LiveClusterState::start(call.backend.open_shared_connection().await?)),
     };
     *shared = Arc::downgrade(&live);
     event_stream(permit, |events| async move {
@@ -92,13 +92,13 @@ pub async fn open_cluster_stream(call: &ApiCall, session: Session) -> ApiResult 
     })
 }
 
-async fn send_changes(live: &LiveCluster, session: &Session, events: &mpsc::Sender<Bytes>) -> ApiError {
+async fn send_changes(live: &LiveClusterState, session: &Session, events: &mpsc::Sender<Bytes>) -> ApiError {
     let (mut event, mut deltas) = live.subscribe().await;
     loop {
         if let Err(error) = session.require_active() {
             return error;
         }
-        if !session.account.may_read_streamed_keys() {
+        if !session.account.may_read_event_stream() {
             return cluster_read_denied_error(session);
         }
         // Send errors can be ignored: if the page has closed, `event_stream` drops this future.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::rows::{
-    ClusterRows, EventRow, MachineCondition, MachineRow, MemberRow, Problem, RebootGroupRow, Table,
+    ClusterRows, DashboardProblem, EventRow, MachineCondition, MachineRow, MemberRow, RebootGroupRow, Table,
     UnitTableRow,
 };
 
@@ -15,23 +15,23 @@ pub const MAX_RECENT_EVENTS: usize = 50;
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 struct HealthSummary {
     health: &'static str,
-    problems: Vec<Problem>,
+    problems: Vec<DashboardProblem>,
     events_error: Option<String>,
 }
 
 /// New data for the dashboard's tables, from one of the tasks that watch or poll the store.
 pub enum TableUpdate {
     Cluster(ClusterRows),
-    Members(Table<MemberRow>, Vec<Problem>),
+    Members(Table<MemberRow>, Vec<DashboardProblem>),
     /// Result of the quorum check: the error of a failed linearizable read, or `None` on success.
     Quorum(Option<String>),
-    Reboots(Table<RebootGroupRow>, Vec<Problem>),
+    Reboots(Table<RebootGroupRow>, Vec<DashboardProblem>),
     Events(Result<Vec<EventRow>, String>),
 }
 
 /// The dashboard's current tables. A page receives them as a JSON snapshot when it opens the event stream.
 #[derive(Default, Serialize)]
-pub struct Tables {
+pub struct DashboardTables {
     summary: HealthSummary,
     members: Table<MemberRow>,
     machines: Table<MachineRow>,
@@ -48,15 +48,15 @@ pub struct Tables {
 struct LatestTableInputs {
     /// Machine rows before the reboot state is merged in.
     machines: Table<MachineRow>,
-    cluster_problems: Option<Vec<Problem>>,
-    member_problems: Option<Vec<Problem>>,
-    reboot_problems: Option<Vec<Problem>>,
+    cluster_problems: Option<Vec<DashboardProblem>>,
+    member_problems: Option<Vec<DashboardProblem>>,
+    reboot_problems: Option<Vec<DashboardProblem>>,
     quorum_error: Option<String>,
     events_error: Option<String>,
 }
 
 #[derive(Debug, Default, PartialEq, Serialize)]
-pub struct Delta {
+pub struct TablesDelta {
     #[serde(skip_serializing_if = "Option::is_none")]
     summary: Option<HealthSummary>,
     #[serde(skip_serializing_if = "Table::is_empty")]
@@ -80,10 +80,10 @@ fn replace_and_diff<T: Clone + PartialEq>(table: &mut Table<T>, new: Table<T>) -
     delta
 }
 
-impl Tables {
+impl DashboardTables {
     /// Applies `update` and returns the delta to send to open pages, or `None` if nothing visible has changed.
-    pub fn apply(&mut self, update: TableUpdate) -> Option<Delta> {
-        let mut delta = Delta::default();
+    pub fn apply(&mut self, update: TableUpdate) -> Option<TablesDelta> {
+        let mut delta = TablesDelta::default();
         match update {
             TableUpdate::Cluster(ClusterRows { machines, units, problems }) => {
                 (self.sources.machines, self.sources.cluster_problems) = (machines, Some(problems));
@@ -115,7 +115,7 @@ impl Tables {
             self.summary = summary.clone();
             delta.summary = Some(summary);
         }
-        (delta != Delta::default()).then_some(delta)
+        (delta != TablesDelta::default()).then_some(delta)
     }
 
     /// Returns whether the first snapshot can be sent: all sources have reported, or an error explains what is missing.
@@ -141,12 +141,12 @@ impl Tables {
 impl LatestTableInputs {
     fn summary(&self) -> HealthSummary {
         let store_problem = match (&self.quorum_error, &self.cluster_problems) {
-            (Some(error), _) => Some(Problem {
+            (Some(error), _) => Some(DashboardProblem {
                 kind: "store",
                 text: format!("{error}; machines and units are shown as last known"),
                 advice: "Start the stopped members, or repair the network between them. `muster member ls` has details.",
             }),
-            (None, None) => Some(Problem {
+            (None, None) => Some(DashboardProblem {
                 kind: "store",
                 text: "machines and units have not been read yet".into(),
                 advice: "",
@@ -154,7 +154,7 @@ impl LatestTableInputs {
             (None, Some(_)) => None,
         };
         let others = [&self.member_problems, &self.cluster_problems, &self.reboot_problems];
-        let problems: Vec<Problem> =
+        let problems: Vec<DashboardProblem> =
             store_problem.into_iter().chain(others.into_iter().flatten().flatten().cloned()).collect();
         let health = match (&self.quorum_error, problems.is_empty()) {
             (Some(_), _) => "no_quorum",
@@ -185,13 +185,13 @@ mod tests {
         TableUpdate::Cluster(cluster_rows(&view))
     }
 
-    fn apply(tables: &mut Tables, update: TableUpdate) -> Value {
+    fn apply(tables: &mut DashboardTables, update: TableUpdate) -> Value {
         json!(tables.apply(update))
     }
 
     #[test]
     fn a_delta_holds_only_changed_and_removed_rows() {
-        let mut tables = Tables::default();
+        let mut tables = DashboardTables::default();
         tables.apply(cluster(&[("a.service", ""), ("b.service", ""), ("c.service", "")]));
         let changed = || cluster(&[("a.service", ""), ("b.service", "no machine fits")]);
         let delta = apply(&mut tables, changed());
@@ -208,13 +208,13 @@ mod tests {
     #[test]
     fn a_template_does_not_count_as_a_unit() {
         let update = cluster(&[("a.service", "no machine fits"), ("b@.service", "")]);
-        let delta = apply(&mut Tables::default(), update);
+        let delta = apply(&mut DashboardTables::default(), update);
         assert_eq!(delta["summary"]["problems"][0]["text"], "1 of 1 unit is not running: a.service");
     }
 
     #[test]
     fn an_unread_cluster_is_not_healthy() {
-        let mut tables = Tables::default();
+        let mut tables = DashboardTables::default();
         assert_eq!(apply(&mut tables, TableUpdate::Quorum(None))["summary"]["health"], "degraded");
         assert!(!tables.is_ready());
         assert_eq!(apply(&mut tables, cluster(&[]))["summary"]["health"], "healthy");
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn losing_the_quorum_keeps_the_rows() {
-        let mut tables = Tables::default();
+        let mut tables = DashboardTables::default();
         tables.apply(cluster(&[("a.service", "")]));
         let delta = apply(&mut tables, TableUpdate::Quorum(Some("no leader".into())));
         assert_eq!((&delta["summary"]["health"], &delta["units"]), (&json!("no_quorum"), &Value::Null));

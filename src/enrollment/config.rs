@@ -161,7 +161,7 @@ pub fn has_unedited_config(directory: &EnrollmentDir) -> Result<bool, Enrollment
 }
 
 /// Returns whether the newly bootstrapped store still listens for clients only on loopback.
-pub fn is_store_local_only(directory: &EnrollmentDir) -> Result<bool, EnrollmentError> {
+pub fn is_store_loopback_only(directory: &EnrollmentDir) -> Result<bool, EnrollmentError> {
     Ok(directory.read(EnrollmentFile::Config)?.is_some_and(|text| text.contains(LOOPBACK_ONLY_MARKER)))
 }
 
@@ -239,7 +239,7 @@ mod tests {
             is_local_only: true,
         };
         let config = write(&directory, MachineRole::FirstMember(first.clone()));
-        assert!(is_store_local_only(&directory).unwrap());
+        assert!(is_store_loopback_only(&directory).unwrap());
         let store: StoreSettings = config.section::<StoreFragment>().unwrap().try_into().unwrap();
         assert_eq!(store.listen_client_urls.len(), 1);
         assert_eq!(
@@ -249,7 +249,7 @@ mod tests {
         );
         let config =
             write(&directory, MachineRole::FirstMember(FirstMemberConfig { is_local_only: false, ..first }));
-        assert!(!is_store_local_only(&directory).unwrap());
+        assert!(!is_store_loopback_only(&directory).unwrap());
         let store: StoreSettings = config.section::<StoreFragment>().unwrap().try_into().unwrap();
         assert_eq!((store.name.as_str(), store.is_new_cluster), ("m\"1", true));
         assert_eq!(store.advertise_client_urls, ["https://10.0.0.1:2379"]);

@@ -46,7 +46,7 @@ pub enum EnrollmentFile {
 
 /// Users that may read a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum FileAccess {
+enum FileReaders {
     All,
     /// The file is readable by root and by Muster's unprivileged daemons.
     Daemons,
@@ -90,19 +90,19 @@ impl EnrollmentFile {
         }
     }
 
-    fn path_and_access(self) -> (&'static str, FileAccess) {
+    fn path_and_readers(self) -> (&'static str, FileReaders) {
         match self {
-            Self::Authority => ("tls/ca.crt", FileAccess::All),
-            Self::AuthorityKey => ("tls/authority.key", FileAccess::Store),
+            Self::Authority => ("tls/ca.crt", FileReaders::All),
+            Self::AuthorityKey => ("tls/authority.key", FileReaders::Store),
             // This directory is in systemd's search path for encrypted credentials.
-            Self::SealedKey => ("../credstore.encrypted/muster-authority.key", FileAccess::Root),
-            Self::Machine => ("tls/machine.crt", FileAccess::All),
-            Self::MachineKey => ("tls/machine.key", FileAccess::Daemons),
-            Self::Store => ("tls/store.crt", FileAccess::All),
-            Self::StoreKey => ("tls/store.key", FileAccess::Daemons),
-            Self::Root => ("tls/root.crt", FileAccess::All),
-            Self::RootKey => ("tls/root.key", FileAccess::Root),
-            Self::Config => ("muster.toml", FileAccess::All),
+            Self::SealedKey => ("../credstore.encrypted/muster-authority.key", FileReaders::Root),
+            Self::Machine => ("tls/machine.crt", FileReaders::All),
+            Self::MachineKey => ("tls/machine.key", FileReaders::Daemons),
+            Self::Store => ("tls/store.crt", FileReaders::All),
+            Self::StoreKey => ("tls/store.key", FileReaders::Daemons),
+            Self::Root => ("tls/root.crt", FileReaders::All),
+            Self::RootKey => ("tls/root.key", FileReaders::Root),
+            Self::Config => ("muster.toml", FileReaders::All),
         }
     }
 }
@@ -121,9 +121,9 @@ impl EnrollmentDir {
     }
 
     pub fn path(&self, file: EnrollmentFile) -> PathBuf {
-        match (file.path_and_access().0.strip_prefix("../"), self.config_dir.parent()) {
+        match (file.path_and_readers().0.strip_prefix("../"), self.config_dir.parent()) {
             (Some(sibling), Some(parent)) => parent.join(sibling),
-            _ => self.config_dir.join(file.path_and_access().0),
+            _ => self.config_dir.join(file.path_and_readers().0),
         }
     }
 
@@ -141,7 +141,7 @@ impl EnrollmentDir {
 
     /// Returns whether the directory is free for a new enrollment: it is empty, or contains only files left by a failed
     /// join.
-    pub fn is_unused(&self) -> Result<bool, EnrollmentError> {
+    pub fn is_free_for_enrollment(&self) -> Result<bool, EnrollmentError> {
         let has_key =
             self.has_file(EnrollmentFile::AuthorityKey)? || self.has_file(EnrollmentFile::SealedKey)?;
         let has_more = has_key || self.has_certificates()? || self.has_file(EnrollmentFile::Config)?;
@@ -163,7 +163,7 @@ impl EnrollmentDir {
     /// Replaces `file` atomically and durably.
     pub fn write(&self, file: EnrollmentFile, text: &str) -> Result<(), EnrollmentError> {
         let path = self.path(file);
-        let (_, access) = file.path_and_access();
+        let (_, access) = file.path_and_readers();
         replace_atomically(&path, text.as_bytes(), self.mode(access), self.owner(access))
             .map_err(|cause| EnrollmentError::Write { path, cause })
     }
@@ -221,7 +221,7 @@ impl EnrollmentDir {
 
     /// Writes a secret to `path`, readable only by the store node's user.
     pub(super) fn write_store_secret(&self, path: &Path, text: &str) -> Result<(), EnrollmentError> {
-        let access = FileAccess::Store;
+        let access = FileReaders::Store;
         replace_atomically(path, text.as_bytes(), self.mode(access), self.owner(access))
             .map_err(|cause| EnrollmentError::Write { path: path.into(), cause })
     }
@@ -231,21 +231,21 @@ impl EnrollmentDir {
         self.daemon_ids.is_some()
     }
 
-    fn mode(&self, access: FileAccess) -> u32 {
+    fn mode(&self, access: FileReaders) -> u32 {
         match access {
-            FileAccess::All => 0o644,
-            FileAccess::Daemons => 0o640,
-            FileAccess::Store | FileAccess::Root => 0o600,
+            FileReaders::All => 0o644,
+            FileReaders::Daemons => 0o640,
+            FileReaders::Store | FileReaders::Root => 0o600,
         }
     }
 
-    fn owner(&self, access: FileAccess) -> Option<(u32, u32)> {
+    fn owner(&self, access: FileReaders) -> Option<(u32, u32)> {
         let (user, group) = self.daemon_ids?;
         Some(match access {
             // No chown is needed: the writer is root, and the group has no extra permissions.
-            FileAccess::All | FileAccess::Root => return None,
-            FileAccess::Daemons => (0, group),
-            FileAccess::Store => (user, group),
+            FileReaders::All | FileReaders::Root => return None,
+            FileReaders::Daemons => (0, group),
+            FileReaders::Store => (user, group),
         })
     }
 }

@@ -7,7 +7,7 @@
 use serde::Deserialize;
 
 use super::config::{
-    GeneratedConfig, JoiningMemberConfig, MachineRole, has_unedited_config, is_store_local_only,
+    GeneratedConfig, JoiningMemberConfig, MachineRole, has_unedited_config, is_store_loopback_only,
 };
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
 use crate::client::MemberInfo;
@@ -28,7 +28,7 @@ struct ExistingStoreSection {
 /// Writes the client URLs of the store's current members into the generated configuration file. Returns whether the file
 /// changed. Does nothing if the file was edited by hand.
 pub fn update_endpoints(directory: &EnrollmentDir, members: &[MemberInfo]) -> Result<bool, EnrollmentError> {
-    if !matches!(has_unedited_config(directory), Ok(true)) || is_store_local_only(directory)? {
+    if !matches!(has_unedited_config(directory), Ok(true)) || is_store_loopback_only(directory)? {
         return Ok(false);
     }
     let text = directory.read(EnrollmentFile::Config)?.unwrap_or_default();

@@ -17,7 +17,7 @@ mod sync;
 pub use access::insecure_client_settings;
 pub use config::{
     FirstMemberConfig, GeneratedConfig, JoiningMemberConfig, MachineRole, STORE_DATA_DIR,
-    has_unedited_config, is_store_local_only,
+    has_unedited_config, is_store_loopback_only,
 };
 pub use error::EnrollmentError;
 pub use files::{DAEMON_USER, EnrollmentDir, EnrollmentFile};

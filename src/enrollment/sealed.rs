@@ -20,7 +20,7 @@ const DISABLE_TPM_PCRS_ARG: &str = "--tpm2-pcrs=";
 
 /// File from which the store node reads the decrypted CA keys. systemd deletes `/run/muster-store` when the store node
 /// stops.
-const RUNTIME_KEY_PATH: &str = "/run/muster-store/authority.key";
+const DECRYPTED_CA_KEY_PATH: &str = "/run/muster-store/authority.key";
 
 impl EnrollmentDir {
     /// Loads the CA's private keys. Returns an empty list if there are no keys or the caller lacks permission to read
@@ -28,7 +28,7 @@ impl EnrollmentDir {
     ///
     /// # Errors
     /// The keys are invalid or cannot be decrypted on this machine.
-    pub fn authority_keys(&self) -> Result<Vec<PrivateKey>, EnrollmentError> {
+    pub fn load_ca_keys(&self) -> Result<Vec<PrivateKey>, EnrollmentError> {
         let text = match self.read(EnrollmentFile::AuthorityKey) {
             Ok(Some(text)) => Some(text),
             Ok(None) => self.unseal_keys()?,
@@ -45,7 +45,7 @@ impl EnrollmentDir {
     /// # Errors
     /// The keys cannot be loaded, or none of them belongs to the signing CA.
     pub fn load_signing_ca(&self) -> Result<Option<CertificateAuthority>, EnrollmentError> {
-        let keys = self.authority_keys()?;
+        let keys = self.load_ca_keys()?;
         match self.read(EnrollmentFile::Authority)? {
             Some(certificates) if !keys.is_empty() => {
                 Ok(Some(CertificateAuthority::from_pem(&certificates, &keys)?))
@@ -56,7 +56,7 @@ impl EnrollmentDir {
 
     /// Replaces the CA private keys on disk, encrypted with systemd-creds if possible. The old keys remain until the new
     /// ones are durable. If the store node is running, its copy of the keys is updated too.
-    pub fn save_authority_keys<'a>(
+    pub fn save_ca_keys<'a>(
         &self,
         keys: impl IntoIterator<Item = &'a PrivateKey>,
     ) -> Result<(), EnrollmentError> {
@@ -78,7 +78,7 @@ impl EnrollmentDir {
     }
 
     fn write_runtime_keys(&self, text: &str) -> Result<(), EnrollmentError> {
-        let path = Path::new(RUNTIME_KEY_PATH);
+        let path = Path::new(DECRYPTED_CA_KEY_PATH);
         let is_store_running = path.parent().is_some_and(Path::exists);
         if self.is_system_directory() && is_store_running {
             self.write_store_secret(path, text)

@@ -68,7 +68,7 @@ pub async fn fetch_ca_keys(
 ) -> Result<(Vec<Fingerprint>, Option<EnrollmentError>), EnrollmentError> {
     let mut errors = Vec::new();
     // Unsealing fails if the disk moved to another machine or the sealing key was lost. Treat the keys as missing.
-    let local_keys = directory.authority_keys().unwrap_or_else(|error| {
+    let local_keys = directory.load_ca_keys().unwrap_or_else(|error| {
         errors.push(error.to_string());
         Vec::new()
     });
@@ -90,7 +90,7 @@ pub async fn fetch_ca_keys(
     if is_unchanged && count > 0 {
         directory.unseal_keys_for_store()?;
     } else if !found.is_empty() {
-        directory.save_authority_keys(found)?;
+        directory.save_ca_keys(found)?;
     }
     let missing = wanted.iter().find(|(_, key)| key.is_none()).map(|(authority, _)| *authority);
     let missing = missing.map(|authority| EnrollmentError::Keys { authority, problems: errors.join("; ") });

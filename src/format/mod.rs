@@ -22,7 +22,7 @@ mod version;
 pub use fields::{DecodeError, FieldDeserializer, decode, decode_with, encode};
 pub use file_header::{FileFormatError, FileHeader};
 pub(crate) use nested::extendable;
-pub use nested::{read_nested, write_nested};
+pub use nested::{deserialize_length_prefixed, serialize_length_prefixed};
 pub use next_version::max_supported_version;
 #[cfg(debug_assertions)]
 pub use next_version::{SIMULATED_NEXT_VERSION, is_encoding_before_next_version, upgrade_test_field_value};

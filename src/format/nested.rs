@@ -20,13 +20,15 @@ macro_rules! extendable {
                         <$type>::serialize(self.0, serializer)
                     }
                 }
-                $crate::format::write_nested(&Inner(self), serializer)
+                $crate::format::serialize_length_prefixed(&Inner(self), serializer)
             }
         }
 
         impl<'de> serde::Deserialize<'de> for $type {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                $crate::format::read_nested(deserializer, |fields| <$type>::deserialize(fields))
+                $crate::format::deserialize_length_prefixed(deserializer, |fields| {
+                    <$type>::deserialize(fields)
+                })
             }
         }
     };
@@ -35,16 +37,19 @@ macro_rules! extendable {
 pub(crate) use extendable;
 
 /// Serializes `value` with a length prefix.
-pub fn write_nested<S: Serializer>(value: &impl Serialize, serializer: S) -> Result<S::Ok, S::Error> {
+pub fn serialize_length_prefixed<S: Serializer>(
+    value: &impl Serialize,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     let bytes = postcard::to_allocvec(value).map_err(serde::ser::Error::custom)?;
     serializer.serialize_bytes(&bytes)
 }
 
-/// Deserializes a length-prefixed value written by [`write_nested`]. `read` decodes the value's fields.
+/// Deserializes a length-prefixed value written by [`serialize_length_prefixed`]. `read` decodes the value's fields.
 ///
 /// # Errors
 /// The value is truncated or has unknown fields.
-pub fn read_nested<'de, T, D, R>(deserializer: D, read: R) -> Result<T, D::Error>
+pub fn deserialize_length_prefixed<'de, T, D, R>(deserializer: D, read: R) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     R: FnOnce(FieldDeserializer<'_, 'de>) -> Result<T, DecodeError>,

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-const LENGTH_BYTES: usize = 4;
+const LENGTH_PREFIX_BYTES: usize = 4;
 
 /// Appends `value` to `out` as a record.
 ///
@@ -10,17 +10,17 @@ const LENGTH_BYTES: usize = 4;
 /// The value cannot be encoded, or takes 4 GiB or more.
 pub fn push<T: Serialize + ?Sized>(mut out: Vec<u8>, value: &T) -> postcard::Result<Vec<u8>> {
     let start = out.len();
-    out.extend_from_slice(&[0; LENGTH_BYTES]);
+    out.extend_from_slice(&[0; LENGTH_PREFIX_BYTES]);
     let mut out = postcard::to_io(value, out)?;
-    let length = u32::try_from(out.len() - start - LENGTH_BYTES);
+    let length = u32::try_from(out.len() - start - LENGTH_PREFIX_BYTES);
     let length = length.map_err(|_| postcard::Error::SerializeBufferFull)?;
-    out[start..start + LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
+    out[start..start + LENGTH_PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
     Ok(out)
 }
 
 /// Returns the first record's body and the remaining bytes; `None` if the record is incomplete.
 pub fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (length, rest) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
+    let (length, rest) = bytes.split_first_chunk::<LENGTH_PREFIX_BYTES>()?;
     rest.split_at_checked(u32::from_le_bytes(*length) as usize)
 }
 

@@ -54,13 +54,13 @@ thread_local! {
 
 /// Runs `work` so that everything it serializes on this thread uses the data format of `version`.
 pub fn with_encoding_version<T>(version: Version, work: impl FnOnce() -> T) -> T {
-    struct RestoreVersionGuard(Version);
-    impl Drop for RestoreVersionGuard {
+    struct EncodingVersionGuard(Version);
+    impl Drop for EncodingVersionGuard {
         fn drop(&mut self) {
             ENCODING_VERSION.set(self.0);
         }
     }
-    let _back = RestoreVersionGuard(ENCODING_VERSION.replace(version));
+    let _back = EncodingVersionGuard(ENCODING_VERSION.replace(version));
     work()
 }
 

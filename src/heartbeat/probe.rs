@@ -12,7 +12,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::client::probe;
 use crate::ids::UnitName;
 use crate::model::heartbeat_options::HealthCheck;
-use crate::systemd::transient::{self, TransientOutcome};
+use crate::systemd::transient::{self, TransientUnitOutcome};
 use crate::systemd::{Bus, Systemd, systemctl};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ impl Default for HealthThresholds {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HealthCheckHistory {
+pub struct HealthHysteresis {
     /// Current health; `None` before the first check.
     is_healthy: Option<bool>,
     /// Number of consecutive failed checks while the service is healthy, or of consecutive passed checks while it is
@@ -43,7 +43,7 @@ pub struct HealthCheckHistory {
     contrary_results: u32,
 }
 
-impl HealthCheckHistory {
+impl HealthHysteresis {
     /// Records a check result. Returns whether the service now counts as healthy.
     pub fn observe(&mut self, passed: bool, thresholds: HealthThresholds) -> bool {
         let was_healthy = *self.is_healthy.get_or_insert(passed);
@@ -89,7 +89,7 @@ impl HealthMonitor {
     pub fn spawn(checker: HealthChecker) -> Self {
         let (sender, state) = watch::channel(HealthCheckState::default());
         let task = tokio::spawn(async move {
-            let mut history = HealthCheckHistory::default();
+            let mut history = HealthHysteresis::default();
             let (mut is_first, spawned) = (true, Instant::now());
             let mut ticks = tokio::time::interval(checker.interval);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -201,7 +201,7 @@ impl HealthChecker {
             timeout: self.interval.min(CHECK_TIMEOUT),
         };
         match transient::run(bus, &command).await {
-            Ok(TransientOutcome::Exited(0)) => Ok(()),
+            Ok(TransientUnitOutcome::Exited(0)) => Ok(()),
             Ok(ended) => Err(format!("command {ended}")),
             Err(error) => Err(error.to_string()),
         }
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn health_changes_at_the_rise_and_fall_thresholds() {
         let thresholds = HealthThresholds { rise: 2, fall: 3 };
-        let mut history = HealthCheckHistory::default();
+        let mut history = HealthHysteresis::default();
         let attempts = [true, false, false, true, false, false, false, true, false, true, true];
         let seen = attempts.map(|passed| history.observe(passed, thresholds));
         assert_eq!(seen, [true, true, true, true, true, true, false, false, false, false, true]);

@@ -13,7 +13,7 @@ use crate::systemd::{Systemd, UnitChange};
 
 pub(crate) trait HeartbeatLoop {
     /// Brings the heartbeat keys up to date. Returns the time by which this method must be called again.
-    async fn run_round(&mut self) -> Instant;
+    async fn update_heartbeats(&mut self) -> Instant;
 
     /// Waits until the heartbeat keys may need an update, for example because a health check changed. Implementations
     /// need not watch systemd units, because the caller does. Must be cancel-safe.
@@ -29,7 +29,7 @@ pub(crate) async fn run_heartbeat_loop(
 ) -> Infallible {
     let mut changes = systemd.subscribe_to_changes();
     loop {
-        let due = heartbeat_loop.run_round().await;
+        let due = heartbeat_loop.update_heartbeats().await;
         tokio::select! {
             () = sleep_until(due) => {}
             () = heartbeat_loop.changed() => {}

@@ -14,7 +14,7 @@ use crate::systemd::{BusError, Systemd, UnitStatus};
 
 /// Timeout for the last heartbeat update before the process exits. It must be long enough for two store requests,
 /// because creating a heartbeat key takes two.
-pub const FINAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+pub const FINAL_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnitHealth {
@@ -44,7 +44,7 @@ pub fn unit_health(active: &str) -> UnitHealth {
 
 /// Sends heartbeats and logs outages and recoveries.
 #[derive(Debug)]
-pub struct HeartbeatReporter {
+pub struct LoggingHeartbeatSender {
     sender: HeartbeatSender,
     outage_log: LogThrottle,
     has_started: bool,
@@ -53,7 +53,7 @@ pub struct HeartbeatReporter {
     is_ttl_shortened: bool,
 }
 
-impl HeartbeatReporter {
+impl LoggingHeartbeatSender {
     pub fn new(sender: HeartbeatSender) -> Self {
         Self {
             sender,
@@ -121,7 +121,7 @@ impl HeartbeatReporter {
 /// Sends heartbeats while `unit` is active and passes its checks, until the future is dropped. Reads the unit's state
 /// before each beat and after each change.
 pub async fn supervise_unit(
-    reporter: &mut HeartbeatReporter,
+    reporter: &mut LoggingHeartbeatSender,
     systemd: &Systemd,
     unit: &UnitName,
     health: Option<HealthMonitor>,
@@ -141,7 +141,7 @@ pub async fn supervise_unit(
 }
 
 struct SupervisedUnit<'a> {
-    reporter: &'a mut HeartbeatReporter,
+    reporter: &'a mut LoggingHeartbeatSender,
     systemd: &'a Systemd,
     unit: &'a UnitName,
     health: Option<HealthMonitor>,
@@ -153,7 +153,7 @@ struct SupervisedUnit<'a> {
 }
 
 impl HeartbeatLoop for SupervisedUnit<'_> {
-    async fn run_round(&mut self) -> Instant {
+    async fn update_heartbeats(&mut self) -> Instant {
         let Self { reporter, systemd, unit, health, statistics, epoch, last_state, is_key_deleted } = self;
         let ttl = 3 * reporter.interval();
         let status = read_unit_status(systemd, unit).await;

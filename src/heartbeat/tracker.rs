@@ -9,7 +9,7 @@ use crate::ids::MachineId;
 use crate::model::heartbeat_record::{HeartbeatName, parse_heartbeat_key};
 
 /// Maximum number of lost heartbeats to remember. A limit is needed because some never come back.
-const MAX_LOST_HEARTBEATS: usize = 100_000;
+const MAX_TRACKED_LOST_HEARTBEATS: usize = 100_000;
 
 /// Identifies the heartbeat of one service on one machine.
 pub type HeartbeatId = (HeartbeatName, MachineId);
@@ -88,7 +88,7 @@ impl HeartbeatTracker {
             }
             self.key_counts.remove(&id);
             if event == HeartbeatEvent::Lost {
-                if self.lost.len() == MAX_LOST_HEARTBEATS {
+                if self.lost.len() == MAX_TRACKED_LOST_HEARTBEATS {
                     self.lost.pop_first();
                 }
                 self.lost.insert(id.clone());

@@ -24,7 +24,7 @@ pub async fn watch<E, Fut: Future<Output = Result<(), E>>>(
     mut on_change: impl FnMut(HeartbeatChange) -> Fut,
     mut on_error: impl FnMut(String),
 ) -> Result<Infallible, E> {
-    let mut services = ServiceNames::default();
+    let mut services = ServiceNamesByHeartbeat::default();
     let mut tracker = HeartbeatTracker::default();
     let mut backoff = WATCH_RETRY_BACKOFF;
     let outage_log = LogThrottle::log_once_until_reset();
@@ -88,9 +88,9 @@ pub async fn watch<E, Fut: Future<Output = Result<(), E>>>(
 
 /// Maps the name of each heartbeat to the service name in its record.
 #[derive(Debug, Default)]
-struct ServiceNames(BTreeMap<HeartbeatName, String>);
+struct ServiceNamesByHeartbeat(BTreeMap<HeartbeatName, String>);
 
-impl ServiceNames {
+impl ServiceNamesByHeartbeat {
     fn update_from_node(&mut self, node: &KeyNode) {
         if let Some((name, _)) = parse_heartbeat_key(&node.key)
             && let Some(value) = &node.value

@@ -4,7 +4,7 @@
 use super::Command;
 use crate::format::{DecodeError, Version, max_supported_version, record, with_encoding_version};
 
-const VERSION_BYTES: usize = 2;
+const VERSION_PREFIX_BYTES: usize = 2;
 
 /// Estimate used to preallocate the output buffer.
 const TYPICAL_COMMAND_BYTES: usize = 64;
@@ -50,7 +50,7 @@ pub fn encode(commands: &[Command], cluster: Version) -> Result<Vec<u8>, BatchEr
     });
     let version = raised.max().unwrap_or(cluster).max(cluster);
     let capacity = commands.len() * TYPICAL_COMMAND_BYTES;
-    let mut bytes = Vec::with_capacity(VERSION_BYTES + capacity);
+    let mut bytes = Vec::with_capacity(VERSION_PREFIX_BYTES + capacity);
     bytes.extend_from_slice(&version.number().to_le_bytes());
     with_encoding_version(cluster, || {
         commands.iter().try_fold(bytes, record::push).map_err(|error| BatchError::Damaged(error.to_string()))
@@ -92,7 +92,7 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<Command>, BatchError> {
 
 fn split_version(bytes: &[u8]) -> Result<(Version, &[u8]), BatchError> {
     let (version, rest) = bytes
-        .split_first_chunk::<VERSION_BYTES>()
+        .split_first_chunk::<VERSION_PREFIX_BYTES>()
         .ok_or_else(|| BatchError::Damaged("the version is missing".into()))?;
     Ok((Version::from_number(u16::from_le_bytes(*version)), rest))
 }

@@ -109,7 +109,7 @@ impl OperationCounters {
     /// - One `create` is counted if this member has not published before (`new`).
     /// - A second `set` is counted if no member has published before (`first`), because etcd then writes the cluster
     ///   version.
-    pub(super) fn count_publish(&mut self, new: bool, first: bool) {
+    pub(super) fn count_member_publish(&mut self, new: bool, first: bool) {
         self.sets.success += 1 + u64::from(first);
         self.creates.success += u64::from(new);
     }

@@ -11,8 +11,11 @@ fn key(path: &str) -> Key {
     Key::parse(path.as_bytes()).unwrap()
 }
 
-fn at(seconds: i64) -> LogTimestamp {
-    LogTimestamp { clock: seconds * NANOS_PER_SECOND, wall: (1_790_000_000 + seconds) * NANOS_PER_SECOND }
+fn at(seconds: i64) -> LogEntryTimestamp {
+    LogEntryTimestamp {
+        clock: seconds * NANOS_PER_SECOND,
+        wall: (1_790_000_000 + seconds) * NANOS_PER_SECOND,
+    }
 }
 
 fn set(path: &str, value: &str) -> Command {

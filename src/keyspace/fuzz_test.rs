@@ -9,7 +9,7 @@ use super::backup::{
     BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, RESTORABLE_STORE_INDEX_LIMIT,
 };
 use super::{AppliedChange, Command, HistoryState, Key, Keyspace, KeyspaceRecord, batch};
-use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
+use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
 use crate::format::{self, CURRENT_VERSION, MIN_VERSION};
 use crate::fuzzing::split_into_chunks;
 
@@ -39,9 +39,9 @@ pub fn command(input: &[u8]) {
         })
         .collect();
     let (mut first, mut second) = (Keyspace::new(HISTORY_EVENTS), None);
-    let mut at = LogTimestamp { clock: 0, wall: WALL_NANOS };
+    let mut at = LogEntryTimestamp { clock: 0, wall: WALL_NANOS };
     for (position, (time, command)) in steps.iter().enumerate() {
-        at = LogTimestamp { clock: at.clock + time, wall: at.wall + time };
+        at = LogEntryTimestamp { clock: at.clock + time, wall: at.wall + time };
         if position == steps.len() / 2 {
             second = Some(copy(&first));
         }
@@ -130,7 +130,7 @@ pub fn backup(input: &[u8]) {
     let (again, _) = read_whole(&encode_backup(&keyspace, &summary));
     assert_eq!(again.counts, summary.counts);
     // Restored TTLs start at this time.
-    let now = LogTimestamp { clock: 3 * NANOS_PER_SECOND, wall: WALL_NANOS };
+    let now = LogEntryTimestamp { clock: 3 * NANOS_PER_SECOND, wall: WALL_NANOS };
     let mut changes = Vec::new();
     keyspace.apply(&Command::Expire, now, &mut changes).expect("apply Expire");
     changes.iter().for_each(check_json);

@@ -30,7 +30,7 @@ pub(super) type EventChunks = VecDeque<Arc<VecDeque<Arc<KeyspaceEvent>>>>;
 
 /// The most recent events. A clone is cheap and unaffected by later changes.
 #[derive(Clone, Debug)]
-pub struct History {
+pub struct KeyspaceHistory {
     /// The events, oldest first, in chunks that clones share. Every chunk holds at least one event.
     chunks: EventChunks,
     count: usize,
@@ -41,7 +41,7 @@ pub struct History {
     last_dropped_index: u64,
 }
 
-impl History {
+impl KeyspaceHistory {
     pub fn new(limits: HistoryLimits) -> Self {
         Self { chunks: VecDeque::new(), count: 0, limits, bytes: 0, last_dropped_index: 0 }
     }
@@ -108,13 +108,13 @@ impl History {
     pub fn clone_since(&self, since: u64) -> Self {
         // Also keep the preceding chunk. `oldest_index` needs an event before `since` to tell that the history covers
         // `since`.
-        let chunks = self.chunks.range(self.chunk_position(since).saturating_sub(1)..).cloned().collect();
+        let chunks = self.chunks.range(self.first_chunk_since(since).saturating_sub(1)..).cloned().collect();
         let &Self { count, limits, bytes, last_dropped_index: dropped, .. } = self;
         Self { chunks, count, limits, bytes, last_dropped_index: dropped }
     }
 
     /// Returns the position of the first chunk with an event at or after `since`.
-    fn chunk_position(&self, since: u64) -> usize {
+    fn first_chunk_since(&self, since: u64) -> usize {
         self.chunks.partition_point(|chunk| chunk.back().is_some_and(|event| event.index < since))
     }
 
@@ -161,7 +161,7 @@ impl History {
         if since < oldest {
             return Err(KeyError::HistoryCleared { oldest, asked: since });
         }
-        let mut later = self.chunks.range(self.chunk_position(since)..).flat_map(|chunk| {
+        let mut later = self.chunks.range(self.first_chunk_since(since)..).flat_map(|chunk| {
             let start = chunk.partition_point(|event| event.index < since);
             chunk.range(start..)
         });

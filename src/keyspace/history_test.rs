@@ -45,14 +45,14 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 struct Fixture {
-    history: History,
+    history: KeyspaceHistory,
     /// All events except refreshes.
     list: Vec<Arc<KeyspaceEvent>>,
     index: u64,
 }
 
 fn history(limits: HistoryLimits, steps: &[Step]) -> Fixture {
-    let (mut history, mut list, mut index) = (History::new(limits), Vec::new(), 0);
+    let (mut history, mut list, mut index) = (KeyspaceHistory::new(limits), Vec::new(), 0);
     for (gap, path, action, dir, value, silent) in steps {
         index += gap;
         let event = event(index, path, *action, *dir, *value, *silent);
@@ -126,14 +126,14 @@ proptest! {
 #[test]
 #[should_panic(expected = "history went from index 5 to 5")]
 fn duplicate_index_panics() {
-    let mut history = History::new(HistoryLimits::from(10));
+    let mut history = KeyspaceHistory::new(HistoryLimits::from(10));
     history.push(event(5, "/a", EventAction::Set, false, 1, false));
     history.push(event(5, "/a", EventAction::Set, false, 1, false));
 }
 
 #[test]
 fn refreshes_do_not_displace_events() {
-    let mut history = History::new(HistoryLimits::from(300));
+    let mut history = KeyspaceHistory::new(HistoryLimits::from(300));
     for index in 1..=3000 {
         history.push(event(index, "/a", EventAction::Set, false, 1, index % 10 != 0));
     }
@@ -146,7 +146,7 @@ fn refreshes_do_not_displace_events() {
 
 #[test]
 fn events_that_an_older_release_omitted_count_as_cleared() {
-    let mut history = History::new(HistoryLimits::from(10));
+    let mut history = KeyspaceHistory::new(HistoryLimits::from(10));
     history.push(event(91, "/a", EventAction::Set, false, 1, false));
     assert_eq!(
         history.next_event(b"/a", false, 90, 200),

@@ -54,13 +54,13 @@ pub(super) fn write_event(out: &mut impl JsonSink, event: &KeyspaceEvent) {
 
 /// Writes the JSON fields of a key or directory in etcd's order.
 fn write_node_fields(out: &mut impl JsonSink, view: &NodeWithTtl) {
-    write_leading_fields(out, &view.node, view.ttl);
+    write_fields_before_children(out, &view.node, view.ttl);
     write_index_fields(out.raw_buffer(), &view.node);
 }
 
 /// Writes the JSON fields of `node` that come before its list of children: the key, the value or directory flag, and the
 /// expiry. `ttl` is the remaining TTL in seconds.
-pub(super) fn write_leading_fields(out: &mut impl JsonSink, node: &TreeNode, ttl: i64) {
+pub(super) fn write_fields_before_children(out: &mut impl JsonSink, node: &TreeNode, ttl: i64) {
     write_key_field(out.raw_buffer(), node);
     match &node.kind {
         NodeKind::File(value) => {

@@ -45,7 +45,7 @@ impl LazyJson {
     }
 
     /// Appends the cause of a failed comparison as a JSON string.
-    pub fn push_mismatch(&mut self, mismatch: &CompareMismatch) {
+    pub fn push_mismatch_cause(&mut self, mismatch: &CompareMismatch) {
         self.trailing_text.push(b'"');
         for part in mismatch.cause_parts() {
             match part {

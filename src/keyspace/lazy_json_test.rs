@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::clock::LogTimestamp;
+use crate::clock::LogEntryTimestamp;
 use crate::keyspace::{Command, CompareCondition, Key, KeyError, Keyspace, WriteContent};
 
 fn key() -> Key {
@@ -12,7 +12,7 @@ fn set(keyspace: &mut Keyspace, value: &[u8]) -> Arc<KeyspaceEvent> {
     let content = WriteContent { value: value.into(), ..WriteContent::default() };
     let done = keyspace.apply(
         &Command::Set { key: key(), dir: false, content },
-        LogTimestamp::default(),
+        LogEntryTimestamp::default(),
         &mut Vec::new(),
     );
     done.expect("a change").event.expect("a change")
@@ -67,10 +67,10 @@ fn compare_failure_cause_is_encoded_as_a_json_string() {
         let compare = CompareCondition { value: Some(b"given\n"[..].into()), index: Some(7) };
         let swap = Command::CompareAndSwap { key: key(), compare, content: WriteContent::default() };
         let refused =
-            keyspace.apply(&swap, LogTimestamp::default(), &mut Vec::new()).expect_err("another value");
+            keyspace.apply(&swap, LogEntryTimestamp::default(), &mut Vec::new()).expect_err("another value");
         let KeyError::CompareFailed(mismatch) = &refused.error else { panic!("{refused:?}") };
         let mut lazy = LazyJson::default();
-        lazy.push_mismatch(mismatch);
+        lazy.push_mismatch_cause(mismatch);
         let mut expected = Vec::new();
         crate::keyspace::json_string(&mut expected, &refused.error.cause());
         assert_eq!(collect_chunks(lazy, 1 << 10), expected);

@@ -88,7 +88,7 @@ impl ListingRenderer {
         while out.len() < bytes && node_budget > 0 {
             match mem::replace(&mut state.stage, RenderStage::End) {
                 RenderStage::Begin => state.write_start(&mut out, bytes),
-                RenderStage::Value(node, from) => state.write_value_part(node, from, &mut out, bytes),
+                RenderStage::Value(node, from) => state.write_value_chunk(node, from, &mut out, bytes),
                 RenderStage::Nodes => state.write_nodes(tree, &mut out, bytes, &mut node_budget),
                 RenderStage::End => break,
             }
@@ -115,7 +115,7 @@ impl RenderState {
                 RenderStage::Nodes
             }
             Some(node) if node.is_dir() => {
-                json::write_leading_fields(out, &node, node.seconds_left(self.clock));
+                json::write_fields_before_children(out, &node, node.seconds_left(self.clock));
                 RenderStage::Nodes
             }
             Some(node) => return self.write_file(node, out, limit),
@@ -123,10 +123,10 @@ impl RenderState {
     }
 
     /// Writes a key and its value as JSON. If the value is long, writes only the text before it. Later calls to
-    /// `write_value_part` write the rest.
+    /// `write_value_chunk` write the rest.
     fn write_file(&mut self, node: Arc<TreeNode>, out: &mut Vec<u8>, limit: usize) {
         if node.value().len() <= value_chunk_bytes(limit) {
-            json::write_leading_fields(out, &node, node.seconds_left(self.clock));
+            json::write_fields_before_children(out, &node, node.seconds_left(self.clock));
             return self.end_file(&node, out);
         }
         json::write_key_field(out, &node);
@@ -134,7 +134,7 @@ impl RenderState {
         self.stage = RenderStage::Value(node, 0);
     }
 
-    fn write_value_part(&mut self, node: Arc<TreeNode>, from: usize, out: &mut Vec<u8>, limit: usize) {
+    fn write_value_chunk(&mut self, node: Arc<TreeNode>, from: usize, out: &mut Vec<u8>, limit: usize) {
         let value = node.value();
         let to = json::floor_char_boundary(value, from + value_chunk_bytes(limit));
         json::write_escaped(out, &value[from..to]);
@@ -205,7 +205,7 @@ impl RenderState {
         if !node.is_dir() {
             return self.write_file(node.clone(), out, limit);
         }
-        json::write_leading_fields(out, node, node.seconds_left(self.clock));
+        json::write_fields_before_children(out, node, node.seconds_left(self.clock));
         if self.recursive {
             self.open_directories.push(node.clone());
             self.is_first_child = true;

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
+use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
 use crate::keyspace::{Command, Key, Keyspace, KeyspaceRecord, Ttl, WriteContent};
 
 /// A wall clock reading in 2026.
@@ -21,7 +21,7 @@ fn keyspace(writes: impl IntoIterator<Item = (String, Vec<u8>, bool, Option<u64>
         let content = WriteContent { value: value.into(), ttl: ttl.map(Ttl::from_secs), refresh: false };
         let command = Command::Set { key: key(&path), dir, content };
         // Commands whose parent is a file fail, which is harmless here.
-        let _ = keyspace.apply(&command, LogTimestamp { clock: 0, wall: WALL_NANOS }, &mut Vec::new());
+        let _ = keyspace.apply(&command, LogEntryTimestamp { clock: 0, wall: WALL_NANOS }, &mut Vec::new());
     }
     keyspace
 }
@@ -34,7 +34,7 @@ fn reference_listing(nodes: &[Arc<TreeNode>], requested: &Key, recursive: bool) 
         children(&mut out, nodes, b"", recursive);
     } else {
         let node = nodes.iter().find(|node| node.key == *requested).unwrap();
-        json::write_leading_fields(&mut out, node, node.seconds_left(CLOCK_NANOS));
+        json::write_fields_before_children(&mut out, node, node.seconds_left(CLOCK_NANOS));
         children(&mut out, nodes, requested.as_bytes(), recursive);
         json::write_index_fields(&mut out, node);
     }
@@ -47,7 +47,7 @@ fn children(out: &mut Vec<u8>, nodes: &[Arc<TreeNode>], dir: &[u8], recursive: b
     let shown = nodes.iter().filter(right_below).filter(|node| !node.key.is_hidden_from(dir));
     for (position, node) in shown.enumerate() {
         out.extend_from_slice(if position == 0 { b",\"nodes\":[{" } else { b",{" });
-        json::write_leading_fields(out, node, node.seconds_left(CLOCK_NANOS));
+        json::write_fields_before_children(out, node, node.seconds_left(CLOCK_NANOS));
         if recursive {
             children(out, nodes, node.key.as_bytes(), true);
         }
@@ -154,7 +154,7 @@ fn listing_is_isolated_from_later_writes() {
     let mut listing = keyspace.start_listing(&key("/d"), true, CLOCK_NANOS).unwrap();
     let begun = listing.next_chunk(1000);
     let rm = Command::Delete { key: key("/d"), dir: true, recursive: true };
-    keyspace.apply(&rm, LogTimestamp { clock: 0, wall: WALL_NANOS }, &mut Vec::new()).unwrap();
+    keyspace.apply(&rm, LogEntryTimestamp { clock: 0, wall: WALL_NANOS }, &mut Vec::new()).unwrap();
     assert!([begun, collect_chunks(listing, 1000)].concat() == before);
 }
 
@@ -164,10 +164,10 @@ fn retained_nodes_are_counted_and_freed_on_drop() {
     let nodes: Vec<_> = nodes(&keyspace).iter().map(Arc::downgrade).collect();
     let before = keyspace.overwritten_bytes();
     let mut listing = keyspace.start_listing(&key("/d"), true, CLOCK_NANOS).unwrap();
-    keyspace.track_listing(keyspace.index());
+    keyspace.track_listing_snapshot(keyspace.index());
     listing.next_chunk(1000);
     let rm = Command::Delete { key: key("/d"), dir: true, recursive: true };
-    keyspace.apply(&rm, LogTimestamp { clock: 0, wall: WALL_NANOS }, &mut Vec::new()).unwrap();
+    keyspace.apply(&rm, LogEntryTimestamp { clock: 0, wall: WALL_NANOS }, &mut Vec::new()).unwrap();
     drop(keyspace.take_deferred_drops());
     let kept =
         || nodes.iter().filter_map(std::sync::Weak::upgrade).map(|node| node.value().len()).sum::<usize>();
@@ -180,7 +180,7 @@ fn retained_nodes_are_counted_and_freed_on_drop() {
         content: WriteContent { value: vec![b'x'; 9000].into(), ..WriteContent::default() },
     };
     for _ in 0..10 {
-        keyspace.apply(&rewrite, LogTimestamp { clock: 0, wall: WALL_NANOS }, &mut Vec::new()).unwrap();
+        keyspace.apply(&rewrite, LogEntryTimestamp { clock: 0, wall: WALL_NANOS }, &mut Vec::new()).unwrap();
     }
     assert_eq!(keyspace.overwritten_bytes() - before, counted, "the listing retains no later writes");
     drop(listing);

@@ -15,7 +15,7 @@ fn content(value: &str) -> WriteContent {
 fn apply(keyspace: &mut Keyspace, command: &Command) -> Result<AppliedCommand, CommandError> {
     keyspace.apply(
         command,
-        LogTimestamp { clock: NANOS_PER_SECOND, wall: 1_790_000_000 * NANOS_PER_SECOND },
+        LogEntryTimestamp { clock: NANOS_PER_SECOND, wall: 1_790_000_000 * NANOS_PER_SECOND },
         &mut Vec::new(),
     )
 }

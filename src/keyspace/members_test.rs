@@ -161,7 +161,7 @@ proptest! {
             let version = keyspace.member_list().version();
             let before = keyspace.member_list().clone();
             let expected = model.apply(op);
-            let result = keyspace.apply(&command(op, version), LogTimestamp::default(), &mut Vec::new());
+            let result = keyspace.apply(&command(op, version), LogEntryTimestamp::default(), &mut Vec::new());
             prop_assert_eq!(keyspace.index(), model.index, "{:?}", op);
             match (expected, result) {
                 (Ok(()), Ok(applied)) => prop_assert!(applied.event.is_none() && applied.index == model.index),

@@ -36,7 +36,7 @@ pub use command::{Command, CompareCondition, WriteContent};
 pub use counters::{OperationCount, OperationCounters};
 pub use error::{CommandError, KeyError};
 pub use event::{AppliedChange, EventAction, KeyspaceEvent};
-pub use history::{History, HistoryLimits};
+pub use history::{HistoryLimits, KeyspaceHistory};
 pub use json::{format_rfc3339, write_json_string as json_string};
 pub use lazy_json::LazyJson;
 pub use listing::ListingRenderer;
@@ -50,18 +50,18 @@ pub use tree::{Blob, Deadline, Key, KeyTree, NodeKind, NodeWithTtl, TreeNode, Tr
 
 use std::sync::Arc;
 
-use crate::clock::LogTimestamp;
+use crate::clock::LogEntryTimestamp;
 use crate::format::{MIN_VERSION, Version};
 use crate::proto::V3Error;
 use auth::{AuthChange, AuthCommand, AuthError, AuthState};
 use backup::{DeferredDrops, StagedRestore};
-use overwritten::OverwrittenBytes;
+use overwritten::OverwrittenBytesCounter;
 use tree::Deadlines;
 use v3::{V3Announcement, V3Command, V3Result, V3State};
 
 /// Debug builds verify after every command that the expiry index matches the key tree. The check is skipped if the tree
 /// has more nodes than this.
-const MAX_NODES_FOR_DEBUG_CHECK: usize = 1000;
+const MAX_NODES_FOR_EXPIRY_CHECK: usize = 1000;
 
 /// Maximum number of keys that one [`Command::Expire`] removes. The limit bounds the time needed to apply a log entry.
 /// If expired keys remain, the leader proposes another `Expire`.
@@ -79,13 +79,13 @@ pub const IN_ORDER_KEY_DIGITS: usize = 20;
 pub struct Keyspace {
     tree: KeyTree,
     deadlines: Deadlines,
-    history: History,
+    history: KeyspaceHistory,
     members: MemberAttributeMap,
     auth: Arc<AuthState>,
     counters: OperationCounters,
     member_list: MemberList,
     index: u64,
-    now: LogTimestamp,
+    now: LogEntryTimestamp,
     staged_restore: Option<StagedRestore>,
     last_restore: Option<CompletedRestore>,
     /// Cluster time at which the restored backup was taken, in nanoseconds; used to compute the restored keys'
@@ -93,7 +93,7 @@ pub struct Keyspace {
     backup_clock: Option<i64>,
     version: Version,
     deferred_drops: DeferredDrops,
-    overwritten_bytes: OverwrittenBytes,
+    overwritten_bytes: OverwrittenBytesCounter,
     v3: V3State,
 }
 
@@ -116,19 +116,19 @@ impl Keyspace {
         Self {
             tree: KeyTree::default(),
             deadlines: Deadlines::default(),
-            history: History::new(history.into()),
+            history: KeyspaceHistory::new(history.into()),
             members: MemberAttributeMap::default(),
             auth: Arc::default(),
             counters: OperationCounters::default(),
             member_list: MemberList::default(),
             index: 0,
-            now: LogTimestamp::default(),
+            now: LogEntryTimestamp::default(),
             staged_restore: None,
             last_restore: None,
             backup_clock: None,
             version: MIN_VERSION,
             deferred_drops: DeferredDrops::default(),
-            overwritten_bytes: OverwrittenBytes::default(),
+            overwritten_bytes: OverwrittenBytesCounter::default(),
             v3: V3State::default(),
         }
     }
@@ -139,7 +139,7 @@ impl Keyspace {
     }
 
     /// Returns the timestamp of the last applied command.
-    pub fn now(&self) -> LogTimestamp {
+    pub fn now(&self) -> LogEntryTimestamp {
         self.now
     }
 
@@ -197,7 +197,7 @@ impl Keyspace {
         }
     }
 
-    pub fn history(&self) -> &History {
+    pub fn history(&self) -> &KeyspaceHistory {
         &self.history
     }
 
@@ -219,7 +219,7 @@ impl Keyspace {
 
     /// Returns a running total of the bytes in overwritten or deleted keys that a directory listing may keep in memory.
     ///
-    /// A [listing](Self::track_listing) holds a snapshot of the key tree until it has been sent. The growth of this
+    /// A [listing](Self::track_listing_snapshot) holds a snapshot of the key tree until it has been sent. The growth of this
     /// total since the listing began is an estimate of the old data in that snapshot.
     pub fn overwritten_bytes(&self) -> u64 {
         self.overwritten_bytes.bytes()
@@ -227,7 +227,7 @@ impl Keyspace {
 
     /// Records that a directory listing holds a snapshot of the tree at store index `index`. [`Self::overwritten_bytes`]
     /// then counts the old data that this snapshot keeps in memory.
-    pub fn track_listing(&self, index: u64) {
+    pub fn track_listing_snapshot(&self, index: u64) {
         self.overwritten_bytes.track_snapshot(index);
     }
 
@@ -253,11 +253,11 @@ impl Keyspace {
     pub fn apply(
         &mut self,
         command: &Command,
-        at: LogTimestamp,
+        at: LogEntryTimestamp,
         changes: &mut Vec<AppliedChange>,
     ) -> Result<AppliedCommand, CommandError> {
         let before = self.index;
-        self.now = LogTimestamp { clock: at.clock.max(self.now.clock), wall: at.wall };
+        self.now = LogEntryTimestamp { clock: at.clock.max(self.now.clock), wall: at.wall };
         self.advance_restore_timers();
         let max_expired = if matches!(command, Command::Expire) {
             MAX_EXPIRED_KEYS_PER_SWEEP
@@ -278,7 +278,7 @@ impl Keyspace {
         );
         self.counters.count_command(command, &result);
         debug_assert!(
-            self.tree.len() > MAX_NODES_FOR_DEBUG_CHECK
+            self.tree.len() > MAX_NODES_FOR_EXPIRY_CHECK
                 || self.deadlines.count() == self.tree.iter().filter(|n| n.deadline.is_some()).count(),
             "deadlines and tree disagree after {command:?}"
         );
@@ -378,7 +378,7 @@ impl Keyspace {
                 #[cfg(debug_assertions)]
                 remark,
             } => {
-                self.counters.count_publish(self.members.get(*id).is_none(), self.members.is_empty());
+                self.counters.count_member_publish(self.members.get(*id).is_none(), self.members.is_empty());
                 let (name, client_urls) = (name.clone(), client_urls.clone());
                 let attributes = MemberAttributes {
                     name,

@@ -473,7 +473,7 @@ fn step(
     model.advance_clock(delay * NANOS_PER_SECOND / 4);
     let expected = model.apply(op);
     let mut changes = Vec::new();
-    let stamp = LogTimestamp { clock: model.now, wall: WALL_NANOS + model.now };
+    let stamp = LogEntryTimestamp { clock: model.now, wall: WALL_NANOS + model.now };
     let result = keyspace.apply(&command(op), stamp, &mut changes);
 
     // Compare the responses.
@@ -557,7 +557,7 @@ proptest! {
             }
             replicas[1] = copy;
             model.advance_clock(one.1 * NANOS_PER_SECOND / 4);
-            let stamp = LogTimestamp { clock: model.now, wall: WALL_NANOS + model.now };
+            let stamp = LogEntryTimestamp { clock: model.now, wall: WALL_NANOS + model.now };
             let (mut one_changes, mut other_changes) = (Vec::new(), Vec::new());
             let first = replicas[0].apply(&command(&one.0), stamp, &mut one_changes);
             let second = replicas[1].apply(&command(&one.0), stamp, &mut other_changes);

@@ -28,9 +28,9 @@ impl Keyspace {
         let kind = if dir { NodeKind::Dir } else { NodeKind::File(value) };
         // Parent directories can be missing only if the key is new.
         if old.is_none() {
-            self.make_parents(key)?;
+            self.create_parent_dirs(key)?;
         }
-        let prev = old.map(|old| self.node_view(&old));
+        let prev = old.map(|old| self.node_with_ttl(&old));
         let index = self.index + 1;
         let node = self.put_node(TreeNode {
             key: key.clone(),
@@ -54,7 +54,7 @@ impl Keyspace {
             Err(KeyError::NotFound { .. }) => {}
             Err(error) => return Err(error),
         }
-        self.make_parents(key)?;
+        self.create_parent_dirs(key)?;
         let index = self.index + 1;
         let kind = if dir { NodeKind::Dir } else { NodeKind::File(content.value.clone()) };
         let node = self.put_node(TreeNode {
@@ -74,7 +74,7 @@ impl Keyspace {
             return self.update_dir(&old, content);
         }
         let node = self.replace_value_and_ttl(&old, content);
-        Ok(self.build_change(EventAction::Update, &node, Some(self.node_view(&old)), content.refresh))
+        Ok(self.build_change(EventAction::Update, &node, Some(self.node_with_ttl(&old)), content.refresh))
     }
 
     /// Updates a directory's TTL. As in etcd, the event shows a new modified index, but the stored directory keeps its
@@ -86,7 +86,12 @@ impl Keyspace {
         let stored = TreeNode { deadline: self.deadline_for(content), ..TreeNode::clone(old) };
         let event_node = Arc::new(TreeNode { modified: self.index + 1, ..stored.clone() });
         self.put_node(stored);
-        Ok(self.build_change(EventAction::Update, &event_node, Some(self.node_view(old)), content.refresh))
+        Ok(self.build_change(
+            EventAction::Update,
+            &event_node,
+            Some(self.node_with_ttl(old)),
+            content.refresh,
+        ))
     }
 
     pub(super) fn compare_and_swap(
@@ -99,7 +104,12 @@ impl Keyspace {
         let old = self.tree.find(key)?.clone();
         check_condition(&old, compare)?;
         let node = self.replace_value_and_ttl(&old, content);
-        Ok(self.build_change(EventAction::CompareAndSwap, &node, Some(self.node_view(&old)), content.refresh))
+        Ok(self.build_change(
+            EventAction::CompareAndSwap,
+            &node,
+            Some(self.node_with_ttl(&old)),
+            content.refresh,
+        ))
     }
 
     pub(super) fn delete(
@@ -150,7 +160,7 @@ impl Keyspace {
             action,
             self.index + 1,
             NodeWithTtl { node: tombstone, ttl: 0 },
-            Some(self.node_view(&old)),
+            Some(self.node_with_ttl(&old)),
             false,
         );
         AppliedChange { event: Arc::new(event), removed_descendants: removed }
@@ -169,7 +179,7 @@ impl Keyspace {
     }
 
     /// Creates the missing ancestors of `key`, without TTLs or events.
-    fn make_parents(&mut self, key: &Key) -> Result<(), KeyError> {
+    fn create_parent_dirs(&mut self, key: &Key) -> Result<(), KeyError> {
         let index = self.index + 1;
         for ancestor in key.ancestors() {
             match self.tree.get(ancestor) {
@@ -211,7 +221,7 @@ impl Keyspace {
         Deadline::new(content.ttl, self.now).map(Box::new)
     }
 
-    fn node_view(&self, node: &Arc<TreeNode>) -> NodeWithTtl {
+    fn node_with_ttl(&self, node: &Arc<TreeNode>) -> NodeWithTtl {
         NodeWithTtl::new(node.clone(), self.now.clock)
     }
 
@@ -222,7 +232,7 @@ impl Keyspace {
         prev: Option<NodeWithTtl>,
         silent: bool,
     ) -> AppliedChange {
-        let event = KeyspaceEvent::new(action, self.index + 1, self.node_view(node), prev, silent);
+        let event = KeyspaceEvent::new(action, self.index + 1, self.node_with_ttl(node), prev, silent);
         AppliedChange { event: Arc::new(event), removed_descendants: Vec::new() }
     }
 }

@@ -11,14 +11,14 @@ const NODE_OVERHEAD_BYTES: u64 = 200;
 ///
 /// The growth of this total since a snapshot was taken is an upper bound on the old data that the snapshot holds.
 #[derive(Debug, Default)]
-pub struct OverwrittenBytes {
+pub struct OverwrittenBytesCounter {
     bytes: u64,
     /// Store index at which the latest snapshot of the key tree was taken. Keys written later are in no snapshot, so
     /// overwriting them leaves no old data in memory.
     snapshot_index: AtomicU64,
 }
 
-impl OverwrittenBytes {
+impl OverwrittenBytesCounter {
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn only_bytes_retained_by_a_snapshot_are_counted() {
         let [large, other] = [b'x', b'y'].map(|byte| NodeKind::File(vec![byte; 10_000].into()));
-        let mut overwritten = OverwrittenBytes::default();
+        let mut overwritten = OverwrittenBytesCounter::default();
         overwritten.count_node(&file(&large, 3), Some(&file(&other, 4)));
         assert_eq!(overwritten.bytes(), 0, "no snapshot exists");
         overwritten.track_snapshot(5);

@@ -10,7 +10,7 @@ use super::{
     Blob, CompletedRestore, KeyspaceEvent, MemberAttributeMap, MemberList, OperationCounters,
     StagedRestoreHeader, TreeNode,
 };
-use crate::clock::LogTimestamp;
+use crate::clock::LogEntryTimestamp;
 use crate::format::Version;
 
 /// Snapshot record that stores where the event history begins and which backup restore was completed last.
@@ -34,7 +34,7 @@ pub enum KeyspaceRecord {
     Head {
         index: u64,
         /// Timestamp of the snapshot or backup.
-        now: LogTimestamp,
+        now: LogEntryTimestamp,
         members: MemberAttributeMap,
     },
     Node(Arc<TreeNode>),

@@ -7,10 +7,10 @@ use super::backup::BackupError;
 use super::backup::StagedRestore;
 use super::v3::V3State;
 use super::{
-    Blob, History, HistoryLimits, HistoryState, Key, KeyTree, Keyspace, KeyspaceRecord, MemberAttributeMap,
-    MemberList, OperationCounters, StagedRestoreHeader, TreeNode,
+    Blob, HistoryLimits, HistoryState, Key, KeyTree, Keyspace, KeyspaceHistory, KeyspaceRecord,
+    MemberAttributeMap, MemberList, OperationCounters, StagedRestoreHeader, TreeNode,
 };
-use crate::clock::LogTimestamp;
+use crate::clock::LogEntryTimestamp;
 use crate::format;
 use crate::format::Version;
 
@@ -18,13 +18,13 @@ use crate::format::Version;
 #[derive(Clone, Debug)]
 pub struct KeyspaceSnapshot {
     tree: KeyTree,
-    history: History,
+    history: KeyspaceHistory,
     members: MemberAttributeMap,
     auth: Arc<AuthState>,
     counters: OperationCounters,
     member_list: MemberList,
     index: u64,
-    now: LogTimestamp,
+    now: LogEntryTimestamp,
     history_state: HistoryState,
     version: Version,
     staged_restore: Option<(StagedRestoreHeader, Option<Box<KeyspaceSnapshot>>)>,
@@ -57,7 +57,7 @@ impl KeyspaceSnapshot {
     /// keys, the users and roles, and the v3 keyspace.
     pub fn backup_records(&self, clock: i64) -> impl Iterator<Item = KeyspaceRecord> {
         self.key_and_auth_records(
-            LogTimestamp { clock: clock.max(self.now.clock), wall: self.now.wall },
+            LogEntryTimestamp { clock: clock.max(self.now.clock), wall: self.now.wall },
             true,
         )
     }
@@ -99,7 +99,7 @@ impl KeyspaceSnapshot {
     /// keyspace.
     fn key_and_auth_records(
         &self,
-        now: LogTimestamp,
+        now: LogEntryTimestamp,
         is_backup: bool,
     ) -> impl Iterator<Item = KeyspaceRecord> {
         let head = KeyspaceRecord::Head { index: self.index, now, members: self.members.clone() };
@@ -132,7 +132,7 @@ impl Keyspace {
     pub fn snapshot_for_backup(&self) -> KeyspaceSnapshot {
         KeyspaceSnapshot {
             tree: self.tree.clone(),
-            history: History::new(HistoryLimits::from(0)),
+            history: KeyspaceHistory::new(HistoryLimits::from(0)),
             members: self.members.clone(),
             auth: self.auth.clone(),
             counters: self.counters,

@@ -9,8 +9,8 @@ fn key(text: &str) -> Key {
     Key::parse(text.as_bytes()).unwrap()
 }
 
-fn timestamp_at(secs: i64) -> LogTimestamp {
-    LogTimestamp { clock: secs * NANOS_PER_SECOND, wall: WALL_NANOS + secs * NANOS_PER_SECOND }
+fn timestamp_at(secs: i64) -> LogEntryTimestamp {
+    LogEntryTimestamp { clock: secs * NANOS_PER_SECOND, wall: WALL_NANOS + secs * NANOS_PER_SECOND }
 }
 
 fn content(value: &str) -> WriteContent {
@@ -363,7 +363,7 @@ fn history_clone_is_isolated_and_finds_the_same_events() {
     }
     let (whole, index) = (f.keyspace.history().clone(), f.keyspace.index());
     assert_eq!((whole.len(), whole.oldest_index(index)), (600, 401));
-    let parts: Vec<History> = (401..=1001).map(|since| whole.clone_since(since)).collect();
+    let parts: Vec<KeyspaceHistory> = (401..=1001).map(|since| whole.clone_since(since)).collect();
     for n in 0..700 {
         write(&mut f, n);
     }

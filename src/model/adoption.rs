@@ -17,7 +17,7 @@ use crate::ids::{MachineId, UnitName};
 
 /// Store directory with one subdirectory of adoption records per machine. It is below `/muster/settings`, so that
 /// clusters created by older releases need no new role permissions for it.
-pub const ADOPTIONS_DIR: &str = "/muster/settings/adopted";
+pub const ADOPTED_UNITS_DIR: &str = "/muster/settings/adopted";
 
 pub const MAX_ADOPTED_UNITS_PER_MACHINE: usize = 256;
 
@@ -60,7 +60,7 @@ impl AdoptionRecord {
 
 /// `/muster/machines/ID/adopted/UNIT`: an adopted unit's state as reported by its machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AdoptionReport {
+pub struct AdoptedUnitReport {
     /// The unit's state in systemd. An adopted unit has no generation, so `state.unit_generation` instead holds the
     /// store index of the [`AdoptionRecord`] that this report is based on.
     pub state: UnitState,
@@ -80,7 +80,7 @@ pub struct AdoptedUnit {
     pub record: Option<AdoptionRecord>,
     /// The machine's report on this unit. It is `None` if the machine is absent, or if its current agent has not
     /// reported on this version of the adoption record.
-    pub report: Option<AdoptionReport>,
+    pub report: Option<AdoptedUnitReport>,
 }
 
 impl AdoptedUnit {
@@ -90,7 +90,7 @@ impl AdoptedUnit {
 
     /// Returns why the unit is not healthy, or `None` if it is.
     pub fn unhealthy_reason(&self) -> Option<String> {
-        let Some(AdoptionReport { state, healthy, .. }) = &self.report else {
+        let Some(AdoptedUnitReport { state, healthy, .. }) = &self.report else {
             return Some("not reported by the machine".into());
         };
         match state.active.as_str() {
@@ -116,7 +116,7 @@ pub fn adopted_units(
     machines: &BTreeMap<String, VersionedValue>,
 ) -> Vec<AdoptedUnit> {
     let report = |id: &MachineId, unit: &UnitName, record_index: u64| {
-        let report: AdoptionReport =
+        let report: AdoptedUnitReport =
             serde_json::from_str(&machines.get(&report_key(id, unit))?.value).ok()?;
         let info: MachineInfo = serde_json::from_str(&machines.get(&machine_info_key(id))?.value).ok()?;
         (report.agent_since == info.since && report.state.unit_generation == record_index).then_some(report)
@@ -130,15 +130,15 @@ pub fn adopted_units(
 }
 
 pub fn records_dir(id: &MachineId) -> String {
-    format!("{ADOPTIONS_DIR}/{id}")
+    format!("{ADOPTED_UNITS_DIR}/{id}")
 }
 
 pub fn record_key(id: &MachineId, unit: &UnitName) -> String {
-    format!("{ADOPTIONS_DIR}/{id}/{unit}")
+    format!("{ADOPTED_UNITS_DIR}/{id}/{unit}")
 }
 
 pub fn parse_record_key(key: &str) -> Option<(MachineId, UnitName)> {
-    let (id, unit) = key.strip_prefix(ADOPTIONS_DIR)?.strip_prefix('/')?.split_once('/')?;
+    let (id, unit) = key.strip_prefix(ADOPTED_UNITS_DIR)?.strip_prefix('/')?.split_once('/')?;
     Some((id.parse().ok()?, unit.parse().ok()?))
 }
 

@@ -98,13 +98,13 @@ pub fn parse_machine_or_store_user(name: &str) -> Option<MachineId> {
     parse_machine_user(name).or_else(|| name.strip_prefix(STORE_USER_PREFIX)?.parse().ok())
 }
 
-pub fn roles_of_machine(id: &MachineId) -> [String; 2] {
+pub fn machine_role_names(id: &MachineId) -> [String; 2] {
     ["machine".into(), machine_user_name(id)]
 }
 
 /// Returns the roles `machine`, `operator` and `viewer`.
 pub fn cluster_wide_roles() -> [BuiltinRole; 3] {
-    [all_machines_role(), operator_role(), viewer_role()]
+    [shared_machine_role(), operator_role(), viewer_role()]
 }
 
 /// Returns the role of anonymous clients, which has no permissions.
@@ -114,7 +114,7 @@ pub fn guest_role() -> BuiltinRole {
 
 /// Returns the role that all machines share. It grants access to the scheduler's keys, because any machine may become
 /// the scheduler.
-fn all_machines_role() -> BuiltinRole {
+fn shared_machine_role() -> BuiltinRole {
     let read = [
         MACHINES_DIR,
         MACHINE_SETTINGS_DIR,
@@ -135,7 +135,7 @@ fn all_machines_role() -> BuiltinRole {
     let runs = ["given-up/*", "obstacle"].map(|name| format!("{RUNS_DIR}/*/{name}"));
     // Machines watch the CA record to notice a rotation at once.
     let other_keys = [
-        keys_below_pattern(UNIT_FILES_DIR),
+        descendants_pattern(UNIT_FILES_DIR),
         SCHEDULER_LEASE_KEY.into(),
         CA_RECORD_KEY.into(),
         subtree_pattern(LOCKSMITH_DIR),
@@ -144,9 +144,9 @@ fn all_machines_role() -> BuiltinRole {
         "machine",
         read.into_iter().chain(other_keys),
         [
-            keys_below_pattern(PLACEMENTS_DIR),
-            keys_below_pattern(ASSIGNMENTS_DIR),
-            keys_below_pattern(BUDGETS_DIR),
+            descendants_pattern(PLACEMENTS_DIR),
+            descendants_pattern(ASSIGNMENTS_DIR),
+            descendants_pattern(BUDGETS_DIR),
             REBALANCE_REQUEST_KEY.into(),
             SCHEDULER_LEASE_KEY.into(),
         ]
@@ -173,11 +173,11 @@ pub fn machine_role(id: &MachineId) -> BuiltinRole {
 
 fn operator_role() -> BuiltinRole {
     let writable = [
-        keys_below_pattern(UNITS_DIR),
-        keys_below_pattern(UNIT_FILES_DIR),
-        keys_below_pattern(MACHINE_SETTINGS_DIR),
-        keys_below_pattern(BUDGETS_DIR),
-        keys_below_pattern(RUNS_DIR),
+        descendants_pattern(UNITS_DIR),
+        descendants_pattern(UNIT_FILES_DIR),
+        descendants_pattern(MACHINE_SETTINGS_DIR),
+        descendants_pattern(BUDGETS_DIR),
+        descendants_pattern(RUNS_DIR),
         REBALANCE_REQUEST_KEY.into(),
         format!("{REBOOT_DIR}/*/requests/*"),
         format!("{REBOOT_DIR}/*/share"),
@@ -210,7 +210,7 @@ fn viewer_role() -> BuiltinRole {
         RUNS_DIR,
     ]
     .map(subtree_pattern);
-    let other_keys = [keys_below_pattern(UNIT_FILES_DIR), SCHEDULER_LEASE_KEY.into()];
+    let other_keys = [descendants_pattern(UNIT_FILES_DIR), SCHEDULER_LEASE_KEY.into()];
     BuiltinRole::new(VIEWER, subtrees.into_iter().chain(other_keys).chain(reboot_lock_patterns()), [])
 }
 
@@ -226,7 +226,7 @@ fn subtree_pattern(directory: &str) -> String {
 }
 
 /// Returns a pattern for the contents of a directory.
-fn keys_below_pattern(directory: &str) -> String {
+fn descendants_pattern(directory: &str) -> String {
     format!("{directory}/*")
 }
 

@@ -203,11 +203,11 @@ impl CalendarSpec {
 
     /// Returns the matching times of day at or after `from`, in order.
     fn times_of_day(&self, from: Time) -> impl Iterator<Item = Time> {
-        let hours = set_bit_indexes(self.hours).filter(move |hour| *hour >= from.hour());
+        let hours = indexes_of_set_bits(self.hours).filter(move |hour| *hour >= from.hour());
         let all = hours.flat_map(move |hour| {
-            let minutes = set_bit_indexes(self.minutes);
+            let minutes = indexes_of_set_bits(self.minutes);
             minutes.flat_map(move |minute| {
-                set_bit_indexes(self.seconds).map(move |second| Time::constant(hour, minute, second, 0))
+                indexes_of_set_bits(self.seconds).map(move |second| Time::constant(hour, minute, second, 0))
             })
         });
         all.filter(move |time| *time >= from)
@@ -234,7 +234,7 @@ fn has_bit(set: u64, value: i8) -> bool {
     set & (1 << value) != 0
 }
 
-fn set_bit_indexes(set: u64) -> impl Iterator<Item = i8> {
+fn indexes_of_set_bits(set: u64) -> impl Iterator<Item = i8> {
     (0..64).filter(move |value| has_bit(set, *value))
 }
 

@@ -44,7 +44,7 @@ pub fn parse_admission_key(key: &str) -> Option<AdmissionId> {
 }
 
 /// Converts the store key of an [`AdmissionRecord`] to the store key of the corresponding [`RevocationRecord`].
-pub fn revocation_key_for(key: &str) -> Option<String> {
+pub fn admission_to_revocation_key(key: &str) -> Option<String> {
     parse_admission_key(key).map(|admission| revocation_key(&admission))
 }
 
@@ -55,7 +55,7 @@ pub struct AdmissionRecord {
     #[serde(rename = "names")]
     pub common_names: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub keys: Option<IssuedKeys>,
+    pub keys: Option<CertifiedPublicKeys>,
     /// Id of the machine that the certificates were issued to; `None` if they were issued to a user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<MachineId>,
@@ -73,7 +73,7 @@ pub struct AdmissionRecord {
 
 /// Public keys for which certificates were issued.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IssuedKeys {
+pub struct CertifiedPublicKeys {
     /// Id of the cluster that recorded these public keys. Restoring a backup creates a cluster with a new id. The new
     /// cluster ignores the recorded keys, because machines may have changed their keys since the backup.
     #[serde(rename = "cluster")]
@@ -127,12 +127,12 @@ impl AdmissionRecord {
             self.common_names.push(name.into());
             self.machine = self.machine.take().or_else(|| parse_machine_or_store_user(name));
         }
-        let keys = self.keys.get_or_insert_with(|| IssuedKeys {
+        let keys = self.keys.get_or_insert_with(|| CertifiedPublicKeys {
             cluster_id: cluster.into(),
             by_common_name: BTreeMap::new(),
         });
         if keys.cluster_id != cluster {
-            *keys = IssuedKeys { cluster_id: cluster.into(), by_common_name: BTreeMap::new() };
+            *keys = CertifiedPublicKeys { cluster_id: cluster.into(), by_common_name: BTreeMap::new() };
         }
         keys.by_common_name.entry(name.into()).or_default()
     }
@@ -347,7 +347,7 @@ mod tests {
     fn admission_keys_round_trip() {
         let id = AdmissionId::new(0xabc);
         assert_eq!(parse_admission_key(&admission_record_key(&id)), Some(id.clone()));
-        assert_eq!(revocation_key_for(&admission_record_key(&id)), Some(revocation_key(&id)));
+        assert_eq!(admission_to_revocation_key(&admission_record_key(&id)), Some(revocation_key(&id)));
         assert_eq!(parse_admission_key(&revocation_key(&id)), Some(id));
         assert_eq!(parse_admission_key(CA_RECORD_KEY), None);
     }

@@ -16,7 +16,7 @@ const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(2);
 ///
 /// A slower read may mean that the store had no leader, and keys do not expire without one. This machine's registration
 /// from its previous boot could then outlive its TTL and look like another running machine.
-const MAX_READ_LATENCY: Duration = Duration::from_secs(2);
+const SLOW_READ_THRESHOLD: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MachineIdOwner {
@@ -77,7 +77,7 @@ impl DuplicateIdDetector {
         sent_at: Duration,
         now: Duration,
     ) -> bool {
-        if now.saturating_sub(sent_at) >= MAX_READ_LATENCY {
+        if now.saturating_sub(sent_at) >= SLOW_READ_THRESHOLD {
             self.observed = None;
         }
         match &mut self.observed {

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use url::Url;
 
 use super::heartbeat_record::{ServiceInfo, validate_tag};
-use super::options::{HEARTBEAT_OPTIONS, MUSTER_SECTION, ON_HEARTBEAT_LOST, expand_specifiers};
+use super::options::{HEARTBEAT_OPTIONS, MUSTER_SECTION, ON_HEARTBEAT_LOST_OPTION, expand_specifiers};
 use super::unitfile::{self, UnitFileEntry, UnitFileError};
 use crate::ids::UnitName;
 
@@ -75,7 +75,7 @@ pub struct HeartbeatOptions {
 /// Parses the heartbeat options of a unit file. Returns `None` if the unit has no heartbeat.
 pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOptions>, UnitFileError> {
     let entries = unitfile::parse(text)?;
-    let is_heartbeat_option = |key: &str| HEARTBEAT_OPTIONS.contains(&key) || key == ON_HEARTBEAT_LOST;
+    let is_heartbeat_option = |key: &str| HEARTBEAT_OPTIONS.contains(&key) || key == ON_HEARTBEAT_LOST_OPTION;
     let heartbeat_entries =
         entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION && is_heartbeat_option(&entry.key));
     let value_error = |entry: &UnitFileEntry, problem: String| UnitFileError::Value {
@@ -106,7 +106,7 @@ pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOpti
         }
         dependent_option.get_or_insert(entry);
         // `UnitOptions` parses `OnHeartbeatLost=`.
-        if entry.key == ON_HEARTBEAT_LOST || needs_instance {
+        if entry.key == ON_HEARTBEAT_LOST_OPTION || needs_instance {
             continue;
         }
         set_option(&mut options, &entry.key, &value).map_err(|problem| value_error(entry, problem))?;

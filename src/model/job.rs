@@ -11,10 +11,10 @@ use super::trigger;
 use super::unitfile::{self, UnitFileEntry, UnitFileError};
 use crate::ids::{MachineId, UnitName};
 
-const MAX_CALENDARS: usize = 16;
+const MAX_SCHEDULES_PER_JOB: usize = 16;
 
 /// Number of finished runs that a job's history keeps.
-pub const MAX_HISTORY_RUNS: usize = 10;
+pub const MAX_RUNS_IN_HISTORY: usize = 10;
 
 /// Bytes of output that the history keeps for each run. The limit is low because every unit listing reads the history.
 pub const MAX_OUTPUT_BYTES: usize = 1000;
@@ -48,8 +48,8 @@ impl JobOptions {
     /// A calendar expression is invalid, or the unit cannot be run on a schedule.
     pub fn parse(unit: &UnitName, entries: &[UnitFileEntry]) -> Result<Self, UnitFileError> {
         let assignments = schedule_entries(entries);
-        if let Some(extra) = assignments.get(MAX_CALENDARS) {
-            return Err(extra.error(format!("a job can have at most {MAX_CALENDARS} schedules")));
+        if let Some(extra) = assignments.get(MAX_SCHEDULES_PER_JOB) {
+            return Err(extra.error(format!("a job can have at most {MAX_SCHEDULES_PER_JOB} schedules")));
         }
         for entry in &assignments {
             parse_calendar(&entry.value).map_err(|_| {
@@ -59,7 +59,7 @@ impl JobOptions {
             })?;
         }
         if let Some(first) = assignments.first() {
-            check_can_be_scheduled(unit, first, entries)?;
+            check_schedule_compatibility(unit, first, entries)?;
         }
         let schedule = assignments.into_iter().map(|entry| entry.value.clone()).collect();
         Ok(Self { schedule, service: trigger::timer_service(unit, entries) })
@@ -80,7 +80,7 @@ pub fn schedule_entries(entries: &[UnitFileEntry]) -> Vec<&UnitFileEntry> {
 
 /// Rejects unit options that cannot be combined with `Schedule=`, such as `RemainAfterExit=yes` (a run would never end)
 /// or `Restart=` (a run would start without the scheduler).
-fn check_can_be_scheduled(
+fn check_schedule_compatibility(
     unit: &UnitName,
     schedule: &UnitFileEntry,
     entries: &[UnitFileEntry],
@@ -193,7 +193,7 @@ pub struct RunCause {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CurrentRun {
     #[serde(flatten)]
-    pub start: RunStart,
+    pub start: RunStartInfo,
     /// Fencing token of the job's placement when the run started. A new placement interrupts the run.
     pub generation: u64,
     /// Generation of the unit record.
@@ -207,7 +207,7 @@ pub struct CurrentRun {
 
 /// When, where and why a run started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunStart {
+pub struct RunStartInfo {
     /// Sequence number of this run of the job, starting at 1.
     pub number: u64,
     pub machine: MachineId,
@@ -232,7 +232,7 @@ pub struct PendingRerun {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinishedRun {
     #[serde(flatten)]
-    pub start: RunStart,
+    pub start: RunStartInfo,
     /// Duration of the run. For an interrupted run, it includes the time until the scheduler noticed.
     pub seconds: u64,
     pub outcome: RunOutcome,
@@ -279,8 +279,10 @@ mod tests {
             ["daily", "Sat 12:00"]
         );
         assert!(parse("a.service", &format!("{JOB}Schedule=")).unwrap().is_none());
-        assert!(parse("a.service", &JOB.repeat(MAX_CALENDARS)).is_ok());
-        assert!(parse("a.service", &JOB.repeat(MAX_CALENDARS + 1)).unwrap_err().contains("at most 16"));
+        assert!(parse("a.service", &JOB.repeat(MAX_SCHEDULES_PER_JOB)).is_ok());
+        assert!(
+            parse("a.service", &JOB.repeat(MAX_SCHEDULES_PER_JOB + 1)).unwrap_err().contains("at most 16")
+        );
     }
 
     #[test]

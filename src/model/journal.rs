@@ -72,7 +72,7 @@ impl TryFrom<String> for JournalPosition {
 pub enum JournalSelector {
     /// Changes of one key, including its removal as part of a deleted directory.
     Key { key: String, recursive: bool },
-    /// Entries with any of these topics; see [`topics_of_key`].
+    /// Entries with any of these topics; see [`journal_topics_for_key`].
     Topics(Vec<String>),
 }
 
@@ -215,7 +215,7 @@ impl JournalKeyChange {
 
 /// Returns the journal topics for a unit's events. For an instance, these include its template's topic. For a template,
 /// the topic covers all its instances.
-pub fn unit_topics(unit: &str) -> Vec<String> {
+pub fn journal_topics_for_unit(unit: &str) -> Vec<String> {
     match split_instance_name(unit) {
         Some((prefix, "", suffix)) => vec![format!("unit:{prefix}@*.{suffix}")],
         Some((prefix, _, suffix)) => vec![format!("unit:{unit}"), format!("unit:{prefix}@.{suffix}")],
@@ -304,7 +304,7 @@ impl<'a> TimelineKey<'a> {
 }
 
 /// Returns the topics under which the journal indexes a change of `key`. `values` holds the old and the new value.
-pub fn topics_of_key(key: &str, values: [&[u8]; 2]) -> Vec<String> {
+pub fn journal_topics_for_key(key: &str, values: [&[u8]; 2]) -> Vec<String> {
     #[derive(Deserialize)]
     struct MachineIdFields {
         machine: Option<String>,
@@ -384,7 +384,9 @@ mod tests {
     #[test]
     fn an_instance_shares_topics_with_its_template_but_not_with_its_siblings() {
         let selects = |unit: &str, key: &str| {
-            unit_topics(unit).iter().any(|topic| topics_of_key(key, [b"", b""]).contains(topic))
+            journal_topics_for_unit(unit)
+                .iter()
+                .any(|topic| journal_topics_for_key(key, [b"", b""]).contains(topic))
         };
         assert!(selects("web@2.service", "/muster/machines/a/units/web@2.service"));
         assert!(selects("web@2.service", "/muster/schedule/updates/web@.service"));
@@ -395,8 +397,10 @@ mod tests {
 
     #[test]
     fn a_move_concerns_both_machines() {
-        let topics =
-            topics_of_key("/muster/schedule/a.service", [br#"{"machine":"x"}"#, br#"{"machine":"y"}"#]);
+        let topics = journal_topics_for_key(
+            "/muster/schedule/a.service",
+            [br#"{"machine":"x"}"#, br#"{"machine":"y"}"#],
+        );
         assert_eq!(topics, ["cluster", "unit:a.service", "on:x", "on:y"]);
     }
 }

@@ -18,7 +18,7 @@ pub struct KnownMachine {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MachineLookupError {
-    #[error("machine \"{text}\" not found; known {}{}", format_known_machines(known), specify_by_id_hint(*nameless))]
+    #[error("machine \"{text}\" not found; known {}{}", format_known_machines(known), absent_machine_hint(*nameless))]
     Unknown {
         text: String,
         known: Vec<String>,
@@ -93,7 +93,7 @@ fn format_known_machines(known: &[String]) -> String {
     }
 }
 
-fn specify_by_id_hint(nameless: bool) -> &'static str {
+fn absent_machine_hint(nameless: bool) -> &'static str {
     if nameless {
         " (specify an absent machine by its ID; find the ID in its journal or with `muster reboot status -o json`)"
     } else {

@@ -78,8 +78,8 @@ pub struct UnitOptions {
 pub(super) const MUSTER_SECTION: &str = "X-Muster";
 
 /// `[X-Muster]` options that are not about affinity, heartbeats, resources, jobs or updates.
-const MUSTER_OPTIONS: [&str; 6] =
-    ["OnPartition", "OnFailure", "FailureLimit", "Budget", ON_HEARTBEAT_LOST, REPLICAS_OPTION];
+const GENERAL_MUSTER_OPTIONS: [&str; 6] =
+    ["OnPartition", "OnFailure", "FailureLimit", "Budget", ON_HEARTBEAT_LOST_OPTION, REPLICAS_OPTION];
 
 const REPLICAS_OPTION: &str = "Replicas";
 
@@ -89,7 +89,7 @@ const MAX_UNIT_PATTERNS: usize = 1000;
 
 pub const MAX_REPLICAS: u32 = 10_000;
 
-pub(super) const ON_HEARTBEAT_LOST: &str = "OnHeartbeatLost";
+pub(super) const ON_HEARTBEAT_LOST_OPTION: &str = "OnHeartbeatLost";
 
 /// `[X-Muster]` options that `heartbeat_options` parses.
 pub(super) const HEARTBEAT_OPTIONS: [&str; 5] = ["Heartbeat", "HeartbeatTTL", "Port", "Tag", "HealthCheck"];
@@ -148,12 +148,12 @@ impl UnitOptions {
     }
 
     pub fn muster_option_names() -> impl Iterator<Item = &'static str> {
-        MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).chain(Self::options_with_own_parser())
+        GENERAL_MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).chain(Self::separately_parsed_options())
     }
 
     /// Returns the names of the `[X-Muster]` options for heartbeats, resources, jobs and updates. Each group has its
     /// own parser.
-    fn options_with_own_parser() -> impl Iterator<Item = &'static str> {
+    fn separately_parsed_options() -> impl Iterator<Item = &'static str> {
         let groups = [ResourceOptions::OPTIONS, JobOptions::OPTIONS, UpdatePolicy::OPTIONS];
         HEARTBEAT_OPTIONS.into_iter().chain(groups.into_iter().flatten().copied())
     }
@@ -182,7 +182,7 @@ impl UnitOptions {
             OnFailure::Move => push_option("OnFailure", "move"),
         }
         if !self.on_heartbeat_lost.takes_no_action() {
-            push_option(ON_HEARTBEAT_LOST, &self.on_heartbeat_lost.to_string());
+            push_option(ON_HEARTBEAT_LOST_OPTION, &self.on_heartbeat_lost.to_string());
         }
         self.budgets.iter().for_each(|name| push_option("Budget", name));
         if let Some(limit) = self.failure_limit {
@@ -207,10 +207,11 @@ impl UnitOptions {
                 "X-Fleet" => canonical_fleet_option(&entry.key),
                 // Parsed by the `partition` module.
                 MUSTER_SECTION if entry.key == "OnPartition" => continue,
-                MUSTER_SECTION if Self::options_with_own_parser().any(|key| key == entry.key) => continue,
-                MUSTER_SECTION => {
-                    MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).find(|known| *known == entry.key)
-                }
+                MUSTER_SECTION if Self::separately_parsed_options().any(|key| key == entry.key) => continue,
+                MUSTER_SECTION => GENERAL_MUSTER_OPTIONS
+                    .into_iter()
+                    .chain(Affinity::OPTIONS)
+                    .find(|known| *known == entry.key),
                 _ => continue,
             };
             let Some(option) = option else {
@@ -282,7 +283,7 @@ impl UnitOptions {
                     _ => return Err("expected restart, move or give-up".into()),
                 };
             }
-            ON_HEARTBEAT_LOST => self.on_heartbeat_lost = value.trim().parse()?,
+            ON_HEARTBEAT_LOST_OPTION => self.on_heartbeat_lost = value.trim().parse()?,
             "FailureLimit" => {
                 self.failure_limit = match (value, value.parse()) {
                     ("", _) => None,
@@ -315,7 +316,7 @@ impl UnitOptions {
             ("Global", self.global),
             ("Replaces", !self.replaces.is_empty()),
             ("OnFailure", !self.on_failure.leaves_unit_failed()),
-            (ON_HEARTBEAT_LOST, !self.on_heartbeat_lost.takes_no_action()),
+            (ON_HEARTBEAT_LOST_OPTION, !self.on_heartbeat_lost.takes_no_action()),
             (REPLICAS_OPTION, self.replicas.is_some()),
             ("MaxPerMachine", self.affinity.max_per_machine.is_some()),
             ("Spread", !self.affinity.spread_keys.is_empty()),
@@ -329,7 +330,7 @@ impl UnitOptions {
             ("Global", "MachineOf"),
             ("Global", "Replaces"),
             ("Global", "OnFailure"),
-            ("Global", ON_HEARTBEAT_LOST),
+            ("Global", ON_HEARTBEAT_LOST_OPTION),
             ("Global", REPLICAS_OPTION),
             ("Global", "MaxPerMachine"),
             ("Global", "Spread"),

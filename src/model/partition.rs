@@ -23,12 +23,12 @@ use crate::ids::UnitName;
 
 pub const LEASE_GUARD_SERVICE: &str = "muster-guard.service";
 
-pub const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+pub const LEASE_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Time without a successful lease refresh after which `muster-guard.service` exits. systemd then stops all
 /// `OnPartition=stop` units. This is also the service's `WatchdogSec=`.
 ///
-/// The units survive a store outage that is shorter than this timeout minus [`REFRESH_INTERVAL`].
+/// The units survive a store outage that is shorter than this timeout minus [`LEASE_REFRESH_INTERVAL`].
 pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub const LEASE_TTL: Duration = Duration::from_secs(20);
@@ -200,6 +200,6 @@ mod tests {
 
     #[test]
     fn lease_ttl_exceeds_the_watchdog_timeout() {
-        assert!(LEASE_TTL >= 2 * WATCHDOG_TIMEOUT && WATCHDOG_TIMEOUT > 2 * REFRESH_INTERVAL);
+        assert!(LEASE_TTL >= 2 * WATCHDOG_TIMEOUT && WATCHDOG_TIMEOUT > 2 * LEASE_REFRESH_INTERVAL);
     }
 }

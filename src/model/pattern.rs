@@ -23,7 +23,7 @@ impl FromStr for NamePattern {
             tokens.push(match character {
                 '*' => PatternToken::AnyText,
                 '?' => PatternToken::AnyCharacter,
-                '[' => parse_class(&mut rest).ok_or("invalid range pattern")?,
+                '[' => parse_character_class(&mut rest).ok_or("invalid range pattern")?,
                 '\\' => PatternToken::Literal(rest.next().unwrap_or('\\')),
                 literal => PatternToken::Literal(literal),
             });
@@ -33,7 +33,7 @@ impl FromStr for NamePattern {
 }
 
 /// Parses a character class after its `[`. Returns `None` if the closing `]` is missing.
-fn parse_class(rest: &mut Chars<'_>) -> Option<PatternToken> {
+fn parse_character_class(rest: &mut Chars<'_>) -> Option<PatternToken> {
     let next_literal =
         |rest: &mut Chars<'_>| rest.next().filter(|next| *next != '\\').or_else(|| rest.next());
     let is_negated = rest.as_str().starts_with(['^', '!']);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::unitfile::{self, UnitFileEntry, UnitFileError};
 
-const MILLIS_PER_CPU: u64 = 1000;
+const MILLICORES_PER_CORE: u64 = 1000;
 
 /// The `CPUWeight=` value that counts as a claim of one CPU. It is systemd's default weight.
 const CPU_WEIGHT_PER_CORE: u64 = 100;
@@ -41,15 +41,15 @@ impl Resource {
         let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
         let (number, suffix) = (&text[..digits], text[digits..].trim_start());
         let scale = match (self, suffix) {
-            (Self::Cpu, "") => Some(MILLIS_PER_CPU),
-            (Self::Cpu, "%") => Some(MILLIS_PER_CPU / 100),
+            (Self::Cpu, "") => Some(MILLICORES_PER_CORE),
+            (Self::Cpu, "%") => Some(MILLICORES_PER_CORE / 100),
             (Self::Cpu, "m") => Some(1),
             (Self::Cpu, _) => None,
             (Self::Memory, _) => {
                 SIZE_SUFFIXES.iter().position(|known| *known == suffix).map(|power| 1 << (10 * power))
             }
         };
-        scale.and_then(|scale| scale_decimal(number, scale)).ok_or(match self {
+        scale.and_then(|scale| parse_scaled_decimal(number, scale)).ok_or(match self {
             Self::Cpu => "expected a number of CPUs, such as 2, 0.5 or 500m",
             Self::Memory => "expected bytes with an optional suffix K, M, G or T, such as 512M or 1.5G",
         })
@@ -59,7 +59,7 @@ impl Resource {
     pub fn format(self, amount: u64) -> String {
         let power = (amount.max(1).ilog2() as usize / 10).min(SIZE_SUFFIXES.len() - 1);
         let (number, suffix) = match self {
-            Self::Cpu => (format!("{:.3}", amount as f64 / MILLIS_PER_CPU as f64), ""),
+            Self::Cpu => (format!("{:.3}", amount as f64 / MILLICORES_PER_CORE as f64), ""),
             Self::Memory => {
                 (format!("{:.2}", amount as f64 / (1_u64 << (10 * power)) as f64), SIZE_SUFFIXES[power])
             }
@@ -69,7 +69,7 @@ impl Resource {
 }
 
 /// Multiplies a decimal number such as `1.5` by `scale`, rounding up. Returns `None` for other text and on overflow.
-pub fn scale_decimal(number: &str, scale: u64) -> Option<u64> {
+pub fn parse_scaled_decimal(number: &str, scale: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits = format!("{whole}{fraction}");
     let value: u128 = digits.parse().ok().filter(|_| digits.bytes().all(|byte| byte.is_ascii_digit()))?;
@@ -206,7 +206,7 @@ fn last_cgroup_setting<'a>(entries: &'a [UnitFileEntry], key: &str) -> Option<&'
 fn default_cpu_millis(entries: &[UnitFileEntry]) -> Option<u64> {
     let weight: u64 = last_cgroup_setting(entries, "CPUWeight")?.parse().ok()?;
     // systemd ignores a weight outside this range.
-    (1..=10_000).contains(&weight).then(|| weight * MILLIS_PER_CPU / CPU_WEIGHT_PER_CORE)
+    (1..=10_000).contains(&weight).then(|| weight * MILLICORES_PER_CORE / CPU_WEIGHT_PER_CORE)
 }
 
 /// Returns the default for `Memory=`: the lower of `MemoryHigh=` and `MemoryMax=`. Percentages and `infinity` are

@@ -208,7 +208,7 @@ impl From<RunId> for String {
 impl RunRecord {
     /// Returns the disruption budget that enforces this run's `--max-away` limit, or `None` without such a limit. Other
     /// disruptions of the same machines, such as reboots, also count against this budget.
-    pub fn dedicated_budget(&self) -> Option<Budget> {
+    pub fn max_unavailable_budget(&self) -> Option<Budget> {
         let max_unavailable = self.max_unavailable?;
         let (units, machine_metadata, reserved_slots) = Default::default();
         // Leave offline machines out of `known_machines`, so that they do not count as unavailable.
@@ -258,7 +258,7 @@ impl fmt::Display for ExecutionOutcome {
 
 /// Kind of a key below [`RUNS_DIR`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RunKey {
+pub enum RunKeyKind {
     Run,
     Execution(MachineId),
     /// Key of the outcome that the scheduler recorded for an offline machine.
@@ -266,13 +266,13 @@ pub enum RunKey {
     BlockedReason,
 }
 
-pub fn parse_run_key(key: &str) -> Option<(RunId, RunKey)> {
+pub fn parse_run_key(key: &str) -> Option<(RunId, RunKeyKind)> {
     let (id, rest) = key.strip_prefix(RUNS_DIR)?.strip_prefix('/')?.split_once('/')?;
     let kind = match rest.split_once('/') {
-        None if rest == "run" => RunKey::Run,
-        None if rest == "obstacle" => RunKey::BlockedReason,
-        Some(("machines", machine)) => RunKey::Execution(machine.parse().ok()?),
-        Some(("given-up", machine)) => RunKey::AbandonedExecution(machine.parse().ok()?),
+        None if rest == "run" => RunKeyKind::Run,
+        None if rest == "obstacle" => RunKeyKind::BlockedReason,
+        Some(("machines", machine)) => RunKeyKind::Execution(machine.parse().ok()?),
+        Some(("given-up", machine)) => RunKeyKind::AbandonedExecution(machine.parse().ok()?),
         _ => return None,
     };
     Some((id.parse().ok()?, kind))
@@ -314,17 +314,17 @@ impl RunProgress {
         };
         for (key, value) in files {
             match parse_run_key(key) {
-                Some((id, RunKey::Run)) => {
+                Some((id, RunKeyKind::Run)) => {
                     if let Ok(run) = serde_json::from_str::<RunRecord>(value) {
                         runs.insert(id, run);
                     }
                 }
                 // The keys are sorted, so the scheduler's record (`given-up`) is read before the machine's own record
                 // (`machines`).
-                Some((id, RunKey::AbandonedExecution(machine) | RunKey::Execution(machine))) => {
+                Some((id, RunKeyKind::AbandonedExecution(machine) | RunKeyKind::Execution(machine))) => {
                     add_execution(id, machine, value)
                 }
-                Some((id, RunKey::BlockedReason)) => drop(blocked_reasons.insert(id, value.to_string())),
+                Some((id, RunKeyKind::BlockedReason)) => drop(blocked_reasons.insert(id, value.to_string())),
                 None => {}
             }
         }
@@ -398,16 +398,16 @@ mod tests {
     #[test]
     fn keys_round_trip() {
         let (run, m1) = (id(0x3f80_ac12), machine("m1"));
-        assert_eq!(parse_run_key(&run.key()), Some((run.clone(), RunKey::Run)));
+        assert_eq!(parse_run_key(&run.key()), Some((run.clone(), RunKeyKind::Run)));
         assert_eq!(
             parse_run_key(&run.execution_key(&m1)),
-            Some((run.clone(), RunKey::Execution(m1.clone())))
+            Some((run.clone(), RunKeyKind::Execution(m1.clone())))
         );
         assert_eq!(
             parse_run_key(&run.abandoned_execution_key(&m1)),
-            Some((run.clone(), RunKey::AbandonedExecution(m1.clone())))
+            Some((run.clone(), RunKeyKind::AbandonedExecution(m1.clone())))
         );
-        assert_eq!(parse_run_key(&run.blocked_reason_key()), Some((run.clone(), RunKey::BlockedReason)));
+        assert_eq!(parse_run_key(&run.blocked_reason_key()), Some((run.clone(), RunKeyKind::BlockedReason)));
         assert_eq!(parse_run_assignment_key(&run.assignment_key(&m1)), Some((m1.clone(), run.clone())));
         assert_eq!(
             super::super::parse_assignment_key(&run.assignment_key(&m1)),
@@ -490,7 +490,7 @@ mod tests {
     fn run_budget_counts_an_absent_machine_only_after_it_returns() {
         let (m4, mut run) = (machine("m4"), progress(false, &[]).run);
         (run.max_unavailable, run.offline_machines) = (Some(MaxUnavailable::Count(1)), [m4.clone()].into());
-        let budget = run.dedicated_budget().unwrap();
+        let budget = run.max_unavailable_budget().unwrap();
         assert!(budget.covers_machine(&m4, &BTreeMap::new()) && !budget.known_machines.contains(&m4));
     }
 

@@ -47,9 +47,9 @@ const NON_MAIN_EXEC_OPTIONS: [&str; 7] = [
 /// `ExecCondition=`.
 pub fn drop_in_directives(entries: &[UnitFileEntry]) -> String {
     let sandbox = SandboxOptions(entries);
-    let leaves_root = sandbox.root_dir_option().is_some() && sandbox.option_using_root_dir().is_none();
+    let leaves_root = sandbox.root_dir_option().is_some() && sandbox.option_needing_root_dir().is_none();
     let can_reach_systemd = (leaves_root || sandbox.root_dir_option().is_none())
-        && sandbox.tmpfs_hiding_path("/run/systemd").is_none();
+        && sandbox.find_tmpfs_that_hides("/run/systemd").is_none();
     let is_isolated = sandbox.restricts_network()
         || sandbox.find_remapping_bind_mount().is_some()
         || sandbox.first_effective_entry(&MOUNT_OPTIONS).is_some();
@@ -62,16 +62,16 @@ pub fn drop_in_directives(entries: &[UnitFileEntry]) -> String {
 /// `ExecCondition=` command that asks the store whether the service may start.
 pub(super) fn validate_sandbox_options(entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
     let sandbox = SandboxOptions(entries);
-    if let (Some(root), Some(other)) = (sandbox.root_dir_option(), sandbox.option_using_root_dir()) {
+    if let (Some(root), Some(other)) = (sandbox.root_dir_option(), sandbox.option_needing_root_dir()) {
         return Err(root.error(format!(
             "the start check of OnPartition=stop cannot run in this root directory; add RootDirectoryStartOnly=yes, \
              which makes {}= apply to the host's root",
             other.key
         )));
     }
-    let needs_systemd = sandbox.restricts_network() || sandbox.tmpfs_hiding_path("/etc/muster").is_some();
+    let needs_systemd = sandbox.restricts_network() || sandbox.find_tmpfs_that_hides("/etc/muster").is_some();
     for path in ["/usr/bin"].into_iter().chain(needs_systemd.then_some("/run/systemd")) {
-        if let Some(entry) = sandbox.tmpfs_hiding_path(path) {
+        if let Some(entry) = sandbox.find_tmpfs_that_hides(path) {
             return Err(entry.error(format!(
                 "hides {path}, which the start check of OnPartition=stop needs; add BindReadOnlyPaths={path}"
             )));
@@ -111,7 +111,7 @@ impl SandboxOptions<'_> {
 
     /// Returns the first option, such as `ExecStartPre=` or a mount option, that is meant to act inside
     /// `RootDirectory=`. With `RootDirectoryStartOnly=yes`, that option would act on the host's file system instead.
-    fn option_using_root_dir(&self) -> Option<&UnitFileEntry> {
+    fn option_needing_root_dir(&self) -> Option<&UnitFileEntry> {
         self.first_effective_entry(&NON_MAIN_EXEC_OPTIONS)
             .or(self.first_effective_entry(&MOUNT_OPTIONS))
             .or(self.find_remapping_bind_mount())
@@ -124,7 +124,7 @@ impl SandboxOptions<'_> {
 
     /// Returns the `TemporaryFileSystem=` entry that hides `path` from the service. Returns `None` if there is none, or
     /// if a bind mount makes the path visible again.
-    fn tmpfs_hiding_path(&self, path: &str) -> Option<&UnitFileEntry> {
+    fn find_tmpfs_that_hides(&self, path: &str) -> Option<&UnitFileEntry> {
         let covers = |entry: &&UnitFileEntry| {
             let mut mounts = entry.value.split_whitespace().filter_map(|word| word.split(':').next());
             mounts.any(|mount| Path::new(path).starts_with(mount.trim_matches(['"', '\'', '-'])))

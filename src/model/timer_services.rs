@@ -38,8 +38,8 @@ pub fn colocate_with_timers(units: &mut BTreeMap<UnitName, UnitRecord>) -> BTree
     let stored = names.filter_map(|unit| Some((unit.clone(), units.get(unit)?.clone()))).collect();
     for (timer, service) in pairs {
         let Some(timer_options) = units.get(&timer).map(|record| record.options.clone()) else { continue };
-        let is_linked =
-            has_machine_of_chain(units, &service, &timer) || has_machine_of_chain(units, &timer, &service);
+        let is_linked = requires_same_machine_as(units, &service, &timer)
+            || requires_same_machine_as(units, &timer, &service);
         // Only the scheduler may start a scheduled job.
         let Some(record) = units.get_mut(&service).filter(|record| !record.options.job.is_scheduled()) else {
             continue;
@@ -66,7 +66,11 @@ pub fn colocate_with_timers(units: &mut BTreeMap<UnitName, UnitRecord>) -> BTree
 
 /// Returns whether `unit` names `target` in `MachineOf=`, directly or through other units. Used to avoid creating a
 /// `MachineOf=` cycle, whose units could never be placed.
-fn has_machine_of_chain(units: &BTreeMap<UnitName, UnitRecord>, unit: &UnitName, target: &UnitName) -> bool {
+fn requires_same_machine_as(
+    units: &BTreeMap<UnitName, UnitRecord>,
+    unit: &UnitName,
+    target: &UnitName,
+) -> bool {
     let (mut pending, mut seen) = (vec![unit], BTreeSet::new());
     while let Some(unit) = pending.pop() {
         let followed = units.get(unit).into_iter().flat_map(|record| &record.options.machine_of);

@@ -7,7 +7,7 @@ use crate::ids::UnitName;
 const MISSING_TARGET_ERROR_TEXT: &str = ", which it triggers, is not on the same machine";
 
 /// Returns whether units of this type start another unit.
-pub fn is_trigger(unit: &UnitName) -> bool {
+pub fn is_trigger_unit(unit: &UnitName) -> bool {
     matches!(unit.suffix(), "timer" | "path" | "socket" | "automount")
 }
 
@@ -50,7 +50,7 @@ pub fn timer_service(unit: &UnitName, entries: &[UnitFileEntry]) -> Option<UnitN
 /// Returns drop-in lines that make a timer elapse for the first time, using `OnActiveSec=`. A timer with only
 /// `OnUnitActiveSec=` or `OnUnitInactiveSec=` needs them, because those options count from a previous run of the
 /// service.
-pub fn initial_timer_directives(text: &str) -> String {
+pub fn timer_first_run_directives(text: &str) -> String {
     const UNIT_RELATIVE_TIMER_KEYS: [&str; 2] = ["OnUnitActiveSec", "OnUnitInactiveSec"];
     const UNIT_INDEPENDENT_TIMER_KEYS: [&str; 4] = ["OnActiveSec", "OnBootSec", "OnStartupSec", "OnCalendar"];
     let entries = unitfile::parse(text).unwrap_or_default();
@@ -98,7 +98,7 @@ mod tests {
             ("OnBootSec=1\nOnCalendar=\nOnUnitInactiveSec=2", "[Timer]\nOnActiveSec=2\n"),
             ("OnBootSec=1\nOnUnitActiveSec=2", ""),
         ] {
-            assert_eq!(initial_timer_directives(&format!("[Timer]\n{lines}")), expected);
+            assert_eq!(timer_first_run_directives(&format!("[Timer]\n{lines}")), expected);
         }
     }
 

@@ -123,7 +123,7 @@ pub fn select_replica_versions(
 }
 
 /// Returns whether `unit` is one of the extra replicas that `MaxSurge=` adds.
-pub fn is_extra_replica(units: &BTreeMap<UnitName, UnitRecord>, unit: &UnitName) -> bool {
+pub fn is_surge_replica(units: &BTreeMap<UnitName, UnitRecord>, unit: &UnitName) -> bool {
     let is_beyond_count = || {
         let template = unit.template()?;
         Some(unit.instance()?.parse::<u32>().ok()? > replicas::count(&template, units.get(&template)?)?)

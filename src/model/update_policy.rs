@@ -141,7 +141,7 @@ impl UpdatePolicy {
             Some(("MaxSurge", no_steps()))
         } else if self.max_unavailable(1) + self.max_surge(1) == 0 {
             Some(("MaxUnavailable", "no replica could be updated; also set MaxSurge=1".into()))
-        } else if self.replica_timeout() <= self.min_healthy_time() {
+        } else if self.replica_update_timeout() <= self.min_healthy_time() {
             let healthy = humantime::format_duration(self.min_healthy_time());
             Some(("UpdateDeadline", format!("must be longer than UpdateHealthy=, which is {healthy}")))
         } else {
@@ -170,7 +170,7 @@ impl UpdatePolicy {
 
     /// Returns the timeout for updating one replica. Within this time, the replica must start and then stay healthy for
     /// [`Self::min_healthy_time`].
-    pub fn replica_timeout(&self) -> Duration {
+    pub fn replica_update_timeout(&self) -> Duration {
         self.deadline_ms
             .map_or(DEFAULT_START_TIMEOUT.saturating_add(self.min_healthy_time()), Duration::from_millis)
     }

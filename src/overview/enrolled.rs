@@ -38,7 +38,7 @@ impl EnrolledMachines {
             else {
                 continue;
             };
-            let is_revoked = certificate::revocation_key_for(key)
+            let is_revoked = certificate::admission_to_revocation_key(key)
                 .is_some_and(|revocation_key| revocations.files.contains_key(&revocation_key));
             let target = if is_revoked { &mut enrolled.revoked } else { &mut enrolled.unrevoked };
             target.insert(machine, hostname);

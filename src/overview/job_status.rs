@@ -7,7 +7,7 @@ use super::view::ClusterView;
 use crate::clock::wall_time;
 use crate::ids::UnitName;
 use crate::model::RecordTime;
-use crate::model::job::{FinishedRun, JobState, RunOutcome, RunStart};
+use crate::model::job::{FinishedRun, JobState, RunOutcome, RunStartInfo};
 use crate::model::unit::DesiredUnitState;
 
 /// A job's run is described as late if it starts this long after its scheduled time.
@@ -38,11 +38,11 @@ pub fn is_healthy_job(view: &ClusterView, unit: &UnitName) -> bool {
             .is_some_and(|job| job.current.is_some() || job.schedule.is_some() && !has_job_failed(job))
 }
 
-pub fn run_machine_name(start: &RunStart) -> String {
+pub fn run_machine_name(start: &RunStartInfo) -> String {
     format!("{}/{}", start.hostname, start.machine.short())
 }
 
-pub fn run_cause_text(start: &RunStart) -> String {
+pub fn run_cause_text(start: &RunStartInfo) -> String {
     match (start.cause.retry, start.cause.due.map(|due| due.seconds_until(start.started.into()))) {
         (Some(retry), _) => format!("retry {retry}"),
         (_, Some(delay)) if delay >= LATE_RUN_THRESHOLD_SECONDS => {
@@ -112,7 +112,7 @@ pub fn job_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
 /// Returns the labelled lines that `muster unit status` adds for a scheduled job.
 pub fn status_lines(view: &ClusterView, unit: &UnitName) -> Vec<(&'static str, String)> {
     let job = job_state(view, unit);
-    let place = |start: &RunStart| {
+    let place = |start: &RunStartInfo| {
         format!("run {} on {} at {}", start.number, run_machine_name(start), start.started)
     };
     let last = job.and_then(|job| job.history.last()).map(|run| {

@@ -51,7 +51,7 @@ pub fn claimed_amounts(view: &ClusterView) -> BTreeMap<MachineId, ResourceAmount
     });
     let reported_by =
         view.states.iter().map(|(unit, states)| (unit.clone(), states.keys().cloned().collect()));
-    let claimed = claims::claimed_by_machine(&ClusterState {
+    let claimed = claims::total_claims_per_machine(&ClusterState {
         machines: machines.collect(),
         units: view.units.clone(),
         placements: view.placements.clone(),

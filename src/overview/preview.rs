@@ -93,7 +93,10 @@ pub fn apply_scale(cluster: &mut ClusterState, template: &UnitName, count: u32, 
 }
 
 /// Adds or replaces unit records in a copy of the cluster state.
-pub fn apply_records(cluster: &mut ClusterState, records: impl IntoIterator<Item = (UnitName, UnitRecord)>) {
+pub fn apply_unit_records(
+    cluster: &mut ClusterState,
+    records: impl IntoIterator<Item = (UnitName, UnitRecord)>,
+) {
     cluster.units.extend(records);
     replicas::expand_templates(&mut cluster.units);
     timer_services::colocate_with_timers(&mut cluster.units);

@@ -16,7 +16,7 @@ pub fn unavailable_machines_problem(view: &ClusterView) -> Option<String> {
     let mut unavailable: Vec<_> =
         present.chain(absent).filter(|(_, id)| note_needs_attention(&machine_note(view, id))).collect();
     unavailable.sort();
-    format_affected_count(
+    format_affected_summary(
         unavailable.into_iter().map(|(name, id)| format!("{name}/{}", id.short())).collect(),
         view.machines.len() + view.absent_machines.len(),
         "machine",
@@ -31,7 +31,7 @@ pub fn units_not_running_problem(view: &ClusterView, rows: &[UnitRow]) -> Option
         row.state.is_none() && (row.unit.is_template() || row.desired == Some(DesiredUnitState::Inactive))
     };
     let total = rows.iter().filter(|row| !is_only_stored(row) || row.needs_attention(view)).count();
-    format_affected_count(not_running.collect(), total, "unit", "is not running", "are not running")
+    format_affected_summary(not_running.collect(), total, "unit", "is not running", "are not running")
 }
 
 pub fn unknown_units_problem(view: &ClusterView) -> Option<String> {
@@ -51,7 +51,7 @@ pub fn stuck_reboot_problems(group: &RebootGroupStatus) -> impl Iterator<Item = 
 }
 
 /// Formats a sentence such as `2 of 300 machines are unavailable: m7, m9`. Returns `None` if `affected` is empty.
-pub fn format_affected_count(
+pub fn format_affected_summary(
     affected: Vec<String>,
     total: usize,
     noun: &str,

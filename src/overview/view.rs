@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::enrolled::EnrolledMachines;
 use crate::client::{Client, ClientError, Mirror};
 use crate::ids::{MachineId, UnitName};
-use crate::model::adoption::{self, ADOPTIONS_DIR, AdoptedUnit};
+use crate::model::adoption::{self, ADOPTED_UNITS_DIR, AdoptedUnit};
 use crate::model::lookup::{self, KnownMachine};
 use crate::model::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
 use crate::model::tree::{DirectoryTree, VersionedValue};
@@ -230,7 +230,7 @@ impl ClusterView {
     }
 
     /// Returns an offline machine to which the unit is still assigned, and which may therefore still run it.
-    pub fn absent_machine_hosting(&self, unit: &UnitName) -> Option<&MachineId> {
+    pub fn absent_assigned_machine(&self, unit: &UnitName) -> Option<&MachineId> {
         self.assigned_machines.get(unit)?.iter().find(|id| !self.machines.contains_key(*id))
     }
 
@@ -273,7 +273,7 @@ pub struct LiveClusterView {
 
 impl LiveClusterView {
     pub fn open(client: &Client) -> Self {
-        Self { units: UnitMirrors::open(client), adoptions: Mirror::open(client, ADOPTIONS_DIR) }
+        Self { units: UnitMirrors::open(client), adoptions: Mirror::open(client, ADOPTED_UNITS_DIR) }
     }
 
     pub async fn changed(&mut self) {

@@ -44,7 +44,7 @@ macro_rules! oneof {
         impl $name {
             fn write_json(&self, object: &mut super::json::ObjectWriter<'_>) {
                 match self {
-                    $(Self::$variant(value) => object.present_field(stringify!($json), value, &[]),)*
+                    $(Self::$variant(value) => object.write_field_always(stringify!($json), value, &[]),)*
                 }
             }
 

@@ -48,7 +48,7 @@ pub trait JsonMessage: Default {
 }
 
 /// Names of an enumeration's values; empty if the field is not an enumeration.
-type EnumNames = &'static [&'static str];
+type EnumVariantNames = &'static [&'static str];
 
 pub struct ObjectWriter<'a> {
     out: &'a mut Vec<u8>,
@@ -57,14 +57,14 @@ pub struct ObjectWriter<'a> {
 }
 
 impl ObjectWriter<'_> {
-    pub(super) fn field(&mut self, name: &str, value: &impl JsonValue, names: EnumNames) {
+    pub(super) fn field(&mut self, name: &str, value: &impl JsonValue, names: EnumVariantNames) {
         if !value.is_default() {
-            self.present_field(name, value, names);
+            self.write_field_always(name, value, names);
         }
     }
 
     /// Writes a field even if it has its default value.
-    pub(super) fn present_field(&mut self, name: &str, value: &impl JsonValue, names: EnumNames) {
+    pub(super) fn write_field_always(&mut self, name: &str, value: &impl JsonValue, names: EnumVariantNames) {
         let separator = if std::mem::take(&mut self.is_empty) { "" } else { "," };
         append(self.out, format_args!("{separator}\"{name}\":"));
         value.write(self.out, self.style, names);
@@ -78,7 +78,7 @@ impl ObjectReader<'_> {
         &self,
         name: &str,
         into: &mut T,
-        names: EnumNames,
+        names: EnumVariantNames,
     ) -> Result<(), JsonError> {
         if let Some(value) = self.optional_field(name, names)? {
             *into = value;
@@ -89,7 +89,7 @@ impl ObjectReader<'_> {
     pub(super) fn optional_field<T: JsonValue>(
         &self,
         name: &str,
-        names: EnumNames,
+        names: EnumVariantNames,
     ) -> Result<Option<T>, JsonError> {
         let same_letters = |key: &str| {
             let letters = |text: &'_ str| text.bytes().filter(|byte| *byte != b'_').collect::<Vec<_>>();
@@ -106,8 +106,8 @@ impl ObjectReader<'_> {
 
 pub(super) trait JsonValue: Sized {
     fn is_default(&self) -> bool;
-    fn write(&self, out: &mut Vec<u8>, style: JsonStyle, names: EnumNames);
-    fn read(value: &Value, names: EnumNames) -> Result<Self, JsonError>;
+    fn write(&self, out: &mut Vec<u8>, style: JsonStyle, names: EnumVariantNames);
+    fn read(value: &Value, names: EnumVariantNames) -> Result<Self, JsonError>;
 }
 
 fn type_mismatch_error(what: &str) -> JsonError {
@@ -125,12 +125,12 @@ macro_rules! integer {
                 *self == 0
             }
 
-            fn write(&self, out: &mut Vec<u8>, style: JsonStyle, _: EnumNames) {
+            fn write(&self, out: &mut Vec<u8>, style: JsonStyle, _: EnumVariantNames) {
                 let quote = if style == JsonStyle::Gateway { $gateway_quote } else { "" };
                 append(out, format_args!("{quote}{self}{quote}"));
             }
 
-            fn read(value: &Value, _: EnumNames) -> Result<Self, JsonError> {
+            fn read(value: &Value, _: EnumVariantNames) -> Result<Self, JsonError> {
                 let number = value.as_str().map_or_else(|| value.to_string().parse(), str::parse);
                 number.map_err(|_| type_mismatch_error("an integer"))
             }
@@ -146,14 +146,14 @@ impl JsonValue for i32 {
         *self == 0
     }
 
-    fn write(&self, out: &mut Vec<u8>, style: JsonStyle, names: EnumNames) {
+    fn write(&self, out: &mut Vec<u8>, style: JsonStyle, names: EnumVariantNames) {
         match usize::try_from(*self).ok().and_then(|index| names.get(index)) {
             Some(name) if style == JsonStyle::Gateway => append(out, format_args!("\"{name}\"")),
             _ => append(out, format_args!("{self}")),
         }
     }
 
-    fn read(value: &Value, names: EnumNames) -> Result<Self, JsonError> {
+    fn read(value: &Value, names: EnumVariantNames) -> Result<Self, JsonError> {
         let by_name = (0..).zip(names).find(|(_, name)| value.as_str() == Some(**name));
         let number = by_name.map(|(number, _)| number).or_else(|| value.as_i64()?.try_into().ok());
         number.ok_or_else(|| type_mismatch_error(&format!("one of {}", names.join(", "))))
@@ -165,11 +165,11 @@ impl JsonValue for bool {
         !self
     }
 
-    fn write(&self, out: &mut Vec<u8>, _: JsonStyle, _: EnumNames) {
+    fn write(&self, out: &mut Vec<u8>, _: JsonStyle, _: EnumVariantNames) {
         append(out, format_args!("{self}"));
     }
 
-    fn read(value: &Value, _: EnumNames) -> Result<Self, JsonError> {
+    fn read(value: &Value, _: EnumVariantNames) -> Result<Self, JsonError> {
         value.as_bool().ok_or_else(|| type_mismatch_error("true or false"))
     }
 }
@@ -179,11 +179,11 @@ impl JsonValue for String {
         self.is_empty()
     }
 
-    fn write(&self, out: &mut Vec<u8>, _: JsonStyle, _: EnumNames) {
+    fn write(&self, out: &mut Vec<u8>, _: JsonStyle, _: EnumVariantNames) {
         serde_json::to_writer(out, self).expect("writing to a vector cannot fail");
     }
 
-    fn read(value: &Value, _: EnumNames) -> Result<Self, JsonError> {
+    fn read(value: &Value, _: EnumVariantNames) -> Result<Self, JsonError> {
         value.as_str().map(Self::from).ok_or_else(|| type_mismatch_error("a string"))
     }
 }
@@ -193,11 +193,11 @@ impl JsonValue for Bytes {
         self.is_empty()
     }
 
-    fn write(&self, out: &mut Vec<u8>, _: JsonStyle, _: EnumNames) {
+    fn write(&self, out: &mut Vec<u8>, _: JsonStyle, _: EnumVariantNames) {
         append(out, format_args!("\"{}\"", STANDARD.encode(self)));
     }
 
-    fn read(value: &Value, _: EnumNames) -> Result<Self, JsonError> {
+    fn read(value: &Value, _: EnumVariantNames) -> Result<Self, JsonError> {
         let decoded =
             value.as_str().and_then(|text| STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)).ok());
         decoded.map(Self::from).ok_or_else(|| type_mismatch_error("a string in base64"))
@@ -209,11 +209,11 @@ impl<T: JsonMessage> JsonValue for T {
         false
     }
 
-    fn write(&self, out: &mut Vec<u8>, style: JsonStyle, _: EnumNames) {
+    fn write(&self, out: &mut Vec<u8>, style: JsonStyle, _: EnumVariantNames) {
         self.write_json(out, style);
     }
 
-    fn read(value: &Value, _: EnumNames) -> Result<Self, JsonError> {
+    fn read(value: &Value, _: EnumVariantNames) -> Result<Self, JsonError> {
         Self::from_json(value)
     }
 }
@@ -223,14 +223,14 @@ impl<T: JsonMessage> JsonValue for Option<T> {
         self.is_none()
     }
 
-    fn write(&self, out: &mut Vec<u8>, style: JsonStyle, _: EnumNames) {
+    fn write(&self, out: &mut Vec<u8>, style: JsonStyle, _: EnumVariantNames) {
         match self {
             Some(message) => message.write_json(out, style),
             None => out.extend_from_slice(b"null"),
         }
     }
 
-    fn read(value: &Value, _: EnumNames) -> Result<Self, JsonError> {
+    fn read(value: &Value, _: EnumVariantNames) -> Result<Self, JsonError> {
         T::from_json(value).map(Some)
     }
 }
@@ -240,7 +240,7 @@ impl<T: JsonValue> JsonValue for Vec<T> {
         self.is_empty()
     }
 
-    fn write(&self, out: &mut Vec<u8>, style: JsonStyle, names: EnumNames) {
+    fn write(&self, out: &mut Vec<u8>, style: JsonStyle, names: EnumVariantNames) {
         out.push(b'[');
         for (position, item) in self.iter().enumerate() {
             if position > 0 {
@@ -251,7 +251,7 @@ impl<T: JsonValue> JsonValue for Vec<T> {
         out.push(b']');
     }
 
-    fn read(value: &Value, names: EnumNames) -> Result<Self, JsonError> {
+    fn read(value: &Value, names: EnumVariantNames) -> Result<Self, JsonError> {
         value
             .as_array()
             .ok_or_else(|| type_mismatch_error("an array"))?

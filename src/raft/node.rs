@@ -19,7 +19,7 @@ use super::membership::join_record::JoinRecord;
 use super::metadata_store::{MemberIdentity, MetadataStore};
 use super::metrics::RaftLayerMetrics;
 use super::peer::channel::peer_rejection;
-use super::peer::connection_limits::PeerConnections;
+use super::peer::connection_limits::PeerServerState;
 use super::peer::identity::{PeerIdentity, RejectionReason};
 use super::peer::network::{PeerNetwork, TrafficClass};
 use super::peer::registry::PeerRegistry;
@@ -33,12 +33,12 @@ use super::statistics::RaftStatistics;
 use super::storage::{IDENTITY_KEY, Storage};
 use super::tasks::NodeTasks;
 use super::types::{BatchId, Peer, Proposal, RaftVote};
-use crate::clock::{LogTimestamp, wall_nanos};
+use crate::clock::{LogEntryTimestamp, wall_nanos};
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Maximum time that a proposal waits while the leader's log is full.
-const LOG_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
+const FULL_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct RaftNode {
     pub(super) identity: MemberIdentity,
@@ -48,7 +48,7 @@ pub struct RaftNode {
     pub(super) log: LogStore,
     pub(super) metadata: MetadataStore,
     pub(super) peers: PeerNetwork,
-    pub(super) connections: PeerConnections,
+    pub(super) connections: PeerServerState,
     statistics: Arc<RaftStatistics>,
     revocations: CertificateRevocations,
     pub(super) election_timeout: Duration,
@@ -137,7 +137,7 @@ impl RaftNode {
             log,
             metadata,
             peers,
-            connections: PeerConnections::default(),
+            connections: PeerServerState::default(),
             statistics,
             revocations,
             election_timeout: settings.election_timeout,
@@ -230,7 +230,7 @@ impl RaftNode {
     ///
     /// The leader must call this at least once per [`crate::clock::MAX_CLOCK_STEP`], or the clock runs slow.
     pub fn advance_clock(&self) -> i64 {
-        let has_quorum = self.quorum_ack_age() < self.timeouts().ttl_clock_pause_delay();
+        let has_quorum = self.quorum_ack_age() < self.timeouts().ttl_clock_pause_threshold();
         let (mut clock, now) = (self.state.clock(), Instant::now());
         if has_quorum { clock.advance(now) } else { clock.discard_elapsed_time(now) }
     }
@@ -318,7 +318,7 @@ impl RaftNode {
                 Some(leader) if leader == self.identity.member => {
                     let answer = tokio::time::timeout(remaining, self.respond_as_leader(request())).await;
                     return answer
-                        .map(|answer| adjust_response_after_retry(sent_before, answer))
+                        .map(|answer| mark_outcome_unknown_if_resent(sent_before, answer))
                         .map_err(|_| NodeError::TimedOut);
                 }
                 Some(leader) => {
@@ -343,7 +343,7 @@ impl RaftNode {
                             return Err(NodeError::Stopped("it was removed from its cluster".into()));
                         }
                         let failed = |error: io::Error| PeerResponse::Failed(error.to_string());
-                        Ok(adjust_response_after_retry(sent_before, answer.unwrap_or_else(failed)))
+                        Ok(mark_outcome_unknown_if_resent(sent_before, answer.unwrap_or_else(failed)))
                     };
                     tokio::select! {
                         answer = answer => return answer,
@@ -402,12 +402,15 @@ impl RaftNode {
         if self.has_lost_quorum() {
             return PeerResponse::NoQuorum;
         }
-        if tokio::time::timeout(LOG_SPACE_TIMEOUT, self.log.disk_limit().wait_below_limit()).await.is_err() {
+        if tokio::time::timeout(FULL_LOG_WAIT_TIMEOUT, self.log.disk_limit().wait_below_limit())
+            .await
+            .is_err()
+        {
             return PeerResponse::Failed("the leader's log is full until a snapshot completes".into());
         }
         // The request may have reached a follower, which must not advance the cluster clock.
         let clock = if self.is_leader() { self.advance_clock() } else { self.read_clock() };
-        let at = LogTimestamp { clock, wall: wall_nanos() };
+        let at = LogEntryTimestamp { clock, wall: wall_nanos() };
         match self.raft.client_write(Proposal { proposed_at: at, batch_id, commands }).await {
             Ok(_) => PeerResponse::Proposed,
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
@@ -474,7 +477,7 @@ impl RaftNode {
 ///
 /// `NoQuorum` promises that the request had no effect, but the previous leader may have committed it. `Failed` means
 /// that the outcome is unknown.
-fn adjust_response_after_retry(sent_before: bool, answer: PeerResponse) -> PeerResponse {
+fn mark_outcome_unknown_if_resent(sent_before: bool, answer: PeerResponse) -> PeerResponse {
     match answer {
         PeerResponse::NoQuorum if sent_before => {
             PeerResponse::Failed("the leader has lost its quorum".into())
@@ -550,7 +553,13 @@ mod tests {
         let refused = || io::ErrorKind::ConnectionRefused.into();
         assert!(matches!(leader_unreachable_result(false, refused()), Err(NodeError::Unreached(_))));
         assert!(matches!(leader_unreachable_result(true, refused()), Ok(PeerResponse::Failed(_))));
-        assert!(matches!(adjust_response_after_retry(false, PeerResponse::NoQuorum), PeerResponse::NoQuorum));
-        assert!(matches!(adjust_response_after_retry(true, PeerResponse::NoQuorum), PeerResponse::Failed(_)));
+        assert!(matches!(
+            mark_outcome_unknown_if_resent(false, PeerResponse::NoQuorum),
+            PeerResponse::NoQuorum
+        ));
+        assert!(matches!(
+            mark_outcome_unknown_if_resent(true, PeerResponse::NoQuorum),
+            PeerResponse::Failed(_)
+        ));
     }
 }

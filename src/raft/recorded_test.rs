@@ -27,7 +27,7 @@ use super::peer::identity::{PeerIdentity, PeerRejection, RejectionReason};
 use super::peer::wire::{self, BootstrapInfo, ClusterInfo, PeerRequest, PeerResponse};
 use super::recorded_v3_test as v3;
 use super::types::{BatchId, CommittedLeader, Peer, Proposal, RaftEntry, RaftLogId, RaftVote};
-use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
+use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
 use crate::format::{self, DecodeError, MIN_VERSION, VERSION_0_2, Version, with_encoding_version};
 use crate::keyspace::auth::{AuthCommand, PasswordHash, Permissions, StoredRole};
 use crate::keyspace::{
@@ -196,7 +196,8 @@ fn auth_commands() -> Vec<AuthCommand> {
 }
 
 fn restore_steps() -> Vec<RestoreStep> {
-    let head = KeyspaceRecord::Head { index: 5, now: LogTimestamp::default(), members: Default::default() };
+    let head =
+        KeyspaceRecord::Head { index: 5, now: LogEntryTimestamp::default(), members: Default::default() };
     let records = format::record::push(Vec::new(), &head).expect("it can be encoded").into();
     vec![
         RestoreStep::Begin { id: 9, version: MIN_VERSION },
@@ -209,7 +210,7 @@ fn restore_steps() -> Vec<RestoreStep> {
 /// Returns records of every kind, from a keyspace that has applied every command.
 fn records() -> Vec<KeyspaceRecord> {
     let mut keyspace = Keyspace::new(3);
-    let at = |seconds: i64| LogTimestamp {
+    let at = |seconds: i64| LogEntryTimestamp {
         clock: seconds * NANOS_PER_SECOND,
         wall: (1_790_000_000 + seconds) * NANOS_PER_SECOND,
     };
@@ -247,7 +248,7 @@ fn batch_id() -> BatchId {
 
 fn entries() -> Vec<RaftEntry> {
     let commands = Bytes::from(batch::encode(&commands(), RECORDED_VERSION).expect("they can be encoded"));
-    let at = LogTimestamp { clock: 12, wall: 34 };
+    let at = LogEntryTimestamp { clock: 12, wall: 34 };
     let membership = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, peer()), (2, peer())]));
     let payloads = [
         EntryPayload::Blank,

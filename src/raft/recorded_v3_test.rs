@@ -1,6 +1,6 @@
 //! The commands and records that version 0.2 added, for the format compatibility tests in `recorded_test`.
 
-use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
+use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
 use crate::keyspace::auth::PasswordHash;
 use crate::keyspace::v3::auth::{TokenKey, V3AuthCommand, V3Permission, V3Principal};
 use crate::keyspace::v3::{V3Command, V3Record, V3Request};
@@ -68,7 +68,7 @@ pub fn commands() -> Vec<Command> {
 /// Returns the v3 records of a keyspace that has applied every command.
 pub fn v3_records() -> Vec<V3Record> {
     let mut keyspace = Keyspace::new(3);
-    let at = LogTimestamp { clock: NANOS_PER_SECOND, wall: 1_790_000_000 * NANOS_PER_SECOND };
+    let at = LogEntryTimestamp { clock: NANOS_PER_SECOND, wall: 1_790_000_000 * NANOS_PER_SECOND };
     for command in commands() {
         keyspace.apply(&command, at, &mut Vec::new()).expect("a v3 error is part of the result");
     }

@@ -59,13 +59,13 @@ impl RaftStatistics {
     }
 
     /// Records a sent AppendEntries.
-    pub fn sent(&self, bytes: usize) {
+    pub fn record_append_sent(&self, bytes: usize) {
         self.appends_sent.fetch_add(1, Ordering::Relaxed);
         lock(&self.send_rates).record(Instant::now(), bytes);
     }
 
     /// Records a received AppendEntries.
-    pub fn received(&self, bytes: usize) {
+    pub fn record_append_received(&self, bytes: usize) {
         self.appends_received.fetch_add(1, Ordering::Relaxed);
         lock(&self.receive_rates).record(Instant::now(), bytes);
     }

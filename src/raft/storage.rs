@@ -22,7 +22,7 @@ use crate::format::Version;
 
 pub(super) const IDENTITY_KEY: &str = "identity";
 
-pub(super) const REJECTION_KEY: &str = "dismissed";
+pub(super) const REJECTION_REASON_KEY: &str = "dismissed";
 
 /// An open data directory: log, snapshots and metadata.
 pub struct Storage {
@@ -84,7 +84,7 @@ impl Storage {
             .zip(deduplicator)
             .map_or(0, |(id, deduplicator)| deduplicator.newest_start_epoch(id.member));
         let start_epoch = metadata.next_start_epoch(applied)?;
-        let rejection = metadata.read::<Option<RejectionReason>>(REJECTION_KEY)?.flatten();
+        let rejection = metadata.read::<Option<RejectionReason>>(REJECTION_REASON_KEY)?.flatten();
         Ok(Self {
             log,
             metadata,

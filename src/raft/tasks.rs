@@ -72,7 +72,7 @@ impl NodeTasks {
                 biased;
                 () = stop.cancelled() => {}
                 () = work => {}
-                () = faults::panic_when_test_requests(task_name) => {}
+                () = faults::panic_on_test_request(task_name) => {}
             }
         });
     }

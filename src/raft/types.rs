@@ -7,7 +7,7 @@ use openraft::{LogId, StoredMembership, Vote};
 use serde::{Deserialize, Serialize};
 use tokio_util::bytes::Bytes;
 
-use crate::clock::LogTimestamp;
+use crate::clock::LogEntryTimestamp;
 
 openraft::declare_raft_types!(
     /// Muster's type parameters for openraft.
@@ -56,7 +56,7 @@ pub struct BatchId {
 pub struct Proposal {
     /// Time at which the leader proposed the batch.
     #[serde(rename = "at")]
-    pub proposed_at: LogTimestamp,
+    pub proposed_at: LogEntryTimestamp,
     #[serde(rename = "ticket")]
     pub batch_id: BatchId,
     /// The encoded commands (see [`crate::keyspace::batch`]).

@@ -45,10 +45,8 @@ impl RebootGroupSnapshot<'_> {
             });
         }
         let statuses = &self.group_status.machines;
-        let occupied: Vec<String> = statuses
-            .iter()
-            .filter_map(|status| self.describe_if_holding_indefinitely(status, &blocked))
-            .collect();
+        let occupied: Vec<String> =
+            statuses.iter().filter_map(|status| self.describe_indefinite_holder(status, &blocked)).collect();
         let slots = usize::try_from(self.group_status.max).unwrap_or(1).saturating_sub(occupied.len());
         let group_blocker = match statuses.iter().find(|status| status.stuck) {
             Some(status) => {
@@ -66,7 +64,7 @@ impl RebootGroupSnapshot<'_> {
 
     /// Returns `"ID (reason)"` if the machine holds the reboot lock and its release time cannot be predicted, for
     /// example because an operator took the lock. Returns `None` otherwise.
-    fn describe_if_holding_indefinitely(
+    fn describe_indefinite_holder(
         &self,
         status: &MachineRebootStatus,
         blocked: &RebootBlockers,

@@ -11,7 +11,7 @@ use super::method::RebootCapabilities;
 use super::other_managers;
 use crate::clock::wall_time;
 use crate::model::reboot::RebootMethod;
-use crate::systemd::transient::{self, TransientCommand, TransientOutcome};
+use crate::systemd::transient::{self, TransientCommand, TransientUnitOutcome};
 use crate::systemd::{self, BOOT_ID_PATH, Bus, login1, systemctl, systemd1};
 
 /// Path of the sysfs file that contains `1` if a kernel is loaded for kexec(8).
@@ -24,7 +24,7 @@ pub trait RebootHost: Send + Sync {
     fn boot_id(&self) -> Result<String, RebootError>;
 
     /// Returns when userspace started, in microseconds of the kernel's clock. A soft-reboot changes this value.
-    fn userspace_start_us(&self) -> impl Future<Output = Result<u64, RebootError>> + Send;
+    fn userspace_start_monotonic_us(&self) -> impl Future<Output = Result<u64, RebootError>> + Send;
 
     /// Returns when userspace started, by the wall clock.
     fn userspace_start_time(&self) -> impl Future<Output = Result<Timestamp, RebootError>> + Send;
@@ -54,7 +54,7 @@ pub trait RebootHost: Send + Sync {
         purpose: &'static str,
         words: &[String],
         environment: BTreeMap<String, String>,
-    ) -> impl Future<Output = Result<TransientOutcome, RebootError>> + Send;
+    ) -> impl Future<Output = Result<TransientUnitOutcome, RebootError>> + Send;
 
     /// Requests a shutdown, which happens some time after this returns.
     ///
@@ -83,12 +83,12 @@ impl RebootHost for SystemdRebootHost {
         systemd::boot_id().map_err(|cause| RebootError::Machine { what: BOOT_ID_PATH, cause })
     }
 
-    async fn userspace_start_us(&self) -> Result<u64, RebootError> {
+    async fn userspace_start_monotonic_us(&self) -> Result<u64, RebootError> {
         Ok(systemd::userspace::userspace_start_time_us(&self.bus).await?)
     }
 
     async fn userspace_start_time(&self) -> Result<Timestamp, RebootError> {
-        let uptime_us = systemctl::monotonic_us().saturating_sub(self.userspace_start_us().await?);
+        let uptime_us = systemctl::monotonic_us().saturating_sub(self.userspace_start_monotonic_us().await?);
         // Compute the start time from the uptime on each call, so that it follows corrections of the wall clock.
         Ok(wall_time().checked_sub(Duration::from_micros(uptime_us)).unwrap_or(Timestamp::MIN))
     }
@@ -146,7 +146,7 @@ impl RebootHost for SystemdRebootHost {
         purpose: &'static str,
         argv: &[String],
         environment: BTreeMap<String, String>,
-    ) -> Result<TransientOutcome, RebootError> {
+    ) -> Result<TransientUnitOutcome, RebootError> {
         let (user, working_dir, timeout) = (None, None, COMMAND_TIMEOUT);
         let command =
             TransientCommand { purpose, argv: argv.to_vec(), environment, user, working_dir, timeout };

@@ -67,7 +67,7 @@ async fn probe_member(client: &Client, member: &MemberInfo, locality: Option<boo
     };
     for endpoint in member.client_urls.iter().filter_map(|text| Url::parse(text).ok()) {
         (probed.healthy, probed.index) =
-            tokio::join!(is_healthy(client, &endpoint), fetch_local_index(client, &endpoint));
+            tokio::join!(is_healthy(client, &endpoint), fetch_member_store_index(client, &endpoint));
         if probed.healthy {
             break;
         }
@@ -80,7 +80,7 @@ async fn is_healthy(client: &Client, endpoint: &Url) -> bool {
 }
 
 /// Returns the latest store index that the member at `endpoint` has applied.
-async fn fetch_local_index(client: &Client, endpoint: &Url) -> Option<u64> {
+async fn fetch_member_store_index(client: &Client, endpoint: &Url) -> Option<u64> {
     let client = client.with_endpoint(endpoint.clone());
     let local_read = GetOptions { quorum: Some(false), ..GetOptions::default() };
     // Read the default lock, which every rebootd may access. A not-found error also carries the store index.
@@ -106,14 +106,14 @@ async fn is_local_member(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> O
     })
     .await
     {
-        None if !addresses.is_empty() && !may_have_open_port(member, addresses).await => Some(false),
+        None if !addresses.is_empty() && !may_be_listening_on(member, addresses).await => Some(false),
         found => found,
     }
 }
 
 /// Tries to connect to the store member's ports at each of `addresses`. Returns true if any attempt succeeds or times
 /// out.
-async fn may_have_open_port(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> bool {
+async fn may_be_listening_on(member: &MemberInfo, addresses: &BTreeSet<IpAddr>) -> bool {
     let mut attempts = Vec::new();
     for text in member.client_urls.iter().chain(&member.peer_urls) {
         let Some(port) = Url::parse(text).ok().and_then(|url| url.port_or_known_default()) else { continue };

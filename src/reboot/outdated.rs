@@ -29,7 +29,7 @@ pub fn find_outdated_processes() -> io::Result<Vec<OutdatedProcess>> {
         // Ignore read errors: the process may have exited.
         if std::fs::read_link(directory.join("ns/pid")).is_ok_and(|namespace| namespace == own_namespace)
             && let Ok(maps) = std::fs::read_to_string(directory.join("maps"))
-            && let Some(file) = first_replaced_file(&maps)
+            && let Some(file) = first_deleted_executable(&maps)
         {
             found.push(OutdatedProcess { pid, name: process_name(&directory), file: file.into() });
         }
@@ -43,7 +43,7 @@ fn process_name(process: &Path) -> String {
 }
 
 /// Returns the first deleted executable or library in a process's `maps` (proc(5)).
-fn first_replaced_file(maps: &str) -> Option<&str> {
+fn first_deleted_executable(maps: &str) -> Option<&str> {
     maps.lines().find_map(|line| {
         let permissions = line.split_whitespace().nth(1)?;
         let file = line.get(line.find('/')?..)?.strip_suffix(" (deleted)")?;
@@ -64,7 +64,7 @@ mod tests {
             )
         };
         assert_eq!(
-            first_replaced_file(&line("r-xp", "/usr/lib/libc.so.6 (deleted)")),
+            first_deleted_executable(&line("r-xp", "/usr/lib/libc.so.6 (deleted)")),
             Some("/usr/lib/libc.so.6")
         );
         for (permissions, file) in [
@@ -74,7 +74,7 @@ mod tests {
             ("r-xp", "/tmp/x (deleted)"),
             ("r-xp", "[vdso]"),
         ] {
-            assert_eq!(first_replaced_file(&line(permissions, file)), None, "{permissions} {file}");
+            assert_eq!(first_deleted_executable(&line(permissions, file)), None, "{permissions} {file}");
         }
     }
 }

@@ -12,7 +12,7 @@ use super::semaphore::RebootSemaphore;
 use crate::client::{Client, GetOptions};
 use crate::ids::MachineId;
 use crate::model::reboot::{
-    HandledTriggers, RebootGroup, RebootPhase, RebootRecord, RebootRequest, RequiredReboot,
+    HandledTriggers, PendingManualReboot, RebootGroup, RebootPhase, RebootRecord, RebootRequest,
 };
 use crate::model::{MACHINES_DIR, RecordTime};
 
@@ -65,7 +65,7 @@ pub struct RebootGroupStatus {
     /// Machines that need a reboot and wait for an operator to request it, because their automatic reboots are off.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "required")]
-    pub required_reboots: BTreeMap<MachineId, RequiredReboot>,
+    pub required_reboots: BTreeMap<MachineId, PendingManualReboot>,
     /// Holders of the reboot lock that run no Muster agent or rebootd, such as FleetLock and locksmith clients.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     #[serde(rename = "external")]

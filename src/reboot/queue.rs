@@ -28,10 +28,10 @@ const MAX_QUEUE_POSITION_DELAY: Duration = Duration::from_secs(60);
 /// alive. A machine that does not is presumed dead, and machines behind it may overtake it.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
 /// Number of machines at the front of the reboot queue that watch the lock. The other machines poll it.
-const LOCK_WATCHER_COUNT: usize = 3;
+const MAX_LOCK_WATCHERS: usize = 3;
 
 /// Sort key of the reboot queue: the time of the request, and then the machine id.
-pub type QueueKey = (RecordTime, MachineId);
+pub type QueueSortKey = (RecordTime, MachineId);
 
 /// State of a machine in the queue for the reboot lock, derived from its reboot record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,10 +68,10 @@ pub struct RebootQueuePosition {
     has_loaded_queue: bool,
     /// The machines that are ahead of this machine in the reboot queue, in order. Each entry includes the store index at
     /// which that machine last wrote its reboot record.
-    ahead: Vec<WithStoreIndex<QueueKey>>,
+    ahead: Vec<WithStoreIndex<QueueSortKey>>,
     /// Queue key of the machine that was last seen taking the reboot lock. Machines that still wait with a lower key
     /// have missed their turn.
-    last_lock_holder: Option<QueueKey>,
+    last_lock_holder: Option<QueueSortKey>,
     free_slots: usize,
     /// Store index at which the reboot lock was last modified.
     lock_index: u64,
@@ -90,7 +90,7 @@ impl RebootQueuePosition {
     pub fn load_queue(
         &mut self,
         records: &BTreeMap<MachineId, WithStoreIndex<RebootRecord>>,
-        own: &QueueKey,
+        own: &QueueSortKey,
         states: &[RebootQueueState],
     ) {
         self.ahead = records
@@ -122,7 +122,7 @@ impl RebootQueuePosition {
 
     /// Records that the machine at `key` in the reboot queue has taken the reboot lock. Removes it, and all machines
     /// queued before it, from the list of machines ahead of this one.
-    pub fn record_lock_taken_by(&mut self, key: QueueKey, now: Duration) {
+    pub fn record_lock_taken_by(&mut self, key: QueueSortKey, now: Duration) {
         self.ahead.retain(|(other, _)| *other > key);
         self.last_lock_holder = Some(key);
         if self.count_ahead() >= self.free_slots {
@@ -130,7 +130,7 @@ impl RebootQueuePosition {
         }
     }
 
-    pub fn remove(&mut self, key: &QueueKey) {
+    pub fn remove(&mut self, key: &QueueSortKey) {
         self.ahead.retain(|(other, _)| other != key);
     }
 
@@ -140,7 +140,7 @@ impl RebootQueuePosition {
         self.slot_free_since = None;
     }
 
-    pub fn is_behind(&self, key: &QueueKey) -> bool {
+    pub fn is_queued_behind(&self, key: &QueueSortKey) -> bool {
         self.ahead.iter().any(|(other, _)| other == key)
     }
 
@@ -152,7 +152,7 @@ impl RebootQueuePosition {
 
     /// Returns the machine halfway between this machine and the head of the reboot queue, or `None` if no machine is
     /// ahead. The caller watches that machine's reboot record to notice when the queue advances.
-    pub fn predecessor_to_watch(&self) -> Option<QueueKey> {
+    pub fn predecessor_to_watch(&self) -> Option<QueueSortKey> {
         self.ahead.iter().nth_back(self.count_ahead() / 2).map(|(key, _)| key.clone())
     }
 
@@ -161,7 +161,7 @@ impl RebootQueuePosition {
     }
 
     pub fn is_near_front(&self) -> bool {
-        self.count_ahead() < self.free_slots + LOCK_WATCHER_COUNT
+        self.count_ahead() < self.free_slots + MAX_LOCK_WATCHERS
     }
 
     pub fn poll_interval(&self) -> Duration {
@@ -208,7 +208,7 @@ mod tests {
 
     /// Returns the queue key of test machine `number`. A higher number gives a later request time but a smaller machine
     /// id.
-    fn key(number: i64) -> QueueKey {
+    fn key(number: i64) -> QueueSortKey {
         let since = RecordTime::new(jiff::Timestamp::from_second(number).unwrap());
         (since, format!("m{}", 9999 - number).parse().unwrap())
     }

@@ -4,12 +4,12 @@ use super::RegistryError;
 use super::text::read_raw_record;
 use crate::client::{Client, ClientError, DeleteOptions};
 use crate::ids::{MachineId, UnitName};
-use crate::model::adoption::{self, ADOPTIONS_DIR};
+use crate::model::adoption::{self, ADOPTED_UNITS_DIR};
 
 /// Fails if one of `units` is adopted on any machine. A name that also belongs to a cluster unit is accepted, so that
 /// users can still destroy the cluster unit.
 pub async fn require_not_adopted(client: &Client, units: &[UnitName]) -> Result<(), RegistryError> {
-    let records = match client.read_tree(ADOPTIONS_DIR).await {
+    let records = match client.read_tree(ADOPTED_UNITS_DIR).await {
         // Skip the check if the user may not read adoption records. Agents still refuse a name that a local unit has.
         Err(error) if error.is_denied() => return Ok(()),
         records => records?.files,

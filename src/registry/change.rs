@@ -105,11 +105,11 @@ pub async fn update_unit_record(
     unit: &UnitName,
     update: impl FnMut(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
-    update_cached_record(client, unit, None, update).await
+    update_record_from_cached(client, unit, None, update).await
 }
 
 /// Like [`update_unit_record`], but uses the recently read record `cached` for the first attempt.
-pub async fn update_cached_record(
+pub async fn update_record_from_cached(
     client: &Client,
     unit: &UnitName,
     cached: Option<StoredUnit>,

@@ -12,14 +12,15 @@ mod update;
 
 pub use adoption::{release_adopted_units, require_not_adopted};
 pub use change::{
-    delete_unit_records, require_record, set_replica_count, update_cached_record, update_unit_record,
+    delete_unit_records, require_record, set_replica_count, update_record_from_cached, update_unit_record,
     update_unit_records,
 };
-pub use folder::set_unit_folder;
+pub use folder::set_unit_source_folder;
 pub use history::{current_user_at_host, parse_unit_for_rollback, read_revision, revisions};
 pub use settings::update_machine_settings;
 pub use submit::{
-    create_unit, delete_unused_unit_files, replace_unit_file, replace_unit_file_as, retry_update,
+    create_unit, delete_unused_unit_files, replace_unit_file, replace_unit_file_with_author,
+    retry_rolling_update,
 };
 pub use text::{
     ParsedUnit, StoredUnit, find_record, parse_unit, read_raw_record, read_record, read_stored_unit_file,

@@ -16,7 +16,7 @@ use crate::model::{self, MachineKey, RecordTime, UNITS_DIR, lint, unitfile};
 
 /// Rejects a unit with `OnPartition=stop` if the store could expire a machine's lease key early. The unit could then run
 /// on two machines.
-async fn require_no_early_lease_expiry(
+async fn require_safe_lease_expiry(
     client: &Client,
     unit: &UnitName,
     record: &UnitRecord,
@@ -91,7 +91,7 @@ pub async fn create_unit(
         return Err(refusal);
     }
     lint_new_unit_file(client, unit, &text.text).await?;
-    require_no_early_lease_expiry(client, unit, &text.record).await?;
+    require_safe_lease_expiry(client, unit, &text.record).await?;
     require_job_support(client, unit, &text.record).await?;
     // Use the store index as the first generation. It exceeds the generations of earlier units with this name, so their
     // stale state reports cannot match the new unit.
@@ -116,11 +116,11 @@ pub async fn replace_unit_file(
     text: &ParsedUnit,
     update: impl Fn(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
-    replace_unit_file_as(client, unit, text, &history::current_user_at_host(), update).await
+    replace_unit_file_with_author(client, unit, text, &history::current_user_at_host(), update).await
 }
 
 /// Like [`replace_unit_file`], but names `author` in the new revision instead of this process's user.
-pub async fn replace_unit_file_as(
+pub async fn replace_unit_file_with_author(
     client: &Client,
     unit: &UnitName,
     text: &ParsedUnit,
@@ -128,7 +128,7 @@ pub async fn replace_unit_file_as(
     update: impl Fn(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
     lint_new_unit_file(client, unit, &text.text).await?;
-    require_no_early_lease_expiry(client, unit, &text.record).await?;
+    require_safe_lease_expiry(client, unit, &text.record).await?;
     require_job_support(client, unit, &text.record).await?;
     text::store_unit_file(client, &text.text).await?;
     let mut in_use = VersionsInUse::default();
@@ -172,7 +172,7 @@ pub async fn replace_unit_file_as(
 
 /// Retries a template's failed rolling update. `failed` is the template's record as read after the failure. Does
 /// nothing if another update has been requested since.
-pub async fn retry_update(
+pub async fn retry_rolling_update(
     client: &Client,
     template: &UnitName,
     failed: &UnitRecord,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::ids::{MachineId, UnitName};
 use crate::model::partition;
-use crate::model::trigger::is_trigger;
+use crate::model::trigger::is_trigger_unit;
 use crate::model::unit::{AssignmentRecord, DesiredUnitState, PartitionPolicy, UnitJobType, UnitRecord};
 use crate::model::update::replaced_file_hash;
 
@@ -87,7 +87,7 @@ pub fn plan_assignments_for_units<'a>(
             .extend(assigned.chain(cluster.reported_by.get(unit).into_iter().flatten()).map(|id| (id, unit)));
         // Changes to triggers and templates affect other units: a socket needs its service template on the same
         // machine, and a timer, path or socket can change its target's `triggered` flag.
-        if is_trigger(unit) || unit.is_template() || cluster.unreadable_units.contains(unit) {
+        if is_trigger_unit(unit) || unit.is_template() || cluster.unreadable_units.contains(unit) {
             return None;
         }
         let Some(record) = record else { continue };
@@ -285,7 +285,7 @@ fn assignment_for_placement(
 /// to the timer.
 fn triggered_units(cluster: &ClusterState) -> BTreeSet<UnitName> {
     let is_launched_trigger = |unit: &UnitName| {
-        is_trigger(unit)
+        is_trigger_unit(unit)
             && cluster.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Launched)
     };
     let mut units = BTreeSet::new();
@@ -343,7 +343,7 @@ fn is_needed_for_activation(
     let is_current = assigned
         .zip(cluster.units.get(unit))
         .is_some_and(|(assigned, record)| assigned.unit_generation == record.generation);
-    let mut triggers = cluster.running.iter().filter(|(other, on)| is_trigger(other) && on.contains(id));
+    let mut triggers = cluster.running.iter().filter(|(other, on)| is_trigger_unit(other) && on.contains(id));
     is_current && triggers.any(|(trigger, _)| follows(unit, trigger) || follows(trigger, unit))
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use tokio::sync::OnceCell;
 
 use super::claims;
-use super::cluster::{ClusterEntries, ClusterState};
+use super::cluster::{ClusterState, RawClusterEntries};
 use crate::client::{Client, ClientError, GetOptions, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
@@ -17,7 +17,7 @@ use crate::model::budget::{
 use crate::model::timer_services::find_timer_for_service;
 use crate::model::tree::DirectoryTree;
 use crate::model::unit::DesiredUnitState;
-use crate::model::update::is_extra_replica;
+use crate::model::update::is_surge_replica;
 use crate::model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, UNITS_DIR};
 
 const MAX_CAS_ATTEMPTS: usize = 32;
@@ -54,7 +54,7 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
         }
         // Skip the temporary replicas of `MaxSurge=`. Otherwise the budget could block removing them or reverting the
         // update.
-        if is_extra_replica(&cluster.units, unit) {
+        if is_surge_replica(&cluster.units, unit) {
             continue;
         }
         coverage.members.insert(unit.to_string());
@@ -142,7 +142,7 @@ pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> 
         client.read_tree(MACHINE_SETTINGS_DIR),
         client.read_tree(REBOOT_DIR)
     )?;
-    let (cluster, _) = ClusterState::read(&ClusterEntries {
+    let (cluster, _) = ClusterState::read(&RawClusterEntries {
         units: &units.files,
         placements: &placements.files,
         machines: &machines.files,
@@ -212,7 +212,10 @@ fn reserve_in_budget(
 }
 
 /// Returns the slots that a user's request to stop or restart `units` needs.
-pub fn stop_slots<'a>(units: impl IntoIterator<Item = &'a UnitName>, reason: &str) -> Vec<BudgetSlot> {
+pub fn budget_slots_for_stop<'a>(
+    units: impl IntoIterator<Item = &'a UnitName>,
+    reason: &str,
+) -> Vec<BudgetSlot> {
     let since = RecordTime::new(wall_time());
     let slot = |unit: &UnitName| BudgetSlot {
         unit_or_machine: unit.to_string(),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cluster::{ClusterEntries, ClusterState};
+use super::cluster::{ClusterState, RawClusterEntries};
 use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::model::tree::VersionedValue;
@@ -15,7 +15,7 @@ impl ClusterState {
     /// template, a timer or a service that a timer activates; those need a full parse.
     pub fn reread_units(
         &mut self,
-        entries: &ClusterEntries<'_>,
+        entries: &RawClusterEntries<'_>,
         changed: &ChangedUnits,
         errors: &mut BTreeMap<UnitName, String>,
     ) {
@@ -50,7 +50,7 @@ impl ClusterState {
                 copy(entries.assignments, model::unit_assignment_key(id, unit), &mut assignments);
             }
         }
-        let subset = ClusterEntries {
+        let subset = RawClusterEntries {
             units: &units,
             placements: &placements,
             machines: &machines,
@@ -112,7 +112,7 @@ mod tests {
 
     type Store = BTreeMap<String, VersionedValue>;
 
-    fn read<T>(store: &Store, with: impl FnOnce(&ClusterEntries<'_>) -> T) -> T {
+    fn read<T>(store: &Store, with: impl FnOnce(&RawClusterEntries<'_>) -> T) -> T {
         let below = |directory: &str| -> Store {
             let own = store.iter().filter(|(key, _)| key.starts_with(directory));
             own.map(|(key, file)| (key.clone(), file.clone())).collect()
@@ -121,7 +121,7 @@ mod tests {
             [UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR, ASSIGNMENTS_DIR, REBOOT_DIR]
                 .map(below);
         let [units, schedule, machines, settings, assignments, reboots] = &all;
-        with(&ClusterEntries { units, placements: schedule, machines, settings, assignments, reboots })
+        with(&RawClusterEntries { units, placements: schedule, machines, settings, assignments, reboots })
     }
 
     #[test]

@@ -15,9 +15,9 @@ use crate::model::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
 
 /// Unclaimed CPU and memory of a machine. An amount is negative if the machine is over-committed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct FreeAmounts([i128; 2]);
+pub(super) struct FreeResources([i128; 2]);
 
-impl FreeAmounts {
+impl FreeResources {
     pub fn new(allocatable: &ResourceAmounts) -> Self {
         Self(Resource::ALL.map(|resource| allocatable.get(resource).into()))
     }
@@ -63,7 +63,7 @@ pub(super) fn claims_of_unit(cluster: &ClusterState, unit: &UnitName) -> Vec<(Ma
 }
 
 /// Returns the sum of the claims on each machine, including those of global units. Omits machines without claims.
-pub fn claimed_by_machine(cluster: &ClusterState) -> BTreeMap<MachineId, ResourceAmounts> {
+pub fn total_claims_per_machine(cluster: &ClusterState) -> BTreeMap<MachineId, ResourceAmounts> {
     let claiming =
         || cluster.units_to_schedule().filter(|(_, record)| !record.options.resources.claim.is_zero());
     let mut claims: Vec<_> =

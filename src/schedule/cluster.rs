@@ -152,7 +152,7 @@ impl ClusterState {
 
 /// The store entries from which a [`ClusterState`] is parsed, by key.
 #[derive(Clone, Copy, Debug)]
-pub struct ClusterEntries<'a> {
+pub struct RawClusterEntries<'a> {
     /// Entries under `/muster/units`.
     pub units: &'a BTreeMap<String, VersionedValue>,
     /// Entries under `/muster/schedule`.
@@ -170,7 +170,7 @@ pub struct ClusterEntries<'a> {
 impl ClusterState {
     /// Parses the cluster state, and returns an error for each unit with an invalid record. Ignores keys without a valid
     /// unit name, and machines without machine info.
-    pub fn read(entries: &ClusterEntries<'_>) -> (Self, BTreeMap<UnitName, String>) {
+    pub fn read(entries: &RawClusterEntries<'_>) -> (Self, BTreeMap<UnitName, String>) {
         let adopted = adoption::adopted_units(entries.settings, entries.machines);
         let mut cluster = Self { adopted, ..Self::default() };
         cluster.read_machines(entries);
@@ -180,7 +180,7 @@ impl ClusterState {
     }
 
     /// Parses machine infos, settings and reboot records.
-    fn read_machines(&mut self, entries: &ClusterEntries<'_>) {
+    fn read_machines(&mut self, entries: &RawClusterEntries<'_>) {
         for key in entries.machines.keys() {
             if let Some((id, MachineKey::Info)) = model::parse_machine_key(key)
                 && let Some(machine) = MachineState::read(entries, &id)
@@ -202,7 +202,7 @@ impl ClusterState {
     /// Parses the records, placements, assignments and reported states of the units in `entries`. Returns an error
     /// message for each invalid unit. `entries` may cover only some of the cluster's units. Linking timers to their
     /// services is left to the caller.
-    pub(super) fn read_units(&mut self, entries: &ClusterEntries<'_>) -> BTreeMap<UnitName, String> {
+    pub(super) fn read_units(&mut self, entries: &RawClusterEntries<'_>) -> BTreeMap<UnitName, String> {
         let mut errors = BTreeMap::new();
         parse_records(entries.units, &mut self.units, &mut errors);
         parse_records(entries.placements, &mut self.placements, &mut errors);
@@ -353,7 +353,7 @@ impl RebootingMachine {
 impl MachineState {
     /// Parses a machine's info record and settings. Returns `None` if the info record is missing or invalid. The caller
     /// must set `will_reboot`.
-    pub(super) fn read(entries: &ClusterEntries<'_>, id: &MachineId) -> Option<Self> {
+    pub(super) fn read(entries: &RawClusterEntries<'_>, id: &MachineId) -> Option<Self> {
         let info = serde_json::from_str(&entries.machines.get(&model::machine_info_key(id))?.value).ok()?;
         let settings = entries.settings.get(&model::machine_settings_key(id));
         // Treat invalid settings as a cordon, because the user may have intended a cordon or a drain.
@@ -428,7 +428,7 @@ mod tests {
             (below(model::UNITS_DIR), below(model::PLACEMENTS_DIR), below(model::MACHINES_DIR));
         let (settings, assignments, reboots) =
             (below(model::MACHINE_SETTINGS_DIR), below(model::ASSIGNMENTS_DIR), below(model::REBOOT_DIR));
-        ClusterState::read(&ClusterEntries {
+        ClusterState::read(&RawClusterEntries {
             units: &units,
             placements: &schedule,
             machines: &machines,

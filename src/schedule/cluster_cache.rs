@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::changed_units::ChangedUnits;
-use super::cluster::{ClusterEntries, ClusterState, MachineState, RebootingMachine};
+use super::cluster::{ClusterState, MachineState, RawClusterEntries, RebootingMachine};
 use super::mirrors::StoreMirrors;
-use super::writer::{ModifiedIndexes, key_and_modified_index};
+use super::writer::{ModifiedIndexByKey, key_and_modified_index};
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Mirror};
 use crate::ids::{MachineId, UnitName};
 use crate::model::run::parse_run_assignment_key;
@@ -20,7 +20,7 @@ pub(super) struct ClusterCache {
     pub cluster: ClusterState,
     /// Store index at which each cached placement and assignment was last modified. The scheduler uses it for
     /// compare-and-swap.
-    pub modified_indexes: ModifiedIndexes,
+    pub modified_indexes: ModifiedIndexByKey,
     /// Parse error of each unit with an invalid record.
     pub record_errors: BTreeMap<UnitName, String>,
     /// The reboots in progress when `cluster` was parsed, by store key.
@@ -79,7 +79,7 @@ impl ClusterCache {
                 return ChangeScope::Everything;
             };
             self.cluster.reread_units(entries, &touched, &mut self.record_errors);
-            update_indexes(&mut self.modified_indexes, entries, &touched);
+            update_modified_indexes(&mut self.modified_indexes, entries, &touched);
             if needs_full_round {
                 ChangeScope::Everything
             } else if touched.is_empty() {
@@ -92,7 +92,7 @@ impl ClusterCache {
         result
     }
 
-    fn rebuild_cluster_state(&mut self, entries: &ClusterEntries<'_>) {
+    fn rebuild_cluster_state(&mut self, entries: &RawClusterEntries<'_>) {
         (self.cluster, self.record_errors) = ClusterState::read(entries);
         self.modified_indexes =
             entries.assignments.iter().chain(entries.placements).map(key_and_modified_index).collect();
@@ -104,7 +104,11 @@ impl ClusterCache {
 
     /// Returns the units that the changed `keys` belong to, or `None` if the whole cluster must be parsed again. Ignores
     /// changes that do not affect scheduling, such as heartbeats and the status texts of waiting reboots.
-    fn changed_units(&self, entries: &ClusterEntries<'_>, keys: &BTreeSet<String>) -> Option<ChangedUnits> {
+    fn changed_units(
+        &self,
+        entries: &RawClusterEntries<'_>,
+        keys: &BTreeSet<String>,
+    ) -> Option<ChangedUnits> {
         let mut touched = ChangedUnits::new();
         for key in keys {
             let (machine, unit_on_machine) = match model::parse_machine_key(key) {
@@ -134,7 +138,7 @@ impl ClusterCache {
         (touched.len() <= MAX_INCREMENTAL_UNITS && !affects_others).then_some(touched)
     }
 
-    fn has_machine_changed(&self, entries: &ClusterEntries<'_>, id: &MachineId) -> bool {
+    fn has_machine_changed(&self, entries: &RawClusterEntries<'_>, id: &MachineId) -> bool {
         let cached = self.cluster.machines.get(id);
         cached.map(|machine| MachineState { will_reboot: false, ..machine.clone() })
             != MachineState::read(entries, id)
@@ -156,7 +160,11 @@ fn take_changed_keys(feeds: &[ChangeFeed]) -> Option<BTreeSet<String>> {
 
 /// Updates the cached `modifiedIndex` for the placements and assignments of the `touched` units. Other units keep their
 /// old indexes along with their old cached values, so that a compare-and-swap based on a stale value fails.
-fn update_indexes(indexes: &mut ModifiedIndexes, entries: &ClusterEntries<'_>, touched: &ChangedUnits) {
+fn update_modified_indexes(
+    indexes: &mut ModifiedIndexByKey,
+    entries: &RawClusterEntries<'_>,
+    touched: &ChangedUnits,
+) {
     for (unit, machines) in touched {
         let assignments =
             machines.iter().map(|id| (entries.assignments, model::unit_assignment_key(id, unit)));

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use super::cluster::ClusterState;
 use crate::ids::{MachineId, UnitName};
-use crate::model::trigger::is_trigger;
+use crate::model::trigger::is_trigger_unit;
 use crate::model::unit::DesiredUnitState;
 
 /// Returns the units that have a `MachineOf=` or are named in one.
@@ -40,7 +40,7 @@ pub(super) fn has_unfinished_dependent(cluster: &ClusterState, job: &UnitName) -
         for (unit, record) in cluster.units_to_schedule() {
             let follows =
                 record.desired == DesiredUnitState::Launched && record.options.machine_of.contains(target);
-            if follows && !is_trigger(unit) && seen.insert(unit) {
+            if follows && !is_trigger_unit(unit) && seen.insert(unit) {
                 if !cluster.is_finished(unit) {
                     return true;
                 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::assignments;
-use super::cluster::{ClusterEntries, ClusterState};
+use super::cluster::{ClusterState, RawClusterEntries};
 use super::plan::plan;
 use crate::model::certificate::{
     ADMISSIONS_DIR, AdmissionRecord, AuthorityRecord, JoinRequest, REVOCATIONS_DIR, RenewRequest,
@@ -42,7 +42,7 @@ pub fn record(input: &[u8]) {
         below(ASSIGNMENTS_DIR),
         below(REBOOT_DIR),
     );
-    let trees = ClusterEntries {
+    let trees = RawClusterEntries {
         units: &units,
         placements: &schedule,
         machines: &machines,

@@ -11,7 +11,7 @@ use crate::model::options::{UnitOptions, UnitPatterns};
 use crate::model::resources::{ResourceAmounts, ResourceOptions};
 use crate::model::unit::DesiredUnitState;
 
-use super::claims::{self, FreeAmounts};
+use super::claims::{self, FreeResources};
 use super::cluster::ClusterState;
 use super::constraints::{self, UnitConstraints, UnitsOnMachine};
 use super::plan::PlacementAction;
@@ -26,7 +26,7 @@ pub struct IncrementalPlanner {
     loads: BTreeMap<MachineId, usize>,
     machines_by_load: BTreeSet<(usize, MachineId)>,
     /// Unclaimed CPU and memory of each machine that publishes its capacity.
-    free: BTreeMap<MachineId, FreeAmounts>,
+    free: BTreeMap<MachineId, FreeResources>,
     /// CPU and memory claims of each non-global unit, by machine. They have already been subtracted from `free`.
     claims: BTreeMap<UnitName, Vec<(MachineId, ResourceAmounts)>>,
     /// Whether a pending unit has an enforced CPU or memory claim. If so, any change of `free` may allow that unit to
@@ -119,9 +119,9 @@ impl IncrementalPlanner {
             }
             self.set_claims(unit, claims::claims_of_unit(cluster, unit));
         }
-        let claimed = claims::claimed_by_machine(cluster);
+        let claimed = claims::total_claims_per_machine(cluster);
         for (id, machine) in &cluster.machines {
-            let Some(mut free) = machine.allocatable.as_ref().map(FreeAmounts::new) else { continue };
+            let Some(mut free) = machine.allocatable.as_ref().map(FreeResources::new) else { continue };
             free.replace_claim(&ResourceAmounts::default(), &claimed.get(id).copied().unwrap_or_default());
             self.free.insert(id.clone(), free);
         }

@@ -15,8 +15,8 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
 use crate::model::failure::FailureHistory;
 use crate::model::job::{
-    ActiveJobSchedule, CurrentRun, FinishedRun, JobState, MAX_HISTORY_RUNS, MAX_OUTPUT_BYTES, PendingRerun,
-    RunCause, RunOutcome, RunStart,
+    ActiveJobSchedule, CurrentRun, FinishedRun, JobState, MAX_OUTPUT_BYTES, MAX_RUNS_IN_HISTORY,
+    PendingRerun, RunCause, RunOutcome, RunStartInfo,
 };
 use crate::model::unit::{
     AssignmentRecord, DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord, UnitState,
@@ -164,9 +164,9 @@ impl JobPlanner<'_> {
         };
         if let Some(finished) = self.result_if_finished(run) {
             job.current = None;
-            job.repeat = self.plan_repeat_of_run(&finished);
+            job.repeat = self.plan_rerun(&finished);
             job.history.push(finished);
-            job.history.drain(..job.history.len().saturating_sub(MAX_HISTORY_RUNS));
+            job.history.drain(..job.history.len().saturating_sub(MAX_RUNS_IN_HISTORY));
         }
         job
     }
@@ -221,7 +221,7 @@ impl JobPlanner<'_> {
         let number = job.history.last().map_or(0, |run| run.start.number).saturating_add(1);
         (job.run_now, job.repeat) = (run_now.or(job.run_now), None);
         job.current = Some(CurrentRun {
-            start: RunStart {
+            start: RunStartInfo {
                 number,
                 machine: machine.clone(),
                 hostname: hostname.into(),
@@ -275,7 +275,7 @@ impl JobPlanner<'_> {
 
     /// Returns when and why `run` must be repeated, or `None` if it must not. An interrupted run is repeated at once. A
     /// failed run is repeated with backoff, if `OnFailure=restart` allows another retry.
-    fn plan_repeat_of_run(&self, run: &FinishedRun) -> Option<PendingRerun> {
+    fn plan_rerun(&self, run: &FinishedRun) -> Option<PendingRerun> {
         let (options, cause) = (&self.record.options, run.start.cause);
         let retries = cause.retry.unwrap_or_default();
         let (cause, delay) = match run.outcome {

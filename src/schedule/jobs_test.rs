@@ -10,7 +10,7 @@ use crate::model::tree::VersionedValue;
 use crate::model::{self, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR};
 use crate::schedule::assignments::plan_assignments;
 use crate::schedule::budget::budget_members;
-use crate::schedule::cluster::ClusterEntries;
+use crate::schedule::cluster::RawClusterEntries;
 use crate::schedule::placement::{add_job_steps, placement_record};
 use crate::schedule::plan::plan;
 
@@ -54,8 +54,14 @@ impl Simulation {
         };
         let [units, placements, machines, settings, assignments] =
             &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR, ASSIGNMENTS_DIR].map(below);
-        let entries =
-            ClusterEntries { units, placements, machines, settings, assignments, reboots: &BTreeMap::new() };
+        let entries = RawClusterEntries {
+            units,
+            placements,
+            machines,
+            settings,
+            assignments,
+            reboots: &BTreeMap::new(),
+        };
         let (cluster, errors) = ClusterState::read(&entries);
         assert_eq!(errors, BTreeMap::new());
         ClusterState { may_declare_dead: true, ..cluster }
@@ -352,13 +358,13 @@ fn run_that_cannot_start_fails_after_the_timeout() {
 fn history_and_output_are_limited() {
     let mut sim = Simulation::new();
     let log: Vec<String> = (0..5).map(|line| line.to_string().repeat(MAX_OUTPUT_BYTES / 4)).collect();
-    for hour in 13..=13 + MAX_HISTORY_RUNS {
+    for hour in 13..=13 + MAX_RUNS_IN_HISTORY {
         sim.advance_to(&format!("{hour}:00:00"));
         sim.report("m1", json!({"finished": true, "log": log}));
     }
     let history = sim.job().history;
     assert_eq!(
         (history.len(), history[0].start.number, &history[0].log[..]),
-        (MAX_HISTORY_RUNS, 2, &log[1..])
+        (MAX_RUNS_IN_HISTORY, 2, &log[1..])
     );
 }

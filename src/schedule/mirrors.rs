@@ -14,9 +14,9 @@ use crate::model::{
 };
 
 use super::budget;
-use super::cluster::ClusterEntries;
+use super::cluster::RawClusterEntries;
 use super::runs::RunsSnapshot;
-use super::writer::{ModifiedIndexes, key_and_modified_index};
+use super::writer::{ModifiedIndexByKey, key_and_modified_index};
 
 /// The disruption budgets and `muster run` commands, as read for one scheduling round.
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(super) struct BudgetSnapshot {
     pub runs: RunsSnapshot,
     /// Error that prevented some budgets from being read. While it is set, the scheduler reserves no budget slots.
     pub error: Option<String>,
-    pub indexes: ModifiedIndexes,
+    pub indexes: ModifiedIndexByKey,
 }
 
 /// Local copies of the four store directories with data about units: records, placements, reported states and
@@ -210,7 +210,7 @@ impl StoreMirrors {
 
     /// Calls `read` with the local copies of the store directories. Returns its result and the store index of the
     /// copies. Returns `None` if a copy has not loaded yet, or if `/muster/units` is unexpectedly missing.
-    pub fn read_entries<T>(&self, read: impl FnOnce(&ClusterEntries<'_>) -> T) -> Option<(T, u64)> {
+    pub fn read_entries<T>(&self, read: impl FnOnce(&RawClusterEntries<'_>) -> T) -> Option<(T, u64)> {
         let Self {
             units: UnitMirrors { records: units, placements, machines, assignments },
             settings,
@@ -239,7 +239,7 @@ impl StoreMirrors {
         }
         // Scheduling does not wait for the reboot records.
         let (reboots, empty) = (reboots.lock(), BTreeMap::new());
-        let trees = ClusterEntries {
+        let trees = RawClusterEntries {
             units: &units.files,
             placements: &placements.files,
             machines: &machines.files,

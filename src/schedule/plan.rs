@@ -113,19 +113,19 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
         planner.find_unit_by_name(unit).and_then(|unit| unit.placed_on).is_none_or(|to| to == *id)
     });
     actions.extend(unmoved.map(|(unit, _)| PlacementAction::Finish { unit: unit.clone() }));
-    let resizes = plan_resizes(&planner, &actions);
+    let resizes = plan_claim_updates(&planner, &actions);
     actions.extend(resizes);
     actions
 }
 
 /// Returns actions that write changed resource claims to placements. Skips a unit if `actions` already writes its
 /// placement.
-fn plan_resizes(planner: &Planner<'_>, actions: &[PlacementAction]) -> Vec<PlacementAction> {
+fn plan_claim_updates(planner: &Planner<'_>, actions: &[PlacementAction]) -> Vec<PlacementAction> {
     let written: LazyCell<BTreeSet<UnitName>, _> =
         LazyCell::new(|| actions.iter().cloned().map(PlacementAction::into_unit).collect());
     let resized = planner.units.iter().filter(|unit| {
         unit.stored.is_some_and(|stored| stored.claim != unit.claim())
-            && unit.is_on_stored_machine()
+            && unit.stays_on_same_machine()
             && !unit.machines.is_empty()
             && !unit.is_running_job()
             && !written.contains(unit.name)

@@ -5,7 +5,7 @@ use proptest::test_runner::FileFailurePersistence;
 
 use super::*;
 use crate::model::resources::{Resource, ResourceAmounts, ResourceOptions};
-use crate::schedule::claims::claimed_by_machine;
+use crate::schedule::claims::total_claims_per_machine;
 
 const UNITS: [&str; 8] = [
     "a.service",
@@ -158,7 +158,7 @@ proptest! {
             after.units.insert(unit(&format!("new{number}.service")), launched(UnitOptions { resources, ..UnitOptions::default() }));
         }
         let after = settled(after);
-        let claimed = claimed_by_machine(&after);
+        let claimed = total_claims_per_machine(&after);
         for (unit, placement) in after.placements.iter().filter(|(unit, _)| !cluster.units.contains_key(*unit)) {
             let claim = after.units[unit].options.resources.claim;
             let fits = |id: &MachineId, more: ResourceAmounts| after.machines[id].allocatable.is_none_or(|capacity| {

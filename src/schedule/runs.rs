@@ -168,7 +168,7 @@ pub fn plan_steps(
         );
         let budget = progress
             .run
-            .dedicated_budget()
+            .max_unavailable_budget()
             .filter(|_| !progress.is_finished() && !runs.budget_names.contains(&id.budget_name()));
         if let Some(budget) = budget {
             steps.push((RunStep::CreateBudget(id.clone(), budget), BTreeSet::new()));

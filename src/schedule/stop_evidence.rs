@@ -15,7 +15,7 @@ const MAX_CONCURRENT_READS: usize = 16;
 
 /// Returns the assignment changes that are safe to write. If a change requires that a unit has stopped on some machine,
 /// a linearizable read must confirm the stop. The change is dropped if that read fails.
-pub(super) async fn keep_changes_with_confirmed_stops(
+pub(super) async fn filter_by_confirmed_stops(
     client: &Client,
     mut changes: Vec<AssignmentChange>,
 ) -> Vec<AssignmentChange> {

@@ -50,7 +50,7 @@ async fn run_with_hang_detection(
     let (client, cancelled) = (client.clone(), CancellationToken::new());
     let _cancel_on_drop = cancelled.clone().drop_guard();
     let stalled_checks = Arc::new(AtomicU32::new(0));
-    let progress = keep_resetting_stall_counter(stalled_checks.clone(), check_interval);
+    let progress = feed_stall_watchdog(stalled_checks.clone(), check_interval);
     let (running, mut ended) = oneshot::channel::<()>();
     // A hung `spawn_blocking` task would keep the process from exiting.
     let thread =
@@ -71,7 +71,7 @@ async fn run_with_hang_detection(
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-async fn keep_resetting_stall_counter(stalled_checks: Arc<AtomicU32>, interval: Duration) {
+async fn feed_stall_watchdog(stalled_checks: Arc<AtomicU32>, interval: Duration) {
     loop {
         stalled_checks.store(0, Ordering::Relaxed);
         sleep(interval).await;

@@ -14,7 +14,7 @@ use crate::model::tree::VersionedValue;
 
 /// Maps each store key to its `modifiedIndex` at the time when the scheduler read it. The scheduler uses these indexes
 /// for compare-and-swap. Keys that did not exist have no entry.
-pub(super) type ModifiedIndexes = BTreeMap<String, u64>;
+pub(super) type ModifiedIndexByKey = BTreeMap<String, u64>;
 
 pub(super) fn key_and_modified_index((key, file): (&String, &VersionedValue)) -> (String, u64) {
     (key.clone(), file.modified_index)
@@ -39,7 +39,7 @@ impl SchedulerWriter {
     pub async fn write_if_unchanged(
         &mut self,
         mirror: &Mirror,
-        read_indexes: &mut ModifiedIndexes,
+        read_indexes: &mut ModifiedIndexByKey,
         writes: Vec<(String, Option<String>)>,
     ) -> Vec<bool> {
         let mut succeeded = vec![false; writes.len()];

@@ -86,7 +86,7 @@ impl LockSession {
                 Err(ClientError::UnknownOutcome { .. }) => {
                     match self
                         .retry_backoff()
-                        .retry(async || self.find_ticket_key().await, retry_if_store_unavailable)
+                        .retry(async || self.find_ticket_key().await, ignore_unavailable_error)
                         .await?
                     {
                         Some(key) => key,
@@ -127,7 +127,7 @@ impl LockSession {
         loop {
             let (queue, index) = self
                 .retry_backoff()
-                .retry(async || read_queue(&self.client, &self.dir).await, retry_if_store_unavailable)
+                .retry(async || read_queue(&self.client, &self.dir).await, ignore_unavailable_error)
                 .await?;
             match queue_position(&queue, &self.key) {
                 LockQueuePosition::Holding(token) => {
@@ -291,6 +291,6 @@ pub async fn lock_names(client: &Client) -> Result<Vec<String>, ClientError> {
     }
 }
 
-fn retry_if_store_unavailable(error: ClientError) -> Result<(), ClientError> {
+fn ignore_unavailable_error(error: ClientError) -> Result<(), ClientError> {
     if error.is_unavailable() { Ok(()) } else { Err(error) }
 }

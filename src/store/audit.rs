@@ -24,11 +24,11 @@ pub const AUDIT_LOG_TARGET: &str = "muster::audit";
 const MAX_QUEUED_LINES: usize = 1024;
 
 /// Maximum time that a human user's request waits for space in the audit log queue.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
+const QUEUE_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of audit lines per second for denied requests and for requests from machines, store nodes and
 /// anonymous clients.
-const MAX_THROTTLED_LINES_PER_SECOND: u64 = 100;
+const THROTTLE_LINES_PER_SECOND: u64 = 100;
 
 /// Maximum time to wait at shutdown for the queued audit lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -98,7 +98,7 @@ impl AuditLog {
             human_user_queue_permits: new_permits(),
             throttled_queue_permits: new_permits(),
             dropped_lines: dropped,
-            queue_timeout: QUEUE_TIMEOUT,
+            queue_timeout: QUEUE_SPACE_TIMEOUT,
         })
     }
 
@@ -114,7 +114,10 @@ impl AuditLog {
 
     /// Reserves space for one line in the audit queue. If the queue is full, a human user's request waits and fails on
     /// timeout. Any other request gets `None` at once, and its line is counted as dropped.
-    pub async fn reserve_line(&self, is_human: bool) -> Result<Option<OwnedSemaphorePermit>, AuditQueueFull> {
+    pub async fn reserve_queue_slot(
+        &self,
+        is_human: bool,
+    ) -> Result<Option<OwnedSemaphorePermit>, AuditQueueFull> {
         if !is_human {
             let permit = self.throttled_queue_permits.clone().try_acquire_owned().ok();
             if permit.is_none() {
@@ -153,7 +156,7 @@ impl AuditLog {
 }
 
 /// One-second window of the audit log's rate limiter. Counts the lines written in that second.
-struct RateWindow {
+struct RateLimitWindow {
     started_at: Instant,
     lines_written: u64,
 }
@@ -164,7 +167,7 @@ fn run_writer(
     dropped: &AtomicU64,
     emit: impl Fn(Result<&AuditEntry, u64>),
 ) {
-    let mut window = RateWindow { started_at: Instant::now(), lines_written: 0 };
+    let mut window = RateLimitWindow { started_at: Instant::now(), lines_written: 0 };
     loop {
         // Wake up on a timer only if there is a drop count to report.
         let next = match dropped.load(Ordering::Relaxed) {
@@ -178,7 +181,7 @@ fn run_writer(
             if count > 0 {
                 emit(Err(count));
             }
-            window = RateWindow { started_at: Instant::now(), lines_written: 0 };
+            window = RateLimitWindow { started_at: Instant::now(), lines_written: 0 };
         }
         match next {
             Ok((entry, _permit))
@@ -186,7 +189,7 @@ fn run_writer(
             {
                 emit(Ok(&entry));
             }
-            Ok((entry, _permit)) if window.lines_written < MAX_THROTTLED_LINES_PER_SECOND => {
+            Ok((entry, _permit)) if window.lines_written < THROTTLE_LINES_PER_SECOND => {
                 window.lines_written += 1;
                 emit(Ok(&entry));
             }
@@ -289,7 +292,7 @@ mod tests {
         let anns = logged.iter().filter(|user| user.as_deref() == Some("ann")).count();
         assert_eq!(anns, 1000);
         let others = (logged.len() - anns) as u64;
-        assert!((MAX_THROTTLED_LINES_PER_SECOND..1000).contains(&others), "{others}");
+        assert!((THROTTLE_LINES_PER_SECOND..1000).contains(&others), "{others}");
         assert_eq!(others + drop_counter.into_inner().unwrap(), 2007, "none is forgotten");
         assert_eq!(new_permits.available_permits(), 3000);
     }
@@ -306,12 +309,13 @@ mod tests {
             dropped_lines: Arc::default(),
             queue_timeout: Duration::from_millis(10),
         };
-        let permit = audit.reserve_line(true).await.unwrap().expect("a permit");
-        assert_eq!(audit.reserve_line(true).await.unwrap_err(), AuditQueueFull);
+        let permit = audit.reserve_queue_slot(true).await.unwrap().expect("a permit");
+        assert_eq!(audit.reserve_queue_slot(true).await.unwrap_err(), AuditQueueFull);
         drop(permit);
-        assert!(audit.reserve_line(true).await.is_ok());
-        let _taken = audit.reserve_line(false).await.unwrap().expect("non-human users have separate permits");
-        assert!(audit.reserve_line(false).await.unwrap().is_none());
+        assert!(audit.reserve_queue_slot(true).await.is_ok());
+        let _taken =
+            audit.reserve_queue_slot(false).await.unwrap().expect("non-human users have separate permits");
+        assert!(audit.reserve_queue_slot(false).await.unwrap().is_none());
         assert_eq!(audit.dropped_lines.load(Ordering::Relaxed), 1);
         assert!(audit.should_log(false) && !audit.should_log(true));
     }

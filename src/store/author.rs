@@ -9,7 +9,7 @@ tokio::task_local! {
 }
 
 /// Runs `work` and attributes the commands that it proposes to `user`. `work` must authenticate the user first.
-pub fn attributed_to<F: Future>(user: Option<String>, work: F) -> impl Future<Output = F::Output> {
+pub fn with_author<F: Future>(user: Option<String>, work: F) -> impl Future<Output = F::Output> {
     AUTHOR.scope(user.filter(|name| name.len() <= MAX_AUTHOR_BYTES), work)
 }
 

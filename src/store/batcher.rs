@@ -28,15 +28,15 @@ const MAX_BATCH_COMMANDS: usize = 512;
 const TARGET_BATCH_BYTES: usize = 1 << 20;
 
 /// Maximum number of write batches in flight on a low-latency network.
-const MAX_IN_FLIGHT_BATCHES_LOW_LATENCY: usize = 4;
+const LAN_MAX_IN_FLIGHT_BATCHES: usize = 4;
 
 /// Maximum number of write batches in flight on a high-latency network. The limit is large enough to keep sending
 /// batches even if each reply takes a second.
-const MAX_IN_FLIGHT_BATCHES_HIGH_LATENCY: usize = 256;
+const WAN_MAX_IN_FLIGHT_BATCHES: usize = 256;
 
 /// Threshold for sending a write batch early: with N batches in flight, the next batch is sent at once if it has N
 /// times this many commands.
-const MIN_COMMANDS_PER_IN_FLIGHT_BATCH: usize = 24;
+const EARLY_SEND_THRESHOLD_COMMANDS: usize = 24;
 
 /// Maximum time that a small batch waits for more commands while earlier batches are in flight. After this time the
 /// batch is sent in parallel with them.
@@ -50,7 +50,7 @@ pub const WRITE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Extra time that a write request waits after [`WRITE_TIMEOUT`] has passed. If the Raft proposal ends right at its
 /// deadline, the client then gets the actual result instead of a generic timeout.
-const RESULT_GRACE_PERIOD: Duration = Duration::from_millis(100);
+const WRITE_TIMEOUT_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 type WriteWaiter = oneshot::Sender<Result<ProposalResult, StoreError>>;
 
@@ -82,7 +82,7 @@ impl CommandQueue {
             node: node.clone(),
             pending,
             queue,
-            in_flight_permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_BATCHES_HIGH_LATENCY)),
+            in_flight_permits: Arc::new(Semaphore::new(WAN_MAX_IN_FLIGHT_BATCHES)),
             batch_finished: Arc::default(),
             last_batch_number: 0,
             refresh_rate_limiter: TtlRefreshRateLimiter::new(Instant::now()),
@@ -127,7 +127,7 @@ impl CommandQueue {
             Ok(queued) => queued?,
             Err(_) => return Err(self.queue_timeout_error()),
         }
-        match tokio::time::timeout_at((deadline + RESULT_GRACE_PERIOD).into(), receiver).await {
+        match tokio::time::timeout_at((deadline + WRITE_TIMEOUT_GRACE_PERIOD).into(), receiver).await {
             Ok(Ok(result)) => result,
             Err(_) if !claimed.swap(true, Ordering::AcqRel) => Err(self.queue_timeout_error()),
             Ok(Err(_)) | Err(_) => Err(StoreError::TimedOut),
@@ -158,7 +158,7 @@ impl CommandBatch {
 
     /// Returns whether this batch is large enough to send now. `in_flight` is the number of unfinished earlier batches.
     fn should_send(&self, in_flight: usize) -> bool {
-        self.is_full() || self.commands.len() >= in_flight * MIN_COMMANDS_PER_IN_FLIGHT_BATCH
+        self.is_full() || self.commands.len() >= in_flight * EARLY_SEND_THRESHOLD_COMMANDS
     }
 
     fn add(&mut self, request: QueuedCommand) {
@@ -209,7 +209,7 @@ impl Batcher {
     }
 
     fn in_flight(&self) -> usize {
-        MAX_IN_FLIGHT_BATCHES_HIGH_LATENCY - self.in_flight_permits.available_permits()
+        WAN_MAX_IN_FLIGHT_BATCHES - self.in_flight_permits.available_permits()
     }
 
     /// Waits for a command and starts a new batch with it.
@@ -237,11 +237,8 @@ impl Batcher {
     /// Collects commands until a batch is due. Returns `None` once the queue is closed and empty.
     async fn next_batch(&mut self) -> Option<CommandBatch> {
         let mut batch = self.start_batch().await?;
-        let max_in_flight = if self.node.should_pipeline() {
-            MAX_IN_FLIGHT_BATCHES_HIGH_LATENCY
-        } else {
-            MAX_IN_FLIGHT_BATCHES_LOW_LATENCY
-        };
+        let max_in_flight =
+            if self.node.should_pipeline() { WAN_MAX_IN_FLIGHT_BATCHES } else { LAN_MAX_IN_FLIGHT_BATCHES };
         let mut delay = std::pin::pin!(tokio::time::sleep(MAX_BATCH_DELAY));
         loop {
             batch.fill_from(&mut self.queue);
@@ -292,7 +289,8 @@ impl Batcher {
         let answering = {
             let pending = pending.clone();
             async move {
-                match tokio::time::timeout_at((deadline + RESULT_GRACE_PERIOD).into(), receiver).await {
+                match tokio::time::timeout_at((deadline + WRITE_TIMEOUT_GRACE_PERIOD).into(), receiver).await
+                {
                     Ok(Ok(results)) => send_results(waiters, results),
                     // Dropping the waiters tells their requests that the outcome is unknown.
                     Ok(Err(_)) => {}

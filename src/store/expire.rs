@@ -14,12 +14,12 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Proposes the removal of expired keys while this node is the leader, until `stop` is cancelled.
 pub async fn run_expiry_loop(store: Arc<Store>, stop: CancellationToken) {
-    while stop.run_until_cancelled(expire_or_wait(&store)).await.is_some() {}
+    while stop.run_until_cancelled(expire_keys_when_due(&store)).await.is_some() {}
 }
 
 /// Waits until this node is the leader, then removes the expired keys. If no key has expired, waits until the next
 /// expiry time arrives or changes.
-async fn expire_or_wait(store: &Store) {
+async fn expire_keys_when_due(store: &Store) {
     let node = store.node();
     node.wait_until_leader().await;
     let min_interval = tokio::time::sleep(MIN_CHECK_INTERVAL);

@@ -1,7 +1,7 @@
 //! Key reads. A read takes a snapshot under the state lock and renders it after releasing the lock.
 
 use super::large_response::{LargeResponse, ResponseContent, UnsentContent};
-use super::limits::SMALL_RESPONSE_BYTES;
+use super::limits::MAX_SMALL_RESPONSE_BYTES;
 use super::{Consistency, Store, StoreError};
 use crate::keyspace::{CommandError, Key, ListingRenderer, OperationCount};
 use crate::raft::drop_in_background;
@@ -42,8 +42,8 @@ impl Store {
         loop {
             let snapshot = self.snapshot_listing(key, recursive);
             let (raft_term, _) = self.node.term_and_last_index();
-            let result =
-                snapshot.map(|mut snapshot| (snapshot.listing.next_chunk(SMALL_RESPONSE_BYTES), snapshot));
+            let result = snapshot
+                .map(|mut snapshot| (snapshot.listing.next_chunk(MAX_SMALL_RESPONSE_BYTES), snapshot));
             let is_large = result.as_ref().is_ok_and(|(_, snapshot)| !snapshot.listing.is_finished());
             if is_large && permit.is_none() {
                 permit = self.limits.try_reserve_response_memory();
@@ -63,7 +63,7 @@ impl Store {
             let body = match permit.filter(|_| is_large) {
                 None => ResponseContent::Small(first),
                 Some(permit) => {
-                    self.node.state().read().keyspace.track_listing(index);
+                    self.node.state().read().keyspace.track_listing_snapshot(index);
                     let rest = UnsentContent::Listing(listing);
                     ResponseContent::Large(Box::new(LargeResponse::new(
                         key,

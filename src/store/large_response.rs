@@ -4,7 +4,7 @@ use std::mem;
 
 use super::Store;
 use super::limits::{
-    MAX_RETAINED_OLD_VALUE_BYTES, RESPONSE_CHUNK_BYTES, ResourcePermit, SMALL_RESPONSE_BYTES,
+    MAX_RETAINED_OLD_VALUE_BYTES, MAX_SMALL_RESPONSE_BYTES, RESPONSE_CHUNK_BYTES, ResourcePermit,
 };
 use crate::keyspace::{Key, LazyJson, ListingRenderer};
 use crate::raft::drop_in_background;
@@ -87,14 +87,14 @@ impl Store {
     /// Prepares the response body for a write to `key`. A large body must reserve memory first. Returns `None` if that
     /// reservation times out.
     pub async fn response_content(&self, key: &Key, json: LazyJson) -> Option<ResponseContent> {
-        if json.len() <= SMALL_RESPONSE_BYTES {
+        if json.len() <= MAX_SMALL_RESPONSE_BYTES {
             return Some(ResponseContent::Small(json.into_bytes()));
         }
         // Start tracking overwritten data now, because waiting for a permit can take long. Lower the starting count by
         // the response size, so that the response's own values count toward the memory limit.
         let overwritten_at_start = {
             let replica = self.node.state().read();
-            replica.keyspace.track_listing(replica.keyspace.index());
+            replica.keyspace.track_listing_snapshot(replica.keyspace.index());
             replica.keyspace.overwritten_bytes().saturating_sub(json.len() as u64)
         };
         let permit = match self.limits.try_reserve_response_memory() {

@@ -19,10 +19,10 @@ const MIN_CLIENT_CONNECTIONS: u64 = 64;
 const MAX_BUFFERED_BODY_BYTES: usize = 64 << 20;
 
 /// Largest request body that is read without reserving memory from the shared budget.
-pub const SMALL_BODY_BYTES: usize = 16 << 10;
+pub const MAX_SMALL_BODY_BYTES: usize = 16 << 10;
 
 /// Responses up to this size are rendered without reserving memory from the shared budget.
-pub const SMALL_RESPONSE_BYTES: usize = 64 << 10;
+pub const MAX_SMALL_RESPONSE_BYTES: usize = 64 << 10;
 
 /// Approximate chunk size of a large response.
 pub const RESPONSE_CHUNK_BYTES: usize = 64 << 10;
@@ -43,7 +43,7 @@ const MAX_CONNECTIONS_BEING_REFUSED: usize = 128;
 
 /// Divisor of the connection limit that gives the limit for clients without a certificate: 2 allows them half of all
 /// connections. Applies only if the cluster has its own CA.
-const TOTAL_TO_ANONYMOUS_CONNECTION_RATIO: usize = 2;
+const ANONYMOUS_LIMIT_DIVISOR: usize = 2;
 
 /// Time that a large request or response waits for memory.
 const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(7);
@@ -111,9 +111,7 @@ impl ClientLimits {
         Ok(Self {
             connection_permits: Arc::new(Semaphore::new(max_connections)),
             max_connections,
-            anonymous_connection_permits: Arc::new(Semaphore::new(
-                max_connections / TOTAL_TO_ANONYMOUS_CONNECTION_RATIO,
-            )),
+            anonymous_connection_permits: Arc::new(Semaphore::new(max_connections / ANONYMOUS_LIMIT_DIVISOR)),
             request_body_memory: Arc::new(Semaphore::new(MAX_BUFFERED_BODY_BYTES)),
             response_memory: Arc::new(Semaphore::new(RESPONSE_BUDGET_BYTES)),
             refusal_permits: Arc::new(Semaphore::new(MAX_CONNECTIONS_BEING_REFUSED)),

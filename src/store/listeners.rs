@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 use url::Url;
 
 use super::run_error::StoreNodeError;
-use crate::config::{ClientTls, ListenerKind, ListenerTls, StoreSettings, is_plaintext_remote};
+use crate::config::{ClientTls, ListenerKind, ListenerTls, StoreSettings, is_remote_plain_http};
 use crate::raft::{Dialer, PeerListener};
 use crate::trust;
 
@@ -57,7 +57,7 @@ impl StoreListeners {
 /// Logs one warning for all URLs that are reachable from the network without TLS.
 fn warn_of_plaintext_urls(settings: &StoreSettings) {
     let all = settings.listen_client_urls.iter().chain(&settings.listen_peer_urls);
-    let plaintext: Vec<&str> = all.filter(|url| is_plaintext_remote(url)).map(Url::as_str).collect();
+    let plaintext: Vec<&str> = all.filter(|url| is_remote_plain_http(url)).map(Url::as_str).collect();
     if !plaintext.is_empty() {
         tracing::warn!(
             urls = %plaintext.join(" "), "listening on the network without TLS; traffic can be read and modified"

@@ -45,10 +45,10 @@ mod watch;
 pub use crate::client::{MemberInfo, MemberStatuses};
 pub use crate::keyspace::KeyCounts;
 pub use crate::keyspace::backup::{BackupError, BackupInfo, BackupReader, BackupSummary};
-pub use crate::keyspace::v3::{V3Counts, V3Import, V3ImportError};
+pub use crate::keyspace::v3::{V3Counts, V3ImportError, V3Importer};
 pub use crate::raft::lower_thread_priority;
 pub use backup::etcdctl_backup::{CopyDataDirError, copy_data_dir};
-pub use backup::imported::write_imported_backup;
+pub use backup::imported::write_import_as_backup;
 pub use bootstrap::discovery::DiscoveryError;
 pub use bootstrap::offline_backup::{
     OfflineBackupError, RestoredDataDir, backup_data_dir, read_backup, restore_data_dir,
@@ -58,7 +58,7 @@ pub use get::GetResponse;
 pub use large_response::{LargeResponse, ResponseContent};
 pub use limits::{ClientLimits, OpenFileLimitTooLow, ResourcePermit};
 pub use members::list::{cluster_id, member_id};
-pub use passwords::{HashError, PasswordHasher};
+pub use passwords::{PasswordHashError, PasswordHasher};
 pub use pending::ProposalResult;
 pub use run::{StoreNodePhase, run};
 pub use run_error::StoreNodeError;
@@ -79,7 +79,7 @@ use tokio_util::sync::CancellationToken;
 use crate::clock::wall_time;
 use crate::config::{AuditScope, AuthorityFiles, StoreSettings, V3Settings};
 use crate::keyspace::auth::AuthState;
-use crate::keyspace::{Command, CommandError, History, Key, OperationCount, OperationCounters};
+use crate::keyspace::{Command, CommandError, Key, KeyspaceHistory, OperationCount, OperationCounters};
 use crate::raft::metrics::GaugeGuard;
 use crate::raft::{RaftNode, ReplicatedState};
 use audit::AuditLog;
@@ -100,7 +100,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Number of network round-trip times by which [`CATCH_UP_TIMEOUT`] is extended. They allow a starting node to connect
 /// to its peers, elect a leader and commit an entry on a slow network.
-const CATCH_UP_TIMEOUT_EXTRA_ROUND_TRIPS: u32 = 12;
+const CATCH_UP_ROUND_TRIPS: u32 = 12;
 
 /// Entry point for reads, writes and watches on one node.
 pub struct Store {
@@ -223,7 +223,7 @@ impl Store {
     }
 
     /// Whether this member has published its name and client URLs since it started. The node is not ready until then.
-    pub fn is_published(&self) -> bool {
+    pub fn is_member_published(&self) -> bool {
         self.published.load(Ordering::Acquire)
     }
 
@@ -273,7 +273,7 @@ impl Store {
     /// Returns how long a TTL refresh of `key` may be delayed to share a log entry with other refreshes. See
     /// [`refresh_pacing`].
     fn max_refresh_delay(&self, key: &Key, client_pause: Duration) -> Duration {
-        if client_pause < refresh_pacing::MIN_CLIENT_IDLE_TIME || key.is_root() {
+        if client_pause < refresh_pacing::MIN_IDLE_TIME_FOR_BATCHING || key.is_root() {
             return Duration::ZERO;
         }
         let deadline = self
@@ -332,18 +332,17 @@ impl Store {
     /// Waits until this node has reapplied its Raft log after startup. Gives up a few seconds after startup, because
     /// reapplying needs a leader and the cluster may have none.
     async fn wait_for_startup_catch_up(&self) {
-        if self.is_published() {
+        if self.is_member_published() {
             return;
         }
         loop {
             let notified = self.published_notify.notified();
             // Recompute the timeout in each iteration, because the round-trip time is not measured until shortly after
             // startup.
-            let limit =
-                CATCH_UP_TIMEOUT + self.node.timeouts().round_trip * CATCH_UP_TIMEOUT_EXTRA_ROUND_TRIPS;
+            let limit = CATCH_UP_TIMEOUT + self.node.timeouts().round_trip * CATCH_UP_ROUND_TRIPS;
             let remaining = limit.saturating_sub(self.started_at.1.elapsed());
             // On timeout serve the local state; without a quorum nothing newer is available.
-            if self.is_published()
+            if self.is_member_published()
                 || remaining.is_zero()
                 || tokio::time::timeout(remaining, notified).await.is_ok()
             {
@@ -360,7 +359,7 @@ impl Store {
         self.pending.metrics.watch_requests.inc();
         let (state, hub) = (self.node.state(), &self.pending.hub);
         hub.subscribe(request, || state.read(), history_and_index)
-            .map_err(|error| self.subscribe_error_to_store_error(error))
+            .map_err(|error| self.map_subscribe_error(error))
     }
 
     /// Queues the next events from the event history for a watch that has fallen behind. Fails if the history no longer
@@ -370,7 +369,7 @@ impl Store {
         hub.advance(subscription, || state.read(), history_and_index)
     }
 
-    fn subscribe_error_to_store_error(&self, error: watch::hub::SubscribeError) -> StoreError {
+    fn map_subscribe_error(&self, error: watch::hub::SubscribeError) -> StoreError {
         match error {
             watch::hub::SubscribeError::Cleared(refusal) => StoreError::Refused(refusal),
             watch::hub::SubscribeError::Full(count) => {
@@ -423,6 +422,6 @@ impl Store {
     }
 }
 
-fn history_and_index<'a>(replica: &'a RwLockReadGuard<'_, ReplicatedState>) -> (&'a History, u64) {
+fn history_and_index<'a>(replica: &'a RwLockReadGuard<'_, ReplicatedState>) -> (&'a KeyspaceHistory, u64) {
     (replica.keyspace.history(), replica.keyspace.index())
 }

@@ -32,7 +32,7 @@ impl Store {
         let request = WatchRequest { start_index: Some(replay.next_index), ..request };
         let (state, hub) = (self.node.state(), &self.pending.hub);
         hub.subscribe_after_replay(request, &replay.events, || state.read(), history_and_index)
-            .map_err(|error| self.subscribe_error_to_store_error(error))
+            .map_err(|error| self.map_subscribe_error(error))
     }
 
     /// Queues the next journal events for a watch that started in the journal. Returns false if the watch cannot

@@ -23,7 +23,7 @@ const MAX_CACHED_RESULTS: usize = 1024;
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot hash the password: {0}")]
-pub struct HashError(String);
+pub struct PasswordHashError(String);
 
 /// Key of the password cache: the SHA-256 of a per-process secret, the user's stored hash and the password that the
 /// client sent.
@@ -50,8 +50,8 @@ impl PasswordHasher {
         Ok(Self { permits: Arc::new(Semaphore::new(slots)), cache_key_secret: key, cache: Mutex::default() })
     }
 
-    pub async fn hash(&self, password: String) -> Result<PasswordHash, HashError> {
-        let failed = |error: &dyn std::fmt::Display| HashError(error.to_string());
+    pub async fn hash(&self, password: String) -> Result<PasswordHash, PasswordHashError> {
+        let failed = |error: &dyn std::fmt::Display| PasswordHashError(error.to_string());
         let _slot = self.permits.acquire().await.map_err(|e| failed(&e))?;
         let work = move || bcrypt::hash(password, BCRYPT_COST);
         let hash = tokio::task::spawn_blocking(work).await.map_err(|e| failed(&e))?;

@@ -15,17 +15,17 @@ const MAX_BURST_BATCHES: u32 = 10;
 
 /// A TTL refresh is delayed for batching only if the client's previous refresh was at least this long ago. This avoids
 /// slowing down clients that refresh keys in quick succession.
-pub const MIN_CLIENT_IDLE_TIME: Duration = Duration::from_millis(5);
+pub const MIN_IDLE_TIME_FOR_BATCHING: Duration = Duration::from_millis(5);
 
 /// A TTL refresh is delayed for batching by at most the key's remaining TTL divided by this value.
-const MIN_TTL_TO_REFRESH_DELAY_RATIO: u32 = 20;
+const TTL_DIVISOR_FOR_MAX_DELAY: u32 = 20;
 
 /// Returns the longest time for which a TTL refresh may be delayed for batching.
 ///
 /// `client_pause` is the time since the previous refresh on the same connection was answered. The delay never exceeds
 /// it, so a client that refreshes many keys in a row is not throttled.
 pub fn max_delay(client_pause: Duration, remaining_ttl: Duration) -> Duration {
-    REFRESH_BATCH_INTERVAL.min(client_pause).min(remaining_ttl / MIN_TTL_TO_REFRESH_DELAY_RATIO)
+    REFRESH_BATCH_INTERVAL.min(client_pause).min(remaining_ttl / TTL_DIVISOR_FOR_MAX_DELAY)
 }
 
 /// Token bucket that limits how often batches of TTL refreshes are proposed.

@@ -172,7 +172,8 @@ async fn drain_clients(
     connections: &TaskTracker,
 ) {
     if is_clean && node.is_leader() && node.members().len() > 1 {
-        let handed = node.hand_over_leadership(node.timeouts().add_latency(LEADER_TRANSFER_TIMEOUT)).await;
+        let handed =
+            node.hand_over_leadership(node.timeouts().add_latency_allowance(LEADER_TRANSFER_TIMEOUT)).await;
         tracing::info!(transferred = handed, "tried to transfer leadership before shutdown");
     }
     client_stop.cancel();

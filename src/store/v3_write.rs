@@ -47,7 +47,7 @@ impl Store {
         if bytes > settings.max_request_bytes {
             return Err(V3Error::RequestTooLarge);
         }
-        if command.request.needs_space() && self.exceeds_quota(bytes) {
+        if command.request.can_add_data() && self.exceeds_quota(bytes) {
             return Err(Box::pin(self.raise_no_space_alarm(command)).await);
         }
         match self.propose_validated_v3(command).await? {

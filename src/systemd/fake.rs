@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, broadcast};
 
 use super::{
-    BusError, CHANGE_QUEUE_LEN, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, UnitChange,
-    UnitOrigin, UnitStatus,
+    BusError, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, UNIT_CHANGE_CHANNEL_CAPACITY,
+    UnitChange, UnitLookupResult, UnitStatus,
 };
 use crate::ids::UnitName;
 
@@ -30,7 +30,7 @@ struct FakeSystemdState {
     failing_units: BTreeSet<UnitName>,
     start_errors: BTreeMap<UnitName, String>,
     blocked: BTreeSet<UnitName>,
-    host_units: BTreeMap<UnitName, UnitOrigin>,
+    host_units: BTreeMap<UnitName, UnitLookupResult>,
     daemon_reload_error: Option<String>,
     unit_lookup_error: Option<String>,
     status_query_error: Option<String>,
@@ -46,7 +46,7 @@ struct FakeSystemdState {
 
 impl Default for FakeSystemd {
     fn default() -> Self {
-        let (changes, _) = broadcast::channel(CHANGE_QUEUE_LEN);
+        let (changes, _) = broadcast::channel(UNIT_CHANGE_CHANNEL_CAPACITY);
         Self { state: Arc::default(), changes, jobs_unblocked: Arc::default() }
     }
 }
@@ -82,7 +82,7 @@ impl FakeSystemd {
         self.state().start_errors.insert(unit.clone(), message.into());
     }
 
-    pub fn add_host_unit(&self, unit: &UnitName, origin: UnitOrigin) {
+    pub fn add_host_unit(&self, unit: &UnitName, origin: UnitLookupResult) {
         self.state().host_units.insert(unit.clone(), origin);
     }
 
@@ -348,7 +348,7 @@ impl ServiceManager for FakeSystemd {
     fn look_up_units<'a>(
         &'a self,
         units: &'a [UnitName],
-    ) -> BoxFuture<'a, Result<Vec<UnitOrigin>, BusError>> {
+    ) -> BoxFuture<'a, Result<Vec<UnitLookupResult>, BusError>> {
         async move {
             let state = self.state();
             if let Some(message) = &state.unit_lookup_error {
@@ -356,7 +356,7 @@ impl ServiceManager for FakeSystemd {
             }
             let free = |unit: &UnitName| {
                 let (id, load, active) = (unit.to_string(), "not-found".into(), "inactive".into());
-                UnitOrigin { id, load, fragment_path: String::new(), active }
+                UnitLookupResult { id, load, fragment_path: String::new(), active }
             };
             let lookup = |unit: &UnitName| state.host_units.get(unit).cloned().unwrap_or_else(|| free(unit));
             Ok(units.iter().map(lookup).collect())

@@ -14,9 +14,9 @@ use super::BusError;
 use crate::ids::UnitName;
 
 /// systemd's directory for runtime units. It is on a tmpfs, so blocking calls are acceptable.
-pub(super) const RUNTIME_DIRECTORY: &str = "/run/systemd/system";
+pub(super) const RUNTIME_UNIT_DIR: &str = "/run/systemd/system";
 
-const DEPENDENCY_SUFFIXES: [&str; 3] = ["wants", "requires", "upholds"];
+const DEPENDENCY_DIR_SUFFIXES: [&str; 3] = ["wants", "requires", "upholds"];
 
 /// Links `file` into `directory`. Replaces a symlink of the same name, but never a regular file.
 pub(super) fn create_link(directory: &Path, file: &Path) -> Result<(), BusError> {
@@ -85,7 +85,7 @@ fn remove_link(link: &Path) -> Result<(), BusError> {
 }
 
 fn is_dependency_directory(path: &Path) -> bool {
-    path.extension().and_then(OsStr::to_str).is_some_and(|suffix| DEPENDENCY_SUFFIXES.contains(&suffix))
+    path.extension().and_then(OsStr::to_str).is_some_and(|suffix| DEPENDENCY_DIR_SUFFIXES.contains(&suffix))
         && fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir())
 }
 

@@ -15,7 +15,7 @@ const LOGIND_MANAGER: BusObject<'static> = BusObject {
 };
 
 /// `SD_LOGIND_ROOT_CHECK_INHIBITORS`: makes block inhibitors apply to root too.
-const ROOT_CHECK_INHIBITORS: u64 = 1;
+const ROOT_CHECK_INHIBITORS_FLAG: u64 = 1;
 /// `SD_LOGIND_KEXEC_REBOOT`: reboots into the loaded kexec kernel.
 const KEXEC_REBOOT: u64 = 1 << 1;
 /// `SD_LOGIND_SOFT_REBOOT`: restarts only user space.
@@ -86,10 +86,10 @@ pub async fn shut_down(bus: &Bus, kind: ShutdownMethod) -> Result<(), BusError> 
         });
     }
     let (method, flags, legacy_method) = match kind {
-        ShutdownMethod::Reboot => ("RebootWithFlags", ROOT_CHECK_INHIBITORS, Some("Reboot")),
-        ShutdownMethod::SoftReboot => ("RebootWithFlags", ROOT_CHECK_INHIBITORS | SOFT_REBOOT, None),
-        ShutdownMethod::Kexec => ("RebootWithFlags", ROOT_CHECK_INHIBITORS | KEXEC_REBOOT, None),
-        ShutdownMethod::PowerOff => ("PowerOffWithFlags", ROOT_CHECK_INHIBITORS, Some("PowerOff")),
+        ShutdownMethod::Reboot => ("RebootWithFlags", ROOT_CHECK_INHIBITORS_FLAG, Some("Reboot")),
+        ShutdownMethod::SoftReboot => ("RebootWithFlags", ROOT_CHECK_INHIBITORS_FLAG | SOFT_REBOOT, None),
+        ShutdownMethod::Kexec => ("RebootWithFlags", ROOT_CHECK_INHIBITORS_FLAG | KEXEC_REBOOT, None),
+        ShutdownMethod::PowerOff => ("PowerOffWithFlags", ROOT_CHECK_INHIBITORS_FLAG, Some("PowerOff")),
     };
     match (bus.call(LOGIND_MANAGER, method, &(flags,)).await, legacy_method) {
         (Err(BusError::Refused { name, .. }), Some(legacy_method)) if name == UNKNOWN_METHOD_ERROR => {

@@ -42,7 +42,7 @@ pub use bus::Bus;
 
 /// Capacity of the channel for unit changes. A receiver that falls further behind misses changes and must read all units
 /// again.
-pub const CHANGE_QUEUE_LEN: usize = 4096;
+pub const UNIT_CHANGE_CHANNEL_CAPACITY: usize = 4096;
 
 /// The `result` argument of systemd's `JobRemoved` signal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -155,7 +155,7 @@ pub struct ServiceNotifyState {
 
 /// Result of looking up a unit name in systemd: the unit's primary name, its file and its state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnitOrigin {
+pub struct UnitLookupResult {
     /// Primary name of the unit. It differs from the queried name if that name is an alias.
     pub id: String,
     /// Load state: `loaded`, `not-found`, `masked`, …
@@ -293,8 +293,10 @@ pub trait ServiceManager: Send + Sync {
     fn brief_status<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitStatus>, BusError>>;
 
     /// Looks up the primary name, unit file and state of each unit. The results are in the order of `units`.
-    fn look_up_units<'a>(&'a self, units: &'a [UnitName])
-    -> BoxFuture<'a, Result<Vec<UnitOrigin>, BusError>>;
+    fn look_up_units<'a>(
+        &'a self,
+        units: &'a [UnitName],
+    ) -> BoxFuture<'a, Result<Vec<UnitLookupResult>, BusError>>;
 
     /// Returns the unit search path, including generator output directories.
     fn unit_search_path(&self) -> BoxFuture<'_, Result<Vec<PathBuf>, BusError>>;

@@ -9,7 +9,7 @@ use zbus::wire::Variant;
 
 use super::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, call_on_connection};
 use super::systemd1::UNIT_INTERFACE;
-use super::transient::{self, TransientCommand, TransientOutcome};
+use super::transient::{self, TransientCommand, TransientUnitOutcome};
 use super::{Bus, BusError};
 use crate::ids::UnitName;
 
@@ -45,7 +45,7 @@ pub async fn start(bus: &Bus, unit: &UnitName, command: &TransientCommand) -> Re
 }
 
 /// Waits for the command to exit. Returns `None` if the unit is not loaded.
-pub async fn wait_for_exit(bus: &Bus, unit: &UnitName) -> Result<Option<TransientOutcome>, BusError> {
+pub async fn wait_for_exit(bus: &Bus, unit: &UnitName) -> Result<Option<TransientUnitOutcome>, BusError> {
     let mut delay = MIN_POLL_INTERVAL;
     loop {
         let connection = bus.connection().await?;

@@ -15,7 +15,7 @@ use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 use super::aliases::UnitAliases;
 use super::bus::{MANAGER, SYSTEMD_BUS_NAME, call_on_connection};
 use super::jobs::JobTracker;
-use super::{Bus, BusError, CHANGE_QUEUE_LEN, JobResult, UnitChange, path};
+use super::{Bus, BusError, JobResult, UNIT_CHANGE_CHANNEL_CAPACITY, UnitChange, path};
 use crate::ids::UnitName;
 
 const PROPERTIES_INTERFACE: &str = "org.freedesktop.DBus.Properties";
@@ -53,7 +53,7 @@ impl SystemdSignals {
         let mut all = stream::SelectAll::new();
         for rule in rules {
             let rule = rule.map_err(failed)?;
-            let queue = std::num::NonZeroUsize::new(CHANGE_QUEUE_LEN);
+            let queue = std::num::NonZeroUsize::new(UNIT_CHANGE_CHANNEL_CAPACITY);
             all.push(MessageStream::for_match_rule(rule, &connection, queue).await.map_err(failed)?);
         }
         subscribe(&connection).await?;
@@ -128,7 +128,7 @@ async fn forward_signals(
             "Reloading" => {
                 matches!(message.body().deserialize(), Ok(false)).then_some(UnitChange::Everything)
             }
-            "NameOwnerChanged" => handle_owner_changed(&message, signals.connection.clone(), jobs),
+            "NameOwnerChanged" => handle_name_owner_changed(&message, signals.connection.clone(), jobs),
             // Our own queries cause UnitNew and UnitRemoved, so reacting to them would loop.
             _ => None,
         };
@@ -152,7 +152,7 @@ fn handle_job_removed(message: &zbus::Message, jobs: &JobTracker) -> Option<Unit
 }
 
 /// Handles systemd leaving or rejoining the bus, as it does when it re-executes.
-fn handle_owner_changed(
+fn handle_name_owner_changed(
     message: &zbus::Message,
     connection: Connection,
     jobs: &JobTracker,

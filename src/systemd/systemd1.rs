@@ -13,11 +13,11 @@ use zbus::{Connection, DynamicType, OwnedObjectPath, wire::DynamicDeserialize};
 use super::aliases::UnitAliases;
 use super::bus::{BusObject, CALL_TIMEOUT, MANAGER, SYSTEMD_BUS_NAME, call_on_connection};
 use super::jobs::JobTracker;
-use super::links::{self, RUNTIME_DIRECTORY};
+use super::links::{self, RUNTIME_UNIT_DIR};
 use super::signals::{SystemdSignals, listen_for_signals};
 use super::{
-    Bus, BusError, CHANGE_QUEUE_LEN, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState,
-    Systemd, UnitChange, UnitOrigin, UnitStatus,
+    Bus, BusError, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, Systemd,
+    UNIT_CHANGE_CHANNEL_CAPACITY, UnitChange, UnitLookupResult, UnitStatus,
 };
 use crate::ids::UnitName;
 
@@ -47,7 +47,7 @@ pub(super) struct DbusServiceManager {
 /// The first connection fails. Later disconnects are repaired automatically.
 pub async fn connect(bus: Bus) -> Result<Systemd, BusError> {
     let jobs = JobTracker::default();
-    let (changes, _) = broadcast::channel(CHANGE_QUEUE_LEN);
+    let (changes, _) = broadcast::channel(UNIT_CHANGE_CHANNEL_CAPACITY);
     let first = SystemdSignals::subscribe(&bus).await?;
     let (connection_sender, subscribed) = watch::channel(Some(first.connection.clone()));
     let aliases = UnitAliases::default();
@@ -158,10 +158,10 @@ impl DbusServiceManager {
         self.call_manager("LoadUnit", unit.as_str(), &unit.as_str()).await
     }
 
-    async fn look_up_unit(&self, unit: &UnitName) -> Result<UnitOrigin, BusError> {
+    async fn look_up_unit(&self, unit: &UnitName) -> Result<UnitLookupResult, BusError> {
         let not_found = || {
             let (id, load, active) = (unit.to_string(), "not-found".into(), "inactive".into());
-            Ok(UnitOrigin { id, load, fragment_path: String::new(), active })
+            Ok(UnitLookupResult { id, load, fragment_path: String::new(), active })
         };
         if unit.is_template() {
             return not_found();
@@ -178,7 +178,7 @@ impl DbusServiceManager {
             self.bus.property(object, "FragmentPath"),
             self.bus.property(object, "ActiveState"),
         )?;
-        Ok(UnitOrigin { id, load, fragment_path: fragment, active })
+        Ok(UnitLookupResult { id, load, fragment_path: fragment, active })
     }
 }
 
@@ -187,7 +187,7 @@ pub(super) fn unit_names(units: &[UnitName]) -> Vec<&str> {
 }
 
 /// Reply of `EnableUnitFiles`: kind of change, file, link target.
-type FileChanges = Vec<(String, String, String)>;
+type EnableUnitFilesReply = Vec<(String, String, String)>;
 
 impl ServiceManager for DbusServiceManager {
     fn start<'a>(
@@ -233,11 +233,11 @@ impl ServiceManager for DbusServiceManager {
             let paths: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
             let subject = paths.join(" ");
             // Arguments: runtime = true, force = false.
-            let (_, changes): (bool, FileChanges) =
+            let (_, changes): (bool, EnableUnitFilesReply) =
                 self.call_manager("EnableUnitFiles", &subject, &(&paths, true, false)).await?;
             changes.iter().filter(|(kind, ..)| kind == "symlink").try_for_each(|(_, link, target)| {
                 links::fix_link_after_enable(
-                    Path::new(RUNTIME_DIRECTORY),
+                    Path::new(RUNTIME_UNIT_DIR),
                     files,
                     Path::new(link),
                     Path::new(target),
@@ -248,13 +248,13 @@ impl ServiceManager for DbusServiceManager {
     }
 
     fn link<'a>(&'a self, files: &'a [PathBuf]) -> BoxFuture<'a, Result<(), BusError>> {
-        async move { files.iter().try_for_each(|file| links::create_link(Path::new(RUNTIME_DIRECTORY), file)) }
+        async move { files.iter().try_for_each(|file| links::create_link(Path::new(RUNTIME_UNIT_DIR), file)) }
             .boxed()
     }
 
     fn unlink<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<(), BusError>> {
         async move {
-            links::remove_unit_links(Path::new(RUNTIME_DIRECTORY), units)?;
+            links::remove_unit_links(Path::new(RUNTIME_UNIT_DIR), units)?;
             futures_util::future::join_all(units.iter().map(|unit| self.unref_unit(unit))).await;
             Ok(())
         }
@@ -322,7 +322,7 @@ impl ServiceManager for DbusServiceManager {
     fn look_up_units<'a>(
         &'a self,
         units: &'a [UnitName],
-    ) -> BoxFuture<'a, Result<Vec<UnitOrigin>, BusError>> {
+    ) -> BoxFuture<'a, Result<Vec<UnitLookupResult>, BusError>> {
         futures_util::future::try_join_all(units.iter().map(|unit| self.look_up_unit(unit))).boxed()
     }
 

@@ -16,7 +16,7 @@ use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
 use super::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, call_on_connection};
 use super::signals::subscribe;
-use super::{Bus, BusError, CHANGE_QUEUE_LEN, JobResult};
+use super::{Bus, BusError, JobResult, UNIT_CHANGE_CHANNEL_CAPACITY};
 
 #[derive(Clone, Debug)]
 pub struct TransientCommand {
@@ -35,7 +35,7 @@ pub struct TransientCommand {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TransientOutcome {
+pub enum TransientUnitOutcome {
     /// Exit status. systemd uses 200 and above if it cannot start the program, such as 203 for a missing program and 217
     /// for an unknown user (systemd.exec(5)).
     Exited(i32),
@@ -47,7 +47,7 @@ pub enum TransientOutcome {
 }
 
 /// Formats a phrase such as "exited with status 1".
-impl fmt::Display for TransientOutcome {
+impl fmt::Display for TransientUnitOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Exited(status) => write!(f, "exited with status {status}"),
@@ -62,7 +62,7 @@ impl fmt::Display for TransientOutcome {
 ///
 /// # Errors
 /// systemd is unreachable or refuses the unit, or the connection is lost.
-pub async fn run(bus: &Bus, command: &TransientCommand) -> Result<TransientOutcome, BusError> {
+pub async fn run(bus: &Bus, command: &TransientCommand) -> Result<TransientUnitOutcome, BusError> {
     let (bus, command) = (bus.clone(), command.clone());
     // Omit the arguments, which may be confidential.
     let what = format!("running {}", command.argv.first().map_or("nothing", String::as_str));
@@ -75,7 +75,7 @@ async fn run_and_unref_unit(
     bus: Bus,
     command: TransientCommand,
     what: String,
-) -> Result<TransientOutcome, BusError> {
+) -> Result<TransientUnitOutcome, BusError> {
     static NEXT_UNIT_NUMBER: AtomicU64 = AtomicU64::new(0);
     let count = NEXT_UNIT_NUMBER.fetch_add(1, Ordering::Relaxed);
     let unit = format!("muster-run-{}-{}-{count}.service", command.purpose, std::process::id());
@@ -86,7 +86,7 @@ async fn run_and_unref_unit(
         JobResult::Done | JobResult::Failed | JobResult::Timeout => {
             read_outcome(&bus, &connection, &unit).await
         }
-        other => Ok(TransientOutcome::Interrupted(other.as_str().into())),
+        other => Ok(TransientUnitOutcome::Interrupted(other.as_str().into())),
     };
     // Let systemd unload the unit.
     call_on_connection::<_, ()>(&connection, MANAGER, "UnrefUnit", "UnrefUnit", &unit.as_str()).await?;
@@ -109,7 +109,7 @@ async fn start_and_wait(
         .member("JobRemoved")
         .build()
         .map_err(failed)?;
-    let queue = std::num::NonZeroUsize::new(CHANGE_QUEUE_LEN);
+    let queue = std::num::NonZeroUsize::new(UNIT_CHANGE_CHANNEL_CAPACITY);
     // Subscribe first: the job may end before the reply with its path is read.
     let mut job_signals = MessageStream::for_match_rule(rule, connection, queue).await.map_err(failed)?;
     subscribe(connection).await?;
@@ -159,7 +159,7 @@ pub(super) async fn read_outcome(
     bus: &Bus,
     connection: &Connection,
     unit: &str,
-) -> Result<TransientOutcome, BusError> {
+) -> Result<TransientUnitOutcome, BusError> {
     let path: OwnedObjectPath = call_on_connection(connection, MANAGER, "GetUnit", "GetUnit", &unit).await?;
     let service = BusObject {
         service: SYSTEMD_BUS_NAME,
@@ -169,9 +169,9 @@ pub(super) async fn read_outcome(
     let result: String = bus.property(service, "Result").await?;
     let status: i32 = bus.property(service, "ExecMainStatus").await?;
     Ok(match result.as_str() {
-        "success" | "exit-code" => TransientOutcome::Exited(status),
-        "signal" | "core-dump" => TransientOutcome::Killed(status),
-        "timeout" => TransientOutcome::TimedOut,
-        _ => TransientOutcome::Interrupted(result),
+        "success" | "exit-code" => TransientUnitOutcome::Exited(status),
+        "signal" | "core-dump" => TransientUnitOutcome::Killed(status),
+        "timeout" => TransientUnitOutcome::TimedOut,
+        _ => TransientUnitOutcome::Interrupted(result),
     })
 }

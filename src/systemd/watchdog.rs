@@ -12,7 +12,7 @@ use super::notify;
 pub async fn keep_alive(other_runtimes: Vec<Handle>) {
     let Some(period) = notify::watchdog_period() else { return std::future::pending().await };
     #[cfg(debug_assertions)]
-    faults::hang_on_signal(&other_runtimes);
+    faults::simulate_hang_on_signal(&other_runtimes);
     loop {
         for runtime in &other_runtimes {
             // The empty task completes once the other runtime has a free thread. An error means a shutdown, not a hang.
@@ -33,7 +33,7 @@ mod faults {
 
     /// Simulates a hang if `MUSTER_TEST_HANG` is set. SIGUSR1 then blocks the current runtime forever, and SIGUSR2
     /// blocks the first runtime in `other_runtimes`.
-    pub fn hang_on_signal(other_runtimes: &[Handle]) {
+    pub fn simulate_hang_on_signal(other_runtimes: &[Handle]) {
         if std::env::var_os("MUSTER_TEST_HANG").is_none() {
             return;
         }

@@ -159,7 +159,7 @@ pub struct Timeline {
 /// The unit or machine that `muster why` explains.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Subject {
+pub enum ExplanationSubject {
     /// Full unit name.
     Unit(String),
     /// Full machine id.
@@ -169,7 +169,7 @@ pub enum Subject {
 /// The present state of a unit or machine, and the events that led to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explanation {
-    pub subject: Subject,
+    pub subject: ExplanationSubject,
     /// Current state of the unit or machine; `None` if the journal has no events for it.
     pub state: Option<State>,
     #[serde(default, with = "rfc3339::optional")]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::event::EventKind::{self, *};
-use super::event::{Cause, Explanation, State, Subject, TimelineEvent};
+use super::event::{Cause, Explanation, ExplanationSubject, State, TimelineEvent};
 use crate::model::journal::split_instance_name;
 
 /// Maximum length of a chain of causes. The chain of a unit in a restart loop would otherwise be endless.
@@ -24,7 +24,7 @@ const REBOOT_EVENTS: [EventKind; 6] =
 const CORDON_AND_DRAIN_EVENTS: [EventKind; 3] = [MachineCordoned, MachineDrained, MachineUncordoned];
 
 /// The current state of a unit or machine, with the position of the event that led to that state.
-struct CurrentState {
+struct ExplainedState {
     at: usize,
     state: State,
     summary: String,
@@ -35,17 +35,17 @@ struct CurrentState {
 
 /// Explains the current state of a unit or machine, whose display name is `name`. `events` holds the events of
 /// `subject` and of the machines related to it, oldest first.
-pub(super) fn explain(subject: &Subject, name: &str, events: &[TimelineEvent]) -> Explanation {
+pub(super) fn explain(subject: &ExplanationSubject, name: &str, events: &[TimelineEvent]) -> Explanation {
     let mut history = EventHistory { events, unit: "" };
     let present = match subject {
-        Subject::Unit(unit) => {
+        ExplanationSubject::Unit(unit) => {
             let instances = history.instance_states(unit);
             let worst =
                 instances.iter().max_by_key(|(_, present)| (attention_rank(present.state), present.at));
             history.unit = worst.map_or(unit, |(instance, _)| instance);
             history.unit_state().map(|present| with_instance_counts(present, &instances))
         }
-        Subject::Machine(id) => history.machine_state(id, name),
+        ExplanationSubject::Machine(id) => history.machine_state(id, name),
     };
     let mut explanation = Explanation {
         subject: subject.clone(),
@@ -56,7 +56,7 @@ pub(super) fn explain(subject: &Subject, name: &str, events: &[TimelineEvent]) -
         notes: Vec::new(),
     };
     let mut oldest = 0;
-    if let Some(CurrentState { at, state, summary, mut causes }) = present {
+    if let Some(ExplainedState { at, state, summary, mut causes }) = present {
         while let Some(more) = causes.last().map(|last| history.causes_of(*last))
             && !more.is_empty()
             && causes.len() < MAX_CAUSES
@@ -100,7 +100,7 @@ fn attention_rank(state: State) -> u8 {
     }
 }
 
-fn with_instance_counts(mut present: CurrentState, instances: &[(&str, CurrentState)]) -> CurrentState {
+fn with_instance_counts(mut present: ExplainedState, instances: &[(&str, ExplainedState)]) -> ExplainedState {
     let running = instances.iter().filter(|(_, instance)| instance.state == State::Running).count();
     if instances.len() > 1 {
         present.summary = format!("{running} of {} instances run; {}", instances.len(), present.summary);
@@ -154,7 +154,7 @@ impl<'a> EventHistory<'a> {
 
     /// Returns the current state of each instance of `template`. Omits stopped and removed instances, such as those
     /// left by a scale-down, if any other instance should be running.
-    fn instance_states(&self, template: &str) -> Vec<(&'a str, CurrentState)> {
+    fn instance_states(&self, template: &str) -> Vec<(&'a str, ExplainedState)> {
         let units = self.events.iter().filter_map(|event| event.unit.as_deref());
         let mut names: Vec<&str> = units.filter(|unit| is_template_of(template, unit)).collect();
         names.sort_unstable();
@@ -185,10 +185,10 @@ impl<'a> EventHistory<'a> {
         newest.into_values().max_by_key(|at| (self.events[*at].state.map_or(0, attention_rank), *at))
     }
 
-    fn unit_state(&self) -> Option<CurrentState> {
+    fn unit_state(&self) -> Option<ExplainedState> {
         let (end, unit) = (self.events.len(), self.unit);
         let own_cause = |at, state, what: &str| {
-            Some(CurrentState { at, state, summary: format!("{unit} {what}"), causes: vec![at] })
+            Some(ExplainedState { at, state, summary: format!("{unit} {what}"), causes: vec![at] })
         };
         let request = self.last_unit_event(end, &[UnitSubmitted, StartRequested, StopRequested, UnitRemoved]);
         if let Some(at) = request.filter(|at| self.has_kind(*at, &[UnitRemoved])) {
@@ -238,7 +238,7 @@ impl<'a> EventHistory<'a> {
         {
             causes.insert(0, rollback);
         }
-        Some(CurrentState { at, state, summary, causes })
+        Some(ExplainedState { at, state, summary, causes })
     }
 
     /// Returns a note if the unit was asked to start or stop after the event at index `at` and has not done so yet.
@@ -251,7 +251,7 @@ impl<'a> EventHistory<'a> {
             .then(|| format!("since then, {}", event_to_cause(&self.events[request]).text))
     }
 
-    fn machine_state(&self, id: &str, name: &str) -> Option<CurrentState> {
+    fn machine_state(&self, id: &str, name: &str) -> Option<ExplainedState> {
         let last = |kinds: &[EventKind]| self.last_machine_event(self.events.len(), Some(id), kinds);
         let presence = last(&[MachineUp, MachineLost, AgentStopped]);
         let reboot = last(&REBOOT_EVENTS);
@@ -270,7 +270,7 @@ impl<'a> EventHistory<'a> {
             (_, Some(_), _) => (ongoing_reboot?, State::Up, "is up and has a pending reboot"),
             _ => (presence.or(reboot)?, State::Up, "is up"),
         };
-        Some(CurrentState { at, state, summary: format!("{name} {what}"), causes: vec![at] })
+        Some(ExplainedState { at, state, summary: format!("{name} {what}"), causes: vec![at] })
     }
 
     /// Returns the indexes of the events that directly caused the event at index `at`. The search for earlier causes
@@ -358,7 +358,7 @@ impl<'a> EventHistory<'a> {
         let earlier = self.last_unit_event(at, &[UnitPending, UnitPreempted, UnitPlaced, UnitMoved]);
         let waited = earlier.filter(|it| self.has_kind(*it, &[UnitPending, UnitPreempted]));
         if event.kind == UnitPending && says(&["cordoned", "drained"]) {
-            causes = self.cordons_and_drains_named_in(at, reason);
+            causes = self.cordons_and_drains_in_reason(at, reason);
             causes.retain(|cause| Some(*cause) != evicted);
         } else if waited.is_some() {
             let freed = self.last_machine_event(
@@ -375,7 +375,7 @@ impl<'a> EventHistory<'a> {
 
     /// Returns the indexes of the events that cordoned or drained a machine named in the scheduler's `reason`. Includes
     /// only cordons and drains that were still in effect at index `at`.
-    fn cordons_and_drains_named_in(&self, at: usize, reason: &str) -> Vec<usize> {
+    fn cordons_and_drains_in_reason(&self, at: usize, reason: &str) -> Vec<usize> {
         let is_named = |event: &TimelineEvent| {
             reason.split([' ', ',', ';', '(']).any(|word| word == machine_name_of(event))
         };

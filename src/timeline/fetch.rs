@@ -7,14 +7,16 @@ use futures_util::future::try_join_all;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::event::{EventKind, Explanation, MAX_EVENTS, Subject, Timeline, TimelineEvent, TimelineQuery};
+use super::event::{
+    EventKind, Explanation, ExplanationSubject, MAX_EVENTS, Timeline, TimelineEvent, TimelineQuery,
+};
 use super::explain::{explain, is_template_of};
 use super::interpret::{JournalInterpreter, hostname_or_id};
 use crate::client::{Client, ClientError, GetOptions, JournalError};
 use crate::model::journal::{
     CLUSTER_TOPIC, JournalChange, JournalEntry, JournalKeyChange, JournalPosition, JournalQuery,
-    JournalSelector, MAX_PAGE_ENTRIES, TimelineKey, machine_topic, machine_units_topic, topics_of_key,
-    unit_topics,
+    JournalSelector, MAX_PAGE_ENTRIES, TimelineKey, journal_topics_for_key, journal_topics_for_unit,
+    machine_topic, machine_units_topic,
 };
 use crate::model::tree::DirectoryTree;
 use crate::model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR};
@@ -42,7 +44,7 @@ const EMPTY_POLL_DELAY: Duration = Duration::from_millis(100);
 impl TimelineQuery {
     fn to_journal_query(&self) -> JournalQuery {
         let topics = match (&self.unit, &self.machine) {
-            (Some(unit), _) => unit_topics(unit),
+            (Some(unit), _) => journal_topics_for_unit(unit),
             (None, Some(id)) => vec![machine_topic(id), machine_units_topic(id)],
             (None, None) => vec![CLUSTER_TOPIC.into()],
         };
@@ -159,7 +161,7 @@ fn parse_hostname(info: &str) -> Option<String> {
 }
 
 /// Reads a store directory. Returns an empty tree instead of an error if access is denied.
-async fn read_if_allowed(client: &Client, directory: &str) -> Result<DirectoryTree, ClientError> {
+async fn read_tree_if_allowed(client: &Client, directory: &str) -> Result<DirectoryTree, ClientError> {
     match client.read_tree(directory).await {
         Err(error) if error.is_denied() => Ok(DirectoryTree::default()),
         result => result,
@@ -179,7 +181,7 @@ async fn look_up_hostnames(
     let mut unknown: BTreeSet<&String> =
         machine_ids_in(&events).filter(|id| !names.contains_key(*id)).collect();
     if unknown.len() > MAX_HOSTNAME_LOOKUPS {
-        for (key, file) in read_if_allowed(client, MACHINES_DIR).await?.files {
+        for (key, file) in read_tree_if_allowed(client, MACHINES_DIR).await?.files {
             if let Some(TimelineKey::MachineInfo(id)) = TimelineKey::parse(&key) {
                 names.extend(parse_hostname(&file.value).map(|name| (id.to_string(), name)));
             }
@@ -210,7 +212,10 @@ async fn read_hostname(client: &Client, id: &str) -> Result<Option<String>, Jour
 }
 
 /// Explains the present state of a unit or machine.
-pub async fn fetch_explanation(client: &Client, subject: &Subject) -> Result<Explanation, JournalError> {
+pub async fn fetch_explanation(
+    client: &Client,
+    subject: &ExplanationSubject,
+) -> Result<Explanation, JournalError> {
     let read = |topics: Vec<String>| async move {
         let selector = JournalSelector::Topics(topics);
         let query = JournalQuery {
@@ -221,8 +226,8 @@ pub async fn fetch_explanation(client: &Client, subject: &Subject) -> Result<Exp
         client.read_journal_pages(&query).await
     };
     let mut topics = match subject {
-        Subject::Unit(unit) => unit_topics(unit),
-        Subject::Machine(id) => vec![machine_topic(id)],
+        ExplanationSubject::Unit(unit) => journal_topics_for_unit(unit),
+        ExplanationSubject::Machine(id) => vec![machine_topic(id)],
     };
     let page = read(topics.clone()).await?;
     let records = Box::pin(read_records_as_entries(client)).await?;
@@ -235,19 +240,19 @@ pub async fn fetch_explanation(client: &Client, subject: &Subject) -> Result<Exp
             interpreter.events_of(entry);
         }
     }
-    if let Subject::Unit(_) = subject {
+    if let ExplanationSubject::Unit(_) = subject {
         topics = related_machines(&interpreter, &entries).iter().map(|id| machine_topic(id)).collect();
         if !topics.is_empty() {
             entries.extend(read(topics.clone()).await?.entries);
             add_records_missing_from_journal(&mut entries, &records, &topics, page.begins_at);
         }
     }
-    add_changes_missed_in_gaps(&mut entries, &records);
+    reconstruct_gap_changes(&mut entries, &records);
     look_up_hostnames(client, &mut interpreter, &entries).await?;
     let events: Vec<_> = entries.iter().flat_map(|entry| interpreter.events_of(entry)).collect();
     let name = match subject {
-        Subject::Unit(unit) => unit.clone(),
-        Subject::Machine(id) => hostname_or_id(&interpreter.hostnames, id),
+        ExplanationSubject::Unit(unit) => unit.clone(),
+        ExplanationSubject::Machine(id) => hostname_or_id(&interpreter.hostnames, id),
     };
     let mut explanation = explain(subject, &name, &events);
     if explanation.state.is_some()
@@ -279,7 +284,7 @@ fn related_machines(known: &JournalInterpreter, entries: &[JournalEntry]) -> BTr
 /// taken from the record's `since` field, if there is one.
 async fn read_records_as_entries(client: &Client) -> Result<Vec<JournalEntry>, JournalError> {
     let trees =
-        try_join_all(UNIT_AND_MACHINE_DIRS.map(|directory| read_if_allowed(client, directory))).await?;
+        try_join_all(UNIT_AND_MACHINE_DIRS.map(|directory| read_tree_if_allowed(client, directory))).await?;
     let entries = trees.into_iter().flat_map(|tree| tree.files).map(|(key, file)| {
         let record: Value = serde_json::from_str(&file.value).unwrap_or_default();
         let time = record["since"].as_str().and_then(|since| since.parse().ok()).unwrap_or(Timestamp::MIN);
@@ -306,7 +311,7 @@ fn add_records_missing_from_journal(
         entries.iter().filter_map(key_change_of).map(|it| it.key.as_str()).collect();
     let is_missing = |change: &JournalKeyChange| {
         !recorded.contains(change.key.as_str())
-            && topics_of_key(&change.key, [b"", b""]).iter().any(|topic| topics.contains(topic))
+            && journal_topics_for_key(&change.key, [b"", b""]).iter().any(|topic| topics.contains(topic))
     };
     let mut missing: Vec<JournalEntry> =
         records.iter().filter(|record| key_change_of(record).is_some_and(is_missing)).cloned().collect();
@@ -325,7 +330,7 @@ fn add_records_missing_from_journal(
 /// Reconstructs the changes that were lost in the journal's last gap, and inserts them into `entries`. A change was
 /// lost if a key's current value in `records` differs from its last value before the gap. `entries` must be sorted,
 /// oldest first.
-pub(super) fn add_changes_missed_in_gaps(entries: &mut Vec<JournalEntry>, records: &[JournalEntry]) {
+pub(super) fn reconstruct_gap_changes(entries: &mut Vec<JournalEntry>, records: &[JournalEntry]) {
     let is_gap = |entry: &JournalEntry| matches!(entry.change, JournalChange::Gap { .. });
     let Some(gap) = entries.iter().rposition(is_gap) else { return };
     let mut last_values: BTreeMap<&str, Option<&String>> = BTreeMap::new();

@@ -16,7 +16,7 @@ mod tests;
 
 pub use crate::client::JournalError as TimelineError;
 pub use event::{
-    Cause, EventKind, Explanation, MAX_EVENTS, Severity, State, Subject, Timeline, TimelineEvent,
+    Cause, EventKind, Explanation, ExplanationSubject, MAX_EVENTS, Severity, State, Timeline, TimelineEvent,
     TimelineQuery,
 };
 pub use fetch::{TimelineFeed, fetch, fetch_explanation};

@@ -6,9 +6,9 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::explain::explain;
-use super::fetch::add_changes_missed_in_gaps;
+use super::fetch::reconstruct_gap_changes;
 use super::interpret::JournalInterpreter;
-use super::{EventKind, Severity, State, Subject, TimelineEvent};
+use super::{EventKind, ExplanationSubject, Severity, State, TimelineEvent};
 use crate::model::journal::{JournalChange, JournalEntry, JournalKeyChange};
 
 const WEB: &str = "web.service";
@@ -143,8 +143,11 @@ impl Scenario {
 
     /// Returns the explanation of a unit or machine as lines: the summary, then the causes, then the notes.
     fn explain_lines(&self, name: &str) -> Vec<String> {
-        let subject =
-            if name.contains('.') { Subject::Unit(name.into()) } else { Subject::Machine(id(name)) };
+        let subject = if name.contains('.') {
+            ExplanationSubject::Unit(name.into())
+        } else {
+            ExplanationSubject::Machine(id(name))
+        };
         let explanation = explain(&subject, name, &self.events());
         let causes = explanation.causes.into_iter().map(|cause| cause.text);
         std::iter::once(explanation.summary).chain(causes).chain(explanation.notes).collect()
@@ -239,7 +242,7 @@ fn changes_within_a_gap_come_from_the_present_records() {
     let records: Vec<JournalEntry> = scenario.entries.iter().filter(is_present).cloned().collect();
     scenario.entries.truncate(recorded);
     scenario.push("", JournalChange::Gap { after_index: recorded as u64, reason: "a snapshot".into() });
-    add_changes_missed_in_gaps(&mut scenario.entries, &records);
+    reconstruct_gap_changes(&mut scenario.entries, &records);
     let answer = scenario.explain_lines(WEB);
     assert_eq!(answer[0], "web.service is failed on m2");
     assert!(answer.last().unwrap().contains("may be incomplete"), "{answer:?}");

@@ -22,7 +22,7 @@ const HMAC_METHODS: [(&str, HmacFunction); 3] =
     [("HS256", hmac_sha256), ("HS384", hmac::<Sha384, 128>), ("HS512", hmac::<Sha512, 128>)];
 
 /// JWT signing methods that use a key pair: name, signature scheme and, for ECDSA, the byte size of `r` and of `s`.
-const KEY_PAIR_METHODS: [(&str, SignatureScheme, Option<usize>); 10] = [
+const KEY_PAIR_SIGNING_METHODS: [(&str, SignatureScheme, Option<usize>); 10] = [
     ("RS256", SignatureScheme::RSA_PKCS1_SHA256, None),
     ("RS384", SignatureScheme::RSA_PKCS1_SHA384, None),
     ("RS512", SignatureScheme::RSA_PKCS1_SHA512, None),
@@ -42,10 +42,10 @@ const DER_LONG_LENGTH_PREFIX: u8 = 0x81;
 
 pub struct JwtKeys {
     method: String,
-    keys: Keys,
+    keys: JwtKeyMaterial,
 }
 
-enum Keys {
+enum JwtKeyMaterial {
     Secret(HmacFunction, Vec<u8>),
     Pair {
         signer: Option<Box<dyn Signer>>,
@@ -67,7 +67,7 @@ impl JwtKeys {
                 if secret.is_empty() {
                     return Err(TrustError::invalid_file(path, "is empty"));
                 }
-                Keys::Secret(*function, secret)
+                JwtKeyMaterial::Secret(*function, secret)
             }
             None => load_key_pair(settings)?,
         };
@@ -83,11 +83,11 @@ impl JwtKeys {
         let header = format!(r#"{{"alg":"{}","typ":"JWT"}}"#, self.method);
         let text = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
         let signature = match &self.keys {
-            Keys::Secret(function, secret) => function(secret, text.as_bytes()),
-            Keys::Pair { signer, ecdsa_number_bytes, .. } => {
+            JwtKeyMaterial::Secret(function, secret) => function(secret, text.as_bytes()),
+            JwtKeyMaterial::Pair { signer, ecdsa_number_bytes, .. } => {
                 let signature = signer.as_ref()?.sign(text.as_bytes()).ok()?;
                 match ecdsa_number_bytes {
-                    Some(size) => ecdsa_from_der(&signature, *size)?,
+                    Some(size) => ecdsa_signature_from_der(&signature, *size)?,
                     None => signature,
                 }
             }
@@ -101,12 +101,12 @@ impl JwtKeys {
         let (text, signature) = token.rsplit_once('.')?;
         let signature = BASE64.decode(signature).ok()?;
         let is_valid = match &self.keys {
-            Keys::Secret(function, secret) => {
+            JwtKeyMaterial::Secret(function, secret) => {
                 equal_in_constant_time(&function(secret, text.as_bytes()), &signature)
             }
-            Keys::Pair { algorithm, public_key, ecdsa_number_bytes, .. } => {
+            JwtKeyMaterial::Pair { algorithm, public_key, ecdsa_number_bytes, .. } => {
                 let signature = match ecdsa_number_bytes {
-                    Some(size) => ecdsa_to_der(&signature, *size)?,
+                    Some(size) => ecdsa_signature_to_der(&signature, *size)?,
                     None => signature,
                 };
                 algorithm.verify_signature(public_key, text.as_bytes(), &signature).is_ok()
@@ -116,9 +116,9 @@ impl JwtKeys {
     }
 }
 
-fn load_key_pair(settings: &JwtSettings) -> Result<Keys, TrustError> {
+fn load_key_pair(settings: &JwtSettings) -> Result<JwtKeyMaterial, TrustError> {
     let (method, provider) = (&settings.sign_method, provider());
-    let supported = KEY_PAIR_METHODS.iter().filter_map(|(name, scheme, size)| {
+    let supported = KEY_PAIR_SIGNING_METHODS.iter().filter_map(|(name, scheme, size)| {
         let mut mapping = provider.signature_verification_algorithms.mapping.iter();
         Some((*name, *scheme, *size, *mapping.find(|(known, _)| known == scheme)?.1.first()?))
     });
@@ -140,7 +140,7 @@ fn load_key_pair(settings: &JwtSettings) -> Result<Keys, TrustError> {
         public_key = Some(load_public_key(path)?);
     }
     let public_key = public_key.ok_or_else(|| TrustError::Jwt(format!("{method} needs pub-key")))?;
-    Ok(Keys::Pair { signer, algorithm, public_key, ecdsa_number_bytes })
+    Ok(JwtKeyMaterial::Pair { signer, algorithm, public_key, ecdsa_number_bytes })
 }
 
 fn load_public_key(path: &Path) -> Result<Vec<u8>, TrustError> {
@@ -161,7 +161,7 @@ fn public_key_from_spki(info: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Converts an ECDSA signature from DER to JWT's format: `r` and `s`, each `size` bytes long (RFC 7518, 3.4).
-fn ecdsa_from_der(der: &[u8], size: usize) -> Option<Vec<u8>> {
+fn ecdsa_signature_from_der(der: &[u8], size: usize) -> Option<Vec<u8>> {
     let mut rest = der.get(if *der.get(1)? == DER_LONG_LENGTH_PREFIX { 3 } else { 2 }..)?;
     let mut numbers = Vec::with_capacity(2 * size);
     while let [DER_INTEGER, length, after @ ..] = rest {
@@ -174,7 +174,7 @@ fn ecdsa_from_der(der: &[u8], size: usize) -> Option<Vec<u8>> {
     Some(numbers)
 }
 
-fn ecdsa_to_der(numbers: &[u8], size: usize) -> Option<Vec<u8>> {
+fn ecdsa_signature_to_der(numbers: &[u8], size: usize) -> Option<Vec<u8>> {
     if numbers.len() != 2 * size {
         return None;
     }
@@ -261,7 +261,10 @@ mod tests {
     fn ecdsa_numbers_keep_their_size() {
         for size in [32, 66] {
             let numbers = [vec![0; 2], vec![1; size - 2], vec![0xff; size]].concat();
-            assert_eq!(ecdsa_from_der(&ecdsa_to_der(&numbers, size).unwrap(), size).unwrap(), numbers);
+            assert_eq!(
+                ecdsa_signature_from_der(&ecdsa_signature_to_der(&numbers, size).unwrap(), size).unwrap(),
+                numbers
+            );
         }
     }
 

@@ -61,7 +61,7 @@ impl EnrolledCluster {
         for machine in &cluster.machines {
             machine.directory.write(EnrollmentFile::Authority, cluster.authority.pem()).expect("a file");
             let keys = PrivateKey::all_from_pem(&cluster.authority.key_pem()).expect("a key");
-            machine.directory.save_authority_keys(&keys).expect("a file");
+            machine.directory.save_ca_keys(&keys).expect("a file");
         }
         cluster.sign_all(0);
         cluster.launch(None);
@@ -150,7 +150,7 @@ impl EnrolledCluster {
             client.ensure_machine_account(id).await.expect("a user");
             client.ensure_store_node_user(id).await.expect("a user");
         }
-        client.ensure_shared_roles().await.expect("roles");
+        client.ensure_cluster_wide_roles().await.expect("roles");
         client.ensure_user(builtin_roles::ROOT, &[builtin_roles::ROOT.into()]).await.expect("a user");
         client.set_auth_enabled(true).await.expect("access control");
     }

@@ -20,7 +20,7 @@ use muster::reboot::overview::RebootGroupStatus;
 use muster::reboot::records::RebootRecords;
 use muster::reboot::{RebootCoordinator, RebootError};
 use muster::systemd::BusError;
-use muster::systemd::transient::TransientOutcome as Ended;
+use muster::systemd::transient::TransientUnitOutcome as Ended;
 use tokio::task::JoinSet;
 
 use super::etcd::Etcd;
@@ -140,7 +140,7 @@ impl RebootHost for Boot {
         Ok(self.0.inhibitors.lock().expect("the inhibitors").clone())
     }
 
-    async fn userspace_start_us(&self) -> Result<u64, RebootError> {
+    async fn userspace_start_monotonic_us(&self) -> Result<u64, RebootError> {
         Ok(self.0.boots() as u64)
     }
 

@@ -13,7 +13,7 @@ use muster::client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
 use muster::model::machine::{MachineInfo, RefusedMachineRecord};
 use muster::model::unit::{DesiredUnitState, UnitRecord};
 use muster::model::{self, unitfile};
-use muster::systemd::{Systemd, UnitOrigin};
+use muster::systemd::{Systemd, UnitLookupResult};
 
 #[test]
 fn units_spread_and_move_or_stay_pending_after_machine_loss() {
@@ -235,7 +235,7 @@ fn local_and_reserved_unit_names_are_refused() {
     with_machine(async |_etcd, machine, client| {
         let (id, fragment) = ("host.service".into(), "/usr/lib/systemd/system/host.service".into());
         let origin =
-            UnitOrigin { id, load: "loaded".into(), fragment_path: fragment, active: "active".into() };
+            UnitLookupResult { id, load: "loaded".into(), fragment_path: fragment, active: "active".into() };
         machine.systemd.add_host_unit(&name("host.service"), origin);
         for (unit, reason) in [
             (
@@ -336,7 +336,7 @@ fn name_conflicts_are_rechecked_after_daemon_reload() {
         .await;
         let (id, fragment) = ("late.service".into(), "/etc/systemd/system/late.service".into());
         let origin =
-            UnitOrigin { id, load: "loaded".into(), fragment_path: fragment, active: "active".into() };
+            UnitLookupResult { id, load: "loaded".into(), fragment_path: fragment, active: "active".into() };
         machine.systemd.add_host_unit(&name("late.service"), origin);
         Systemd::new(machine.systemd.clone()).reload().await.expect("the reload succeeds");
         client.put(&key, &put(text)).await.expect("a text");
@@ -352,7 +352,7 @@ fn local_unit_state_is_not_published_while_origin_is_unknown() {
     with_machine(async |_etcd, machine, client| {
         let (id, fragment) = ("host.service".into(), "/etc/systemd/system/host.service".into());
         let origin =
-            UnitOrigin { id, load: "loaded".into(), fragment_path: fragment, active: "active".into() };
+            UnitLookupResult { id, load: "loaded".into(), fragment_path: fragment, active: "active".into() };
         machine.systemd.add_host_unit(&name("host.service"), origin);
         machine.systemd.set_active_state(&name("host.service"), "active");
         machine.systemd.set_unit_lookup_error(Some("too busy"));

@@ -358,7 +358,7 @@ fn builtin_roles_are_sufficient_and_minimal() {
         let root = client(&url, "root");
         root.put_user("root", "secret").await.expect("a user");
         root.ensure_role(&builtin_roles::guest_role()).await.expect("a role");
-        root.ensure_shared_roles().await.expect("roles");
+        root.ensure_cluster_wide_roles().await.expect("roles");
         let mut roles = vec!["machine".to_string()];
         for machine in MACHINES {
             let role = builtin_roles::machine_role(&id(machine));
@@ -435,7 +435,7 @@ async fn a_log_stream_ends_when_its_reader_loses_the_right() {
         root.put_user(user, "secret").await.expect("a user");
     }
     root.ensure_role(&builtin_roles::guest_role()).await.expect("a role");
-    root.ensure_shared_roles().await.expect("roles");
+    root.ensure_cluster_wide_roles().await.expect("roles");
     root.grant_roles("ann", &roles).await.expect("a role");
     root.set_auth_enabled(true).await.expect("access control");
     let fragment = ClientFragment { endpoints: Some(vec![url]), ..ClientFragment::default() };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use common::lab::{Lab, Machine, wait_for};
 use muster::systemd::Bus;
-use muster::systemd::transient::{TransientCommand, TransientOutcome, run};
+use muster::systemd::transient::{TransientCommand, TransientUnitOutcome, run};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -146,7 +146,7 @@ async fn user_command_runs_as_transient_unit() {
         timeout: TIMEOUT,
     };
     let print = command("echo \"$MUSTER_EVENT in $PWD as $(id -un)\"; cat /proc/self/cgroup; exit 3");
-    assert_eq!(run(&bus, &print).await.expect("systemd runs it"), TransientOutcome::Exited(3));
+    assert_eq!(run(&bus, &print).await.expect("systemd runs it"), TransientUnitOutcome::Exited(3));
     let journal = || machine.ok(&["journalctl", "--no-pager", "-o", "cat", "-t", "sh"]);
     wait_for("the command's last line in the journal", TIMEOUT, || journal().contains("0::/"));
     let output = journal();
@@ -154,16 +154,16 @@ async fn user_command_runs_as_transient_unit() {
     assert!(output.contains("/system.slice/muster-run-test-"), "{output}");
 
     let nobody = TransientCommand { user: Some("nobody".into()), ..command("test $(id -un) = nobody") };
-    assert_eq!(run(&bus, &nobody).await.expect("systemd runs it"), TransientOutcome::Exited(0));
+    assert_eq!(run(&bus, &nobody).await.expect("systemd runs it"), TransientUnitOutcome::Exited(0));
     assert_eq!(
         run(&bus, &command("kill -TERM $$")).await.expect("systemd runs it"),
-        TransientOutcome::Killed(15)
+        TransientUnitOutcome::Killed(15)
     );
     let missing = TransientCommand { argv: vec!["/nowhere".into()], ..command("") };
-    assert_eq!(run(&bus, &missing).await.expect("systemd runs it"), TransientOutcome::Exited(203));
+    assert_eq!(run(&bus, &missing).await.expect("systemd runs it"), TransientUnitOutcome::Exited(203));
     // The timeout also kills child processes.
     let long = TransientCommand { timeout: Duration::from_secs(1), ..command("sleep 4242 & sleep 4242") };
-    assert_eq!(run(&bus, &long).await.expect("systemd runs it"), TransientOutcome::TimedOut);
+    assert_eq!(run(&bus, &long).await.expect("systemd runs it"), TransientUnitOutcome::TimedOut);
     assert!(!machine.succeeds(&["pgrep", "-f", "sleep 4242"]));
     let empty = TransientCommand { argv: Vec::new(), ..command("") };
     assert!(run(&bus, &empty).await.expect_err("there is nothing to run").is_refusal());

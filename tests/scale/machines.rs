@@ -18,7 +18,7 @@ use muster::reboot::method::RebootCapabilities;
 use muster::reboot::{RebootCoordinator, RebootError};
 use muster::systemd::Systemd;
 use muster::systemd::fake::FakeSystemd;
-use muster::systemd::transient::TransientOutcome;
+use muster::systemd::transient::TransientUnitOutcome;
 use muster::{agent, model};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
@@ -229,7 +229,7 @@ impl RebootHost for FakeHost {
         Ok(BTreeSet::new())
     }
 
-    async fn userspace_start_us(&self) -> Result<u64, RebootError> {
+    async fn userspace_start_monotonic_us(&self) -> Result<u64, RebootError> {
         Ok(1)
     }
 
@@ -262,8 +262,8 @@ impl RebootHost for FakeHost {
         _: &'static str,
         _: &[String],
         _: BTreeMap<String, String>,
-    ) -> Result<TransientOutcome, RebootError> {
-        Ok(TransientOutcome::Exited(0))
+    ) -> Result<TransientUnitOutcome, RebootError> {
+        Ok(TransientUnitOutcome::Exited(0))
     }
 
     async fn shut_down(&self, _: RebootMethod) -> Result<(), RebootError> {

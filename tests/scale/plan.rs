@@ -9,7 +9,7 @@ use muster::model::resources::ResourceAmounts;
 use muster::model::tree::VersionedValue;
 use muster::model::unit::PlacementRecord;
 use muster::schedule::balance::next_move;
-use muster::schedule::cluster::ClusterEntries;
+use muster::schedule::cluster::RawClusterEntries;
 use muster::schedule::incremental::IncrementalPlanner;
 use muster::schedule::{ClusterState, MachineState, PlacementAction, plan};
 
@@ -167,9 +167,9 @@ fn measure_one_more_unit(name: &'static str, cluster: &ClusterState, options: &s
     fn trees<'a>(
         all: [&'a BTreeMap<String, VersionedValue>; 3],
         empty: &'a BTreeMap<String, VersionedValue>,
-    ) -> ClusterEntries<'a> {
+    ) -> RawClusterEntries<'a> {
         let [units, schedule, machines] = all;
-        ClusterEntries {
+        RawClusterEntries {
             units,
             placements: schedule,
             machines,

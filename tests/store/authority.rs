@@ -123,7 +123,7 @@ async fn ca_rotation_survives_coordinator_crashes_under_writes() {
     cluster.rotation(0).begin(&[], wall_time()).await.expect("begin the rotation");
     let lost = cluster.rotation(0).status(wall_time()).await.expect("the store answers").ca_fingerprints;
     directory(0)
-        .save_authority_keys([&PrivateKey::from_pem(&old.key_pem()).expect("a key")])
+        .save_ca_keys([&PrivateKey::from_pem(&old.key_pem()).expect("a key")])
         .expect("access the file");
     // The next machine to resume creates another CA, and the machine after it reuses that CA.
     for machine in [1, 2] {
@@ -152,7 +152,7 @@ async fn ca_rotation_survives_coordinator_crashes_under_writes() {
     for machine in &cluster.machines {
         let new = machine.directory.load_signing_ca().expect("a key").expect("an authority");
         assert_eq!(new.fingerprint().to_string(), known[1]);
-        assert_eq!(machine.directory.authority_keys().expect("keys").len(), 1, "the old key is destroyed");
+        assert_eq!(machine.directory.load_ca_keys().expect("keys").len(), 1, "the old key is destroyed");
     }
     common::wait_for("the watch under the old CA to close", Duration::from_secs(20), || {
         thief.try_wait().expect("poll the process").is_some()

@@ -43,7 +43,7 @@ async fn start_with_auth(users: &[(&str, &[String])]) -> (Cluster, Client) {
     let root = client(&cluster.nodes[0], "root");
     root.put_user("root", "p").await.expect("a user");
     root.ensure_role(&builtin_roles::guest_role()).await.expect("a role");
-    root.ensure_shared_roles().await.expect("roles");
+    root.ensure_cluster_wide_roles().await.expect("roles");
     root.ensure_machine_account(&id(ID)).await.expect("a machine");
     for (user, roles) in users {
         root.put_user(user, "p").await.expect("a user");
@@ -158,7 +158,7 @@ async fn builtin_role_reconciliation_is_idempotent() {
     let (cluster, root) = start_with_auth(&[]).await;
     let machine = builtin_roles::machine_user_name(&id(ID));
     assert_eq!(root.user(&machine).await.expect("a user").roles, ["machine".into(), machine.clone()]);
-    assert_eq!(root.ensure_shared_roles().await.expect("roles"), Vec::<String>::new());
+    assert_eq!(root.ensure_cluster_wide_roles().await.expect("roles"), Vec::<String>::new());
     assert!(!root.ensure_machine_account(&id(ID)).await.expect("a machine"), "there is nothing left to do");
 
     // Simulate manual edits: change a built-in role and revoke it from a machine.
@@ -169,7 +169,7 @@ async fn builtin_role_reconciliation_is_idempotent() {
         .await
         .expect("a right");
     root.revoke_roles(&machine, &["machine".into()]).await.expect("a role");
-    assert_eq!(root.ensure_shared_roles().await.expect("roles"), ["machine"]);
+    assert_eq!(root.ensure_cluster_wide_roles().await.expect("roles"), ["machine"]);
     assert!(root.ensure_machine_account(&id(ID)).await.expect("a machine"));
     let expected =
         builtin_roles::cluster_wide_roles().into_iter().find(|role| role.name == "machine").expect("a role");
@@ -187,7 +187,7 @@ async fn builtin_role_reconciliation_is_idempotent() {
         2
     );
     // Only root may reconcile roles.
-    let nobody = client(&cluster.nodes[0], "nobody").ensure_shared_roles().await;
+    let nobody = client(&cluster.nodes[0], "nobody").ensure_cluster_wide_roles().await;
     assert!(matches!(nobody, Err(ClientError::AccessDenied { .. })), "{nobody:?}");
 }
 
@@ -234,7 +234,7 @@ const WRITES: [(&str, &str, &str); 12] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn machine_permissions_match_the_documented_table() {
-    let roles = builtin_roles::roles_of_machine(&id(ID));
+    let roles = builtin_roles::machine_role_names(&id(ID));
     let (cluster, _root) = start_with_auth(&[("stolen", &roles)]).await;
     let node = &cluster.nodes[0];
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/doc/security.md"));
@@ -300,11 +300,15 @@ async fn on_behalf_of_requires_root_and_uses_target_permissions() {
     // Agents make this query before they serve a unit's output.
     let machine = client(node, "eye");
     for (user, read, write) in [("op", true, true), ("eye", true, false), ("nobody", false, false)] {
-        let rights =
-            machine.unit_permissions(user, &unit).await.expect("receive a response").expect("it is no etcd");
+        let rights = machine
+            .user_permissions_on_unit(user, &unit)
+            .await
+            .expect("receive a response")
+            .expect("it is no etcd");
         assert_eq!((rights.read, rights.write), (read, write), "{user}");
     }
     root.put_user("stranger", "p").await.expect("a user");
-    let refused = client(node, "stranger").unit_permissions("op", &unit).await.expect_err("it is denied");
+    let refused =
+        client(node, "stranger").user_permissions_on_unit("op", &unit).await.expect_err("it is denied");
     assert!(refused.is_denied(), "{refused}");
 }

@@ -126,7 +126,7 @@ impl StoreClients {
         let is_machine =
             [MACHINE_USER_PREFIX, STORE_USER_PREFIX].iter().any(|prefix| name.starts_with(prefix));
         for unit in units {
-            let rights = match caller.unit_permissions(&name, unit).await? {
+            let rights = match caller.user_permissions_on_unit(&name, unit).await? {
                 Some(rights) => rights,
                 // etcd cannot report a user's rights, so test them by reading the unit record with the caller's
                 // password.

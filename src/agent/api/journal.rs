@@ -18,7 +18,7 @@ use super::AgentApi;
 use super::clients::client_certificate;
 use super::fleet::AgentApiError;
 use crate::serve::{self, HttpBody};
-use crate::systemd::journal::{JournalEntries, JournalError, JournalQuery, JournalReadMode};
+use crate::systemd::journal::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode};
 use crate::systemd::systemctl;
 
 /// Limit on concurrent journal streams, each of which needs a journalctl process.
@@ -203,7 +203,7 @@ async fn stream_entries(
 /// Sends journal entries oldest first, although `entries` yields them newest first. Buffers at most
 /// [`MAX_BUFFERED_BYTES`]. Returns the cursor of the newest entry.
 async fn send_entries_oldest_first(
-    mut entries: JournalEntries,
+    mut entries: JournalEntryStream,
     chunks: &mpsc::Sender<Bytes>,
 ) -> Result<Option<String>, JournalError> {
     let (mut all, mut bytes, mut newest) = (Vec::new(), 0, None);
@@ -233,7 +233,7 @@ async fn send_entries_oldest_first(
 /// Sends all journal entries to the client and returns the cursor of the last entry. If the client reads slowly,
 /// journalctl is blocked, so memory use stays bounded.
 async fn send_all_entries(
-    mut entries: JournalEntries,
+    mut entries: JournalEntryStream,
     chunks: &mpsc::Sender<Bytes>,
 ) -> Result<Option<String>, JournalError> {
     let mut chunk = Vec::new();

@@ -13,7 +13,7 @@ use super::AgentApi;
 use crate::agent::AgentMetrics;
 use crate::chain::format_error_chain;
 use crate::client::{Backoff, Client, ClientError};
-use crate::config::{ClientSettings, ListenAddress, ListenerKind};
+use crate::config::{ClientSettings, ListenUrlWithTls, ListenerKind};
 use crate::repeats::LogThrottle;
 use crate::serve::{HttpServer, HttpServerError};
 
@@ -23,7 +23,7 @@ pub struct AgentApiServer {
     /// Unix sockets that are already listening.
     pub sockets: Vec<UnixListener>,
     /// Network address to listen on, with its TLS settings.
-    pub listen: Option<ListenAddress>,
+    pub listen: Option<ListenUrlWithTls>,
     /// Store client settings with this machine's identity.
     pub machine_settings: ClientSettings,
     /// Store client settings that the `muster` CLI uses on this machine.
@@ -48,7 +48,7 @@ impl AgentApiServer {
         let ca_file = tls.and_then(|tls| tls.trusted_ca_file.clone());
         let open =
             async || AgentApi::new(Client::new(&machine_settings)?, cli_settings.clone(), ca_file.clone());
-        let Ok(api) = START_BACKOFF.retry(open, log_start_errors::<ClientError>()).await;
+        let Ok(api) = START_BACKOFF.retry(open, start_error_logger::<ClientError>()).await;
         let api = Arc::new(api.with_metrics(metrics));
         let mut serving = JoinSet::new();
         for socket in sockets {
@@ -59,7 +59,7 @@ impl AgentApiServer {
         }
         if let Some((url, tls)) = listen {
             let open = async || HttpServer::bind(&url, tls.as_ref(), ListenerKind::Agent).await;
-            let Ok(server) = START_BACKOFF.retry(open, log_start_errors::<HttpServerError>()).await;
+            let Ok(server) = START_BACKOFF.retry(open, start_error_logger::<HttpServerError>()).await;
             tracing::info!(%url, "agent API is listening");
             serving.spawn(api.clone().serve(server));
         }
@@ -69,7 +69,7 @@ impl AgentApiServer {
 
 /// Returns the error callback for the retry loop that starts the API server. The callback logs each distinct error once
 /// and always requests another attempt.
-fn log_start_errors<E: std::error::Error>() -> impl Fn(E) -> Result<(), Infallible> {
+fn start_error_logger<E: std::error::Error>() -> impl Fn(E) -> Result<(), Infallible> {
     let error_log = LogThrottle::log_once_until_reset();
     move |error| {
         let reason = format_error_chain(&error);

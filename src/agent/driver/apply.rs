@@ -11,7 +11,7 @@ use crate::agent::steps::{ObservedUnit, RecoveryAction, UnitAssignment, UnitStep
 use crate::chain::format_error_chain;
 use crate::ids::UnitName;
 use crate::model::failure::OnHeartbeatLost;
-use crate::model::trigger::is_trigger;
+use crate::model::trigger::is_trigger_unit;
 use crate::systemd::UnitStatus;
 
 use super::jobs::daemon_reload_error;
@@ -19,7 +19,7 @@ use super::problems::ProblemKind;
 use super::{LEASE_LOSS_TOLERANCE_US, RETRY_DELAY, UnitDriver};
 
 /// A unit whose file has been written but is not yet linked into systemd's search path.
-struct WrittenUnit<'a> {
+struct UnitPendingLink<'a> {
     unit: &'a UnitName,
     generation: u64,
     /// Stop timeout of an `OnPartition=stop` unit, in seconds.
@@ -40,7 +40,7 @@ impl UnitDriver {
             _ => None,
         });
         let written = self.install_units(writes.collect()).await;
-        self.retry_activating_units(&written);
+        self.retry_failed_trigger_units(&written);
         self.retry_unit_starts(self.units_with_resolved_dependency());
         self.remove_units(
             steps
@@ -127,7 +127,7 @@ impl UnitDriver {
             self.managed.iter().filter(needs_restart).map(|(unit, _)| unit.clone()).collect();
         for unit in to_restart {
             if let Err(error) = self.context.files.remove_completed_request(&unit) {
-                self.defer_unit(unit, format_error_chain(&error));
+                self.retry_after_transient_error(unit, format_error_chain(&error));
             } else if let Some(installed) = self.managed.get_mut(&unit) {
                 installed.completed = None;
             }
@@ -151,8 +151,8 @@ impl UnitDriver {
             // Skip a unit whose file write has just failed.
             UnitStep::Start { unit, .. } | UnitStep::MarkCompleted { unit, .. }
                 if self.retry_times.contains_key(&unit) => {}
-            UnitStep::Start { unit, request } if is_trigger(&unit) => {
-                self.start_activating_unit(unit, request).await
+            UnitStep::Start { unit, request } if is_trigger_unit(&unit) => {
+                self.start_trigger_unit(unit, request).await
             }
             UnitStep::Start { unit, request } => self.spawn_job(unit, Some(request), true),
             UnitStep::Stop { unit, request } => self.spawn_job(unit, request, false),
@@ -217,7 +217,7 @@ impl UnitDriver {
                 unit.clone(),
                 ManagedUnit { hash: hash.into(), generation: None, completed, stop_within },
             );
-            written.push(WrittenUnit { unit, generation, stop_within });
+            written.push(UnitPendingLink { unit, generation, stop_within });
         }
         self.complete_installation(written, to_enable).await
     }
@@ -226,11 +226,11 @@ impl UnitDriver {
     /// of that succeeded.
     async fn complete_installation(
         &mut self,
-        written: Vec<WrittenUnit<'_>>,
+        written: Vec<UnitPendingLink<'_>>,
         to_enable: BTreeSet<&UnitName>,
     ) -> BTreeSet<UnitName> {
         let mut installed = BTreeSet::new();
-        for WrittenUnit { unit, generation, stop_within } in self.link_units(written).await {
+        for UnitPendingLink { unit, generation, stop_within } in self.link_units(written).await {
             if to_enable.contains(unit)
                 && let Err(error) = self.context.systemd.enable(&[self.context.files.unit_path(unit)]).await
             {
@@ -273,7 +273,7 @@ impl UnitDriver {
     }
 
     /// Links unit files into systemd. Returns the units for which that succeeded.
-    async fn link_units<'a>(&mut self, written: Vec<WrittenUnit<'a>>) -> Vec<WrittenUnit<'a>> {
+    async fn link_units<'a>(&mut self, written: Vec<UnitPendingLink<'a>>) -> Vec<UnitPendingLink<'a>> {
         let path_of = |unit: &UnitName| self.context.files.unit_path(unit);
         let all: Vec<PathBuf> = written.iter().map(|written| path_of(written.unit)).collect();
         if all.is_empty() || self.context.systemd.link(&all).await.is_ok() {
@@ -281,9 +281,9 @@ impl UnitDriver {
         }
         // Retry one by one, so that one failure does not block the other units.
         let mut linked = Vec::new();
-        for WrittenUnit { unit, generation, stop_within } in written {
+        for UnitPendingLink { unit, generation, stop_within } in written {
             match self.context.systemd.link(&[self.context.files.unit_path(unit)]).await {
-                Ok(()) => linked.push(WrittenUnit { unit, generation, stop_within }),
+                Ok(()) => linked.push(UnitPendingLink { unit, generation, stop_within }),
                 Err(error) => self.retry_later(
                     unit.clone(),
                     ProblemKind::from_bus_error(&error),
@@ -334,9 +334,9 @@ impl UnitDriver {
                     }
                 }
             }
-            Err(error) => {
-                guarded.into_iter().for_each(|unit| self.defer_unit(unit, format_error_chain(&error)))
-            }
+            Err(error) => guarded
+                .into_iter()
+                .for_each(|unit| self.retry_after_transient_error(unit, format_error_chain(&error))),
         }
         stopped
     }
@@ -362,7 +362,7 @@ impl UnitDriver {
                 Err(error) => Err(format_error_chain(&error)),
             };
             if let Err(problem) = outcome {
-                self.defer_unit(unit.clone(), problem);
+                self.retry_after_transient_error(unit.clone(), problem);
                 continue;
             }
             tracing::info!(%unit, "removed the unit's files");
@@ -393,7 +393,9 @@ impl UnitDriver {
         let mut unlinked = Vec::new();
         for unit in units {
             match self.context.systemd.unlink(std::slice::from_ref(&unit)).await {
-                Err(error) if !error.is_no_such_unit() => self.defer_unit(unit, format_error_chain(&error)),
+                Err(error) if !error.is_no_such_unit() => {
+                    self.retry_after_transient_error(unit, format_error_chain(&error))
+                }
                 // Either the unlink succeeded, or systemd does not know the unit.
                 _ => unlinked.push(unit),
             }
@@ -420,7 +422,7 @@ impl UnitDriver {
         }
     }
 
-    pub(super) fn defer_unit(&mut self, unit: UnitName, problem: String) {
+    pub(super) fn retry_after_transient_error(&mut self, unit: UnitName, problem: String) {
         self.retry_later(unit, ProblemKind::Transient, problem);
     }
 

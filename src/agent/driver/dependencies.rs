@@ -15,7 +15,7 @@ impl UnitDriver {
     pub(super) fn units_with_resolved_dependency(&self) -> Vec<UnitName> {
         let units = self.managed.iter().filter_map(|(unit, installed)| {
             let completed = installed.completed.as_ref().filter(|completed| completed.refused)?;
-            let missing = parse_missing_unit(&completed.problem).filter(|missing| missing != unit)?;
+            let missing = parse_missing_dependency(&completed.problem).filter(|missing| missing != unit)?;
             let has_arrived = self.is_installed(&missing) && self.statuses.get(&missing)?.load == "loaded";
             (has_arrived && !self.running_jobs.contains_key(unit)).then(|| unit.clone())
         });
@@ -65,6 +65,6 @@ impl UnitDriver {
 
 /// Extracts the unit name from systemd's error message "Unit NAME not found." The missing unit may be an indirect
 /// dependency.
-fn parse_missing_unit(problem: &str) -> Option<UnitName> {
+fn parse_missing_dependency(problem: &str) -> Option<UnitName> {
     problem.rsplit_once(" not found")?.0.rsplit(' ').next()?.parse().ok()
 }

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use crate::agent::steps::UnitAssignment;
 use crate::agent::{containers, unit_text};
 use crate::ids::UnitName;
-use crate::model::quadlet::OLD_VERSION_KEPT_SUFFIX;
+use crate::model::quadlet::UPDATE_FAILED_MESSAGE_SUFFIX;
 use crate::systemd::UnitStatus;
 use crate::systemd::quadlet_generator::GeneratorError;
 
@@ -32,7 +32,7 @@ pub(super) struct ConvertedQuadlet {
 
 /// Handle for cancelling the download of a running unit's next version. The download may include an image pull, which
 /// can take minutes.
-pub(super) struct NewVersionDownload {
+pub(super) struct UnitPrefetchHandle {
     hash: String,
     cancel: CancellationToken,
 }
@@ -48,7 +48,7 @@ impl UnitDriver {
         self.update_fetches.remove(&unit);
         if is_update {
             self.update_fetches
-                .insert(unit.clone(), NewVersionDownload { hash: hash.clone(), cancel: cancel.clone() });
+                .insert(unit.clone(), UnitPrefetchHandle { hash: hash.clone(), cancel: cancel.clone() });
         }
         let number = self.next_job_number();
         let on_panic = |unit| DriverTaskResult::Deferred { unit, problem: TASK_PANIC_MESSAGE.into() };
@@ -92,7 +92,7 @@ impl UnitDriver {
     pub(super) fn handle_fetch_outcome(&mut self, unit: UnitName, hash: String, outcome: FetchOutcome) {
         if matches!(outcome, FetchOutcome::Ready(..) | FetchOutcome::Cancelled)
             && self.update_fetches.remove(&unit).is_some()
-            && self.problems.error_message(&unit).is_some_and(|it| it.ends_with(OLD_VERSION_KEPT_SUFFIX))
+            && self.problems.error_message(&unit).is_some_and(|it| it.ends_with(UPDATE_FAILED_MESSAGE_SUFFIX))
         {
             // Clear the earlier attempt's error, which would otherwise be published until the new version has started.
             self.problems.remove(&unit);
@@ -104,14 +104,14 @@ impl UnitDriver {
                 return drop(self.converted_quadlets.insert(unit, converted));
             }
             FetchOutcome::Cancelled => return,
-            FetchOutcome::ReadFailed(problem) => return self.defer_unit(unit, problem),
+            FetchOutcome::ReadFailed(problem) => return self.retry_after_transient_error(unit, problem),
             FetchOutcome::ConversionFailed(error @ GeneratorError::Io(_)) => {
                 return self.retry_later(unit, ProblemKind::MachineFault, error.to_string());
             }
             FetchOutcome::ConversionFailed(error) => (ProblemKind::Refusal, error.to_string()),
             FetchOutcome::PullFailed(problem) => (ProblemKind::Transient, problem),
         };
-        let suffix = if self.update_fetches.contains_key(&unit) { OLD_VERSION_KEPT_SUFFIX } else { "" };
+        let suffix = if self.update_fetches.contains_key(&unit) { UPDATE_FAILED_MESSAGE_SUFFIX } else { "" };
         self.retry_later(unit.clone(), kind, format!("{problem}{suffix}"));
         self.retry_times.insert(unit, Instant::now() + CONTAINER_RETRY_DELAY);
     }

@@ -27,7 +27,7 @@ impl UnitDriver {
         let refusal = |text: String| (ProblemKind::Refusal, text);
         let bus_fault = |error: BusError| (ProblemKind::MachineFault, format_error_chain(&error));
         let (files, systemd, values) =
-            (&self.context.files, &self.context.systemd, read_specifier_values(text));
+            (&self.context.files, &self.context.systemd, read_host_specifiers(text));
         let directories = systemd.unit_search_path().await.map_err(bus_fault)?;
         // A cluster unit must not become a requirement of a local unit. Stopping the cluster unit would then stop the
         // local unit too.
@@ -76,7 +76,7 @@ fn has_install_section(entries: &[unitfile::UnitFileEntry]) -> bool {
 
 /// Reads this machine's values for systemd's `%` specifiers, if the unit file `text` may use them. Omits values that
 /// cannot be read.
-pub(super) fn read_specifier_values(text: &str) -> HostSpecifiers {
+pub(super) fn read_host_specifiers(text: &str) -> HostSpecifiers {
     let mut values = HostSpecifiers::new();
     if !text.contains('%') {
         return values;

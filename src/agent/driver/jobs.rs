@@ -177,7 +177,7 @@ impl UnitDriver {
 
     /// Starts reading the last journal lines of units that have just failed, and of scheduled jobs whose run has just
     /// ended.
-    pub(super) fn read_failure_output(&mut self) {
+    pub(super) fn spawn_exit_log_readers(&mut self) {
         let mut known = std::mem::take(&mut self.failure_output);
         known.retain(|unit, (id, _)| self.last_exit_id(unit) == Some(*id));
         self.failure_output = known;
@@ -248,8 +248,8 @@ impl UnitDriver {
             }
             Ok(DriverTaskResult::Deferred { unit, problem }) => {
                 self.running_jobs.remove(&unit);
-                self.revert_completed_request(&unit);
-                self.defer_unit(unit, problem);
+                self.mark_request_incomplete(&unit);
+                self.retry_after_transient_error(unit, problem);
             }
             // The task was aborted because a newer job replaced it. It cannot be a panic: `spawn_task` catches those.
             Err(_) => {}
@@ -260,7 +260,7 @@ impl UnitDriver {
     ///
     /// The agent records a start as completed on disk as soon as systemd queues the job. This function overwrites that
     /// record with the previous one, which is still in memory.
-    fn revert_completed_request(&mut self, unit: &UnitName) {
+    fn mark_request_incomplete(&mut self, unit: &UnitName) {
         let completed = self.managed.get(unit).and_then(|installed| installed.completed.as_ref());
         let result = match completed {
             Some(completed) => self.context.files.write_completed_request(unit, completed),
@@ -327,7 +327,7 @@ impl UnitDriver {
             }
             None if problem.is_empty() => {}
             _ if ended.reload_failed => self.retry_later(unit, ProblemKind::MachineFault, problem),
-            _ => self.defer_unit(unit, problem),
+            _ => self.retry_after_transient_error(unit, problem),
         }
     }
 }

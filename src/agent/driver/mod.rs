@@ -48,7 +48,7 @@ use crate::agent::steps::UnitAssignment;
 use lost_heartbeats::wait_for_heartbeat_losses;
 pub use lost_heartbeats::{LostHeartbeat, LostHeartbeats};
 
-use fetch::{ConvertedQuadlet, NewVersionDownload};
+use fetch::{ConvertedQuadlet, UnitPrefetchHandle};
 use jobs::{DriverTaskResult, RunningJob};
 use problems::UnitProblems;
 
@@ -97,7 +97,7 @@ pub struct UnitDriver {
     /// Ordinary unit files that are ready to be installed, by hash.
     fetched_unit_files: BTreeMap<String, String>,
     converted_quadlets: BTreeMap<UnitName, ConvertedQuadlet>,
-    update_fetches: BTreeMap<UnitName, NewVersionDownload>,
+    update_fetches: BTreeMap<UnitName, UnitPrefetchHandle>,
     running_jobs: BTreeMap<UnitName, RunningJob>,
     job_counter: u64,
     name_checker: UnitNameChecker,
@@ -163,7 +163,7 @@ impl UnitDriver {
                 driver.needs_reload.extend(units);
             }
         }
-        driver.read_failure_output();
+        driver.spawn_exit_log_readers();
         driver.publish_states();
         Ok(driver)
     }
@@ -261,7 +261,7 @@ impl UnitDriver {
                 self.statuses.remove(&unit);
             }
         }
-        self.read_failure_output();
+        self.spawn_exit_log_readers();
         self.publish_states();
         retry_at = retry_at.or_else(|| (!self.stale_statuses.is_empty()).then_some(now));
         self.retry_times.values().copied().chain(retry_at).min()
@@ -273,7 +273,7 @@ impl UnitDriver {
         let (managed, context) = (|unit: &UnitName| self.managed.contains_key(unit), &self.context);
         let checked = self.name_checker.check_names(desired, managed, &context.systemd, &context.files).await;
         if let Err((units, problem)) = checked {
-            units.into_iter().for_each(|unit| self.defer_unit(unit, problem.clone()));
+            units.into_iter().for_each(|unit| self.retry_after_transient_error(unit, problem.clone()));
         }
         self.cancel_obsolete_fetches(desired);
         self.apply_steps(desired).await;

@@ -76,7 +76,7 @@ impl UnitDriver {
                 return false;
             }
             let read = |(unit, assigned): (UnitName, AssignmentRecord)| {
-                let text = self.context.files.read_source(&unit).ok()?;
+                let text = self.context.files.read_unit_source(&unit).ok()?;
                 Some((unit, SavedUnit { assignment: assigned, text }))
             };
             saved.units = assigned.into_iter().filter_map(read).collect();

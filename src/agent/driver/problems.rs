@@ -11,7 +11,7 @@ use crate::systemd::BusError;
 
 /// Time for which the agent retries a unit after a local error, such as a full disk. After this time the machine refuses
 /// the unit, so that the scheduler tries another machine.
-const LOCAL_ERROR_GRACE_PERIOD: Duration = Duration::from_secs(20);
+const LOCAL_ERROR_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Category of a unit error. It determines whether the scheduler should try another machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,13 +89,13 @@ impl UnitProblems {
     }
 
     /// If this machine has given up on `unit`, returns the unit file hash and the request that failed. The machine gives
-    /// up at once if it rejects the unit, and after [`LOCAL_ERROR_GRACE_PERIOD`] if a local error persists.
+    /// up at once if it rejects the unit, and after [`LOCAL_ERROR_RETRY_TIMEOUT`] if a local error persists.
     pub fn refused_request(&self, unit: &UnitName, now: Instant) -> Option<(&str, UnitRequest)> {
         let problem = self.0.get(unit)?;
         let Some(UnitAssignment::Assigned { hash, request, .. }) = &problem.assignment else { return None };
         let is_refusal = match problem.kind {
             ProblemKind::Transient => false,
-            ProblemKind::MachineFault => now >= problem.since + LOCAL_ERROR_GRACE_PERIOD,
+            ProblemKind::MachineFault => now >= problem.since + LOCAL_ERROR_RETRY_TIMEOUT,
             ProblemKind::Refusal => true,
         };
         is_refusal.then_some((hash.as_str(), *request))
@@ -123,7 +123,7 @@ mod tests {
             (ProblemKind::Refusal, [true, true]),
         ] {
             let (mut problems, start) = (UnitProblems::default(), Instant::now());
-            let refused = [start, start + LOCAL_ERROR_GRACE_PERIOD].map(|now| {
+            let refused = [start, start + LOCAL_ERROR_RETRY_TIMEOUT].map(|now| {
                 assert_eq!(problems.record(&unit(), kind, "no space", now), now == start);
                 problems.update(&desired(1), |_| true);
                 problems.refused_request(&unit(), now).is_some()

@@ -8,7 +8,7 @@ use crate::chain::format_error_chain;
 use crate::ids::UnitName;
 use crate::model::failure::OnHeartbeatLost;
 use crate::systemd::Bus;
-use crate::systemd::transient::{self, TransientCommand, TransientOutcome as Ended};
+use crate::systemd::transient::{self, TransientCommand, TransientUnitOutcome as Ended};
 
 use super::UnitDriver;
 use super::jobs::{DriverTaskResult, TASK_PANIC_MESSAGE};

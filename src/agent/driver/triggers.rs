@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::UnitDriver;
-use super::install::read_specifier_values;
+use super::install::read_host_specifiers;
 use crate::agent::steps::{UnitAssignment, UnitRequest};
 use crate::chain::format_error_chain;
 use crate::ids::UnitName;
@@ -20,12 +20,12 @@ impl UnitDriver {
 
     fn unit_activated_by(&self, unit: &UnitName) -> Option<UnitName> {
         let text = std::fs::read_to_string(self.context.files.unit_path(unit)).ok()?;
-        trigger::triggered_unit(unit, &text, &read_specifier_values(&text))
+        trigger::triggered_unit(unit, &text, &read_host_specifiers(&text))
     }
 
     /// Starts a timer, path or socket unit. Does nothing while the file of the unit that it activates is still being
     /// fetched.
-    pub(super) async fn start_activating_unit(&mut self, unit: UnitName, request: UnitRequest) {
+    pub(super) async fn start_trigger_unit(&mut self, unit: UnitName, request: UnitRequest) {
         let mut missing = None;
         if let Some(target) = self.unit_activated_by(&unit) {
             let is_installed = self.is_installed(&target);
@@ -38,7 +38,7 @@ impl UnitDriver {
                     missing = (!is_installed).then_some(target);
                 }
                 Ok(_) => {}
-                Err(error) => return self.defer_unit(unit, format_error_chain(&error)),
+                Err(error) => return self.retry_after_transient_error(unit, format_error_chain(&error)),
             }
         }
         // Try the start even if the target is missing, because a drop-in on the host may name another target.
@@ -50,7 +50,7 @@ impl UnitDriver {
 
     /// Starts failed timer, path and socket units again once their target unit is installed. `written` lists the units
     /// whose files were just written.
-    pub(super) fn retry_activating_units(&mut self, written: &BTreeSet<UnitName>) {
+    pub(super) fn retry_failed_trigger_units(&mut self, written: &BTreeSet<UnitName>) {
         let should_retry = |unit: &&UnitName| {
             let completed = self.managed.get(*unit).and_then(|installed| installed.completed.as_ref());
             let Some(completed) =
@@ -66,7 +66,7 @@ impl UnitDriver {
                 }
             }
         };
-        let triggers = self.managed.keys().filter(|unit| trigger::is_trigger(unit));
+        let triggers = self.managed.keys().filter(|unit| trigger::is_trigger_unit(unit));
         let triggers: Vec<UnitName> = triggers.filter(should_retry).cloned().collect();
         self.retry_unit_starts(triggers);
     }
@@ -76,7 +76,7 @@ impl UnitDriver {
     pub(super) fn retry_unit_starts(&mut self, units: Vec<UnitName>) {
         for unit in units {
             if let Err(error) = self.context.files.remove_completed_request(&unit) {
-                self.defer_unit(unit, format_error_chain(&error));
+                self.retry_after_transient_error(unit, format_error_chain(&error));
             } else if let Some(installed) = self.managed.get_mut(&unit) {
                 installed.completed = None;
                 self.needs_reload.insert(unit.clone());

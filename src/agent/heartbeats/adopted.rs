@@ -18,13 +18,13 @@ use crate::heartbeat::statistics::HeartbeatStatistics;
 use crate::heartbeat::supervise::{UnitHealth, unit_health};
 use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
-use crate::model::adoption::{self, AdoptionRecord, AdoptionReport, MAX_ADOPTED_UNITS_PER_MACHINE};
+use crate::model::adoption::{self, AdoptedUnitReport, AdoptionRecord, MAX_ADOPTED_UNITS_PER_MACHINE};
 use crate::model::heartbeat_record::{HeartbeatRecord, HeartbeatSource, ServiceInfo, machine_heartbeat_key};
 use crate::model::tree::{DirectoryTree, VersionedValue};
 use crate::model::unit::UnitState;
 use crate::systemd::{Systemd, UnitChange};
 
-pub(in crate::agent) struct AdoptionObserver {
+pub(in crate::agent) struct AdoptedUnitObserver {
     client: Client,
     systemd: Systemd,
     me: MachineId,
@@ -34,7 +34,7 @@ pub(in crate::agent) struct AdoptionObserver {
     id_claim: MachineIdClaim,
     records: Mirror,
     changes: broadcast::Receiver<UnitChange>,
-    units: BTreeMap<UnitName, ObservedUnit>,
+    units: BTreeMap<UnitName, ObservedAdoptedUnit>,
     /// State reports of the adopted units from the latest systemd query, as serialized values by store key.
     reports: BTreeMap<String, String>,
     /// Reports known to be in the store, by key; `None` if they must be read again.
@@ -42,7 +42,7 @@ pub(in crate::agent) struct AdoptionObserver {
 }
 
 #[derive(Default)]
-struct ObservedUnit {
+struct ObservedAdoptedUnit {
     /// Store index of the record that registers this local unit as adopted by the cluster.
     record_index: u64,
     /// Why the adoption record is invalid, if it is.
@@ -52,7 +52,7 @@ struct ObservedUnit {
     statistics: HeartbeatStatistics,
 }
 
-impl ObservedUnit {
+impl ObservedAdoptedUnit {
     fn health(&self, state: &UnitState) -> UnitHealth {
         let passes_checks = self.health.as_ref().is_none_or(HealthMonitor::is_healthy);
         unit_health(&state.active).with_check_result(passes_checks && self.record_error.is_none())
@@ -80,7 +80,7 @@ impl ObservedUnit {
     }
 }
 
-impl AdoptionObserver {
+impl AdoptedUnitObserver {
     pub fn new(context: &DriverContext, agent_since: String, presence_ttl: Duration) -> Self {
         Self {
             client: context.client.clone(),
@@ -134,21 +134,22 @@ impl AdoptionObserver {
                 wanted.insert(machine_heartbeat_key(&self.me, &name), heartbeat);
             }
             let healthy = observed.health(&state) == UnitHealth::Healthy;
-            let report = AdoptionReport { state, healthy, agent_since: self.agent_since.clone() };
+            let report = AdoptedUnitReport { state, healthy, agent_since: self.agent_since.clone() };
             let value = serde_json::to_string(&report).unwrap_or_default();
             self.reports.insert(adoption::report_key(&self.me, unit), value);
         }
         true
     }
 
-    fn start_observing(&self, unit: &UnitName, file: &VersionedValue) -> ObservedUnit {
-        let observed = ObservedUnit { record_index: file.modified_index, ..ObservedUnit::default() };
+    fn start_observing(&self, unit: &UnitName, file: &VersionedValue) -> ObservedAdoptedUnit {
+        let observed =
+            ObservedAdoptedUnit { record_index: file.modified_index, ..ObservedAdoptedUnit::default() };
         let options = serde_json::from_str::<AdoptionRecord>(&file.value)
             .map_err(|error| format!("cannot parse the adoption record: {error}"))
             .and_then(|record| record.heartbeat_options());
         let options = match options {
             Ok(options) => options,
-            Err(error) => return ObservedUnit { record_error: Some(error), ..observed },
+            Err(error) => return ObservedAdoptedUnit { record_error: Some(error), ..observed },
         };
         let checker = (!options.checks.is_empty()).then(|| HealthChecker {
             systemd: Some((self.systemd.clone(), unit.clone())),
@@ -157,7 +158,7 @@ impl AdoptionObserver {
             interval: self.presence_ttl / 3,
             thresholds: HealthThresholds::default(),
         });
-        ObservedUnit {
+        ObservedAdoptedUnit {
             service_info: options.service_info,
             health: checker.map(HealthMonitor::spawn),
             ..observed

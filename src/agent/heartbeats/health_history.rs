@@ -48,7 +48,7 @@ impl HealthHistory {
     ///
     /// An invocation that has never been healthy is still starting, so it has no limit (`None`). The exception is a
     /// restart after a lost heartbeat, which gets a limited time to become healthy.
-    pub fn loss_timeout(&self, run: InvocationKey, ttl: Duration) -> Option<Duration> {
+    pub fn max_unhealthy_duration(&self, run: InvocationKey, ttl: Duration) -> Option<Duration> {
         if self.last_healthy_run == Some(run) {
             return Some(ttl);
         }
@@ -75,18 +75,18 @@ mod tests {
     fn loss_timeout_starts_after_the_first_healthy_check() {
         let (mut history, run) = (HealthHistory::default(), (Some(7), 0));
         assert!(!history.record_health(run, false, seconds(100)));
-        assert_eq!(history.loss_timeout(run, TTL), None);
+        assert_eq!(history.max_unhealthy_duration(run, TTL), None);
         assert!(
             history.record_health(run, true, seconds(130)) && !history.record_health(run, true, seconds(131))
         );
         assert_eq!(
-            (history.loss_timeout(run, TTL), history.loss_timeout((Some(8), 0), TTL)),
+            (history.max_unhealthy_duration(run, TTL), history.max_unhealthy_duration((Some(8), 0), TTL)),
             (Some(TTL), None)
         );
         // The history survives an agent restart.
         let written = serde_json::to_string(&history).unwrap();
         let read: HealthHistory = serde_json::from_str(&written).unwrap();
-        assert_eq!(read.loss_timeout(run, TTL), Some(TTL));
+        assert_eq!(read.max_unhealthy_duration(run, TTL), Some(TTL));
     }
 
     #[test]
@@ -96,8 +96,8 @@ mod tests {
         history.record_health((Some(7), 0), true, seconds(130));
         history.mark_lost();
         history.record_health((Some(8), 0), false, seconds(200));
-        assert_eq!(history.loss_timeout((Some(8), 0), TTL), Some(seconds(70)));
+        assert_eq!(history.max_unhealthy_duration((Some(8), 0), TTL), Some(seconds(70)));
         history.record_health((Some(8), 0), true, seconds(230));
-        assert_eq!(history.loss_timeout((Some(9), 0), TTL), None, "restart after a healthy run");
+        assert_eq!(history.max_unhealthy_duration((Some(9), 0), TTL), None, "restart after a healthy run");
     }
 }

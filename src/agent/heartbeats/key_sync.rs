@@ -41,11 +41,11 @@ struct StoredHeartbeat {
 
 /// Last known state of this machine's heartbeat keys in the store.
 #[derive(Debug, Default)]
-pub struct HeartbeatKeys {
+pub struct HeartbeatKeyCache {
     known: BTreeMap<String, StoredHeartbeat>,
 }
 
-impl HeartbeatKeys {
+impl HeartbeatKeyCache {
     /// Returns the writes that make the store match `wanted`.
     pub fn plan_writes(&self, wanted: &BTreeMap<String, DesiredHeartbeat>, now: Duration) -> Vec<WriteOp> {
         let mut writes = Vec::new();
@@ -153,7 +153,7 @@ mod tests {
     }
 
     /// Applies the planned writes and describes them.
-    fn sync_once(keys: &mut HeartbeatKeys, entry: Option<DesiredHeartbeat>) -> String {
+    fn sync_once(keys: &mut HeartbeatKeyCache, entry: Option<DesiredHeartbeat>) -> String {
         let wanted: BTreeMap<String, DesiredHeartbeat> =
             entry.into_iter().map(|entry| ("k".into(), entry)).collect();
         let writes = keys.plan_writes(&wanted, LATER);
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn key_gets_a_ttl_only_while_unhealthy() {
-        let mut keys = HeartbeatKeys::default();
+        let mut keys = HeartbeatKeyCache::default();
         let mut step = |health, value| sync_once(&mut keys, Some(entry(health, value, false)));
         assert_eq!(step(UnitHealth::Unhealthy, "a"), "");
         assert_eq!(
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn key_with_its_own_ttl_is_refreshed_while_healthy() {
-        let mut keys = HeartbeatKeys::default();
+        let mut keys = HeartbeatKeyCache::default();
         let mut step = |health| sync_once(&mut keys, Some(entry(health, "a", true)));
         assert_eq!(
             (step(UnitHealth::Healthy).as_str(), step(UnitHealth::Healthy).as_str()),
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn expired_key_is_rewritten() {
-        let mut keys = HeartbeatKeys::default();
+        let mut keys = HeartbeatKeyCache::default();
         let wanted = BTreeMap::from([("k".to_string(), entry(UnitHealth::Healthy, "a", true))]);
         keys.plan_writes(&wanted, LATER).iter().for_each(|write| keys.record_write(write, Duration::ZERO));
         let refresh = keys.plan_writes(&wanted, LATER);
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn starting_300_units_one_by_one_writes_each_heartbeat_once() {
-        let (mut keys, mut wanted, mut count) = (HeartbeatKeys::default(), BTreeMap::new(), 0);
+        let (mut keys, mut wanted, mut count) = (HeartbeatKeyCache::default(), BTreeMap::new(), 0);
         for number in 0..300 {
             let now = Duration::from_millis(number);
             wanted.insert(number.to_string(), entry(UnitHealth::Healthy, "a", true));

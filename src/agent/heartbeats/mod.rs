@@ -20,7 +20,7 @@ use crate::config::AgentSettings;
 use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
 use crate::heartbeat::rounds::{HeartbeatLoop, run_heartbeat_loop, wait_for_any_health_change};
 use crate::heartbeat::statistics::HeartbeatStatistics;
-use crate::heartbeat::supervise::{self, FINAL_REQUEST_TIMEOUT, UnitHealth, unit_health};
+use crate::heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, UnitHealth, unit_health};
 use crate::ids::{MachineId, UnitName};
 use crate::model::failure::OnHeartbeatLost;
 use crate::model::heartbeat_options::{self, HeartbeatOptions};
@@ -38,9 +38,9 @@ use super::driver::{DriverContext, LostHeartbeat, LostHeartbeats};
 use super::files::AgentFiles;
 use super::presence::UnitStates;
 use super::report;
-pub(super) use adopted::AdoptionObserver;
+pub(super) use adopted::AdoptedUnitObserver;
 use health_history::{HealthHistory, InvocationKey};
-use key_sync::{DesiredHeartbeat, HeartbeatKeys};
+use key_sync::{DesiredHeartbeat, HeartbeatKeyCache};
 
 /// Maximum time between two updates of the unit heartbeats. This limits the delay if a change notification is missed.
 const MAX_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
@@ -86,14 +86,14 @@ impl UnitHeartbeat {
     }
 
     /// Returns how long the unit may stay in `state` before its heartbeat is lost, or `None` for no limit.
-    fn loss_timeout(&self, state: &UnitState, presence_ttl: Duration) -> Option<Duration> {
+    fn max_unhealthy_duration(&self, state: &UnitState, presence_ttl: Duration) -> Option<Duration> {
         let ttl = self.options.ttl.map_or(presence_ttl, Duration::from_secs);
         match state.active.as_str() {
             // A failed unit counts as a lost heartbeat only if its `OnFailure=` policy does not already restart or move
             // it.
             "failed" => self.gives_up_on_failure.then_some(ttl),
             "active" | "reloading" if !self.is_healthy() => {
-                self.history.loss_timeout(current_invocation(state), ttl)
+                self.history.max_unhealthy_duration(current_invocation(state), ttl)
             }
             // systemd's own timeouts cover starting and stopping.
             _ => None,
@@ -135,7 +135,7 @@ impl UnitHeartbeatSender {
 
     /// Sends unit heartbeats until the future `other` completes. Afterwards, deletes the heartbeat keys if the machine
     /// is shutting down. If only the agent exits, the keys stay in the store for the next agent process.
-    pub async fn run_until<T>(self, adopted: AdoptionObserver, other: impl Future<Output = T>) -> T {
+    pub async fn run_until<T>(self, adopted: AdoptedUnitObserver, other: impl Future<Output = T>) -> T {
         let (systemd, host_units) = (self.systemd.clone(), self.host_units.clone());
         let (heartbeats, host_states, keys) = Default::default();
         let backoff = Backoff::for_ttl_refresh(self.presence_ttl);
@@ -158,7 +158,7 @@ impl UnitHeartbeatSender {
             }
         };
         // If the deletion fails, the keys expire.
-        let _ = timeout(FINAL_REQUEST_TIMEOUT, cleanup).await;
+        let _ = timeout(FINAL_HEARTBEAT_TIMEOUT, cleanup).await;
         ended
     }
 
@@ -167,7 +167,7 @@ impl UnitHeartbeatSender {
     fn report_lost_heartbeats(&mut self, states: &UnitStates, heartbeats: &mut UnitHeartbeats) -> Duration {
         let timeout = |(unit, state): (&UnitName, &UnitState)| {
             let heartbeat = heartbeats.get(unit)?.1.as_ref().filter(|one| !one.on_lost.takes_no_action())?;
-            let timeout = heartbeat.loss_timeout(state, self.presence_ttl)?;
+            let timeout = heartbeat.max_unhealthy_duration(state, self.presence_ttl)?;
             Some(((unit.clone(), current_invocation(state)), timeout))
         };
         let timeout: BTreeMap<(UnitName, InvocationKey), Duration> =
@@ -372,7 +372,7 @@ impl UnitHeartbeatSender {
     }
 
     /// Reads this machine's existing heartbeat keys from the store into `keys`. Returns false if the read fails.
-    async fn load_keys(&self, keys: &mut HeartbeatKeys) -> bool {
+    async fn load_keys(&self, keys: &mut HeartbeatKeyCache) -> bool {
         match self.client.read_tree(&model::machine_dir(&self.me)).await {
             Ok(tree) => {
                 let own = tree.files.into_iter().filter(|(key, _)| parse_heartbeat_key(key).is_some());
@@ -389,7 +389,7 @@ impl UnitHeartbeatSender {
     /// Updates the heartbeat keys. Returns whether all writes succeeded.
     async fn write_keys(
         &self,
-        keys: &mut HeartbeatKeys,
+        keys: &mut HeartbeatKeyCache,
         wanted: &BTreeMap<String, DesiredHeartbeat>,
     ) -> bool {
         // Read the clock before the writes, so that their latency is not added to the refresh interval.
@@ -420,10 +420,10 @@ impl UnitHeartbeatSender {
 /// State of the loop that periodically writes the heartbeats of this machine's units.
 struct AgentHeartbeatLoop {
     sender: UnitHeartbeatSender,
-    adopted: AdoptionObserver,
+    adopted: AdoptedUnitObserver,
     heartbeats: UnitHeartbeats,
     host_states: UnitStates,
-    keys: HeartbeatKeys,
+    keys: HeartbeatKeyCache,
     /// Whether this machine's existing heartbeat keys have been read from the store. This must happen before the first
     /// write, so that stale keys from an earlier agent process are found and deleted.
     keys_loaded: bool,
@@ -431,7 +431,7 @@ struct AgentHeartbeatLoop {
 }
 
 impl HeartbeatLoop for AgentHeartbeatLoop {
-    async fn run_round(&mut self) -> Instant {
+    async fn update_heartbeats(&mut self) -> Instant {
         let Self { sender, adopted, heartbeats, host_states, keys, keys_loaded, backoff } = self;
         let states = sender.states.borrow_and_update().clone();
         let is_complete = sender.load_unit_options(&states, heartbeats).await;

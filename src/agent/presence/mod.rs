@@ -32,7 +32,7 @@ use crate::schedule::StoreReachability;
 use super::facts::{self, PodmanProbe};
 use publish::{PublishError, StatePublisher};
 use refresh::PresenceRefresher;
-use tracked_client::TrackedClient;
+use tracked_client::ReachabilityTrackingClient;
 
 /// Timeout for recording in the store that the agent has stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,7 +41,7 @@ pub type UnitStates = BTreeMap<UnitName, UnitState>;
 
 /// Keeps this machine registered and publishes its unit states.
 pub struct MachinePresence {
-    store: TrackedClient,
+    store: ReachabilityTrackingClient,
     info: MachineInfo,
     podman: PodmanProbe,
     ttl: Duration,
@@ -71,7 +71,7 @@ impl MachinePresence {
         states: watch::Receiver<UnitStates>,
         registered: watch::Sender<Option<watch::Receiver<Instant>>>,
     ) -> Self {
-        let store = TrackedClient { client, reachability, epoch };
+        let store = ReachabilityTrackingClient { client, reachability, epoch };
         Self { store, info, podman: PodmanProbe::default(), ttl, states, registered }
     }
 
@@ -121,7 +121,7 @@ impl MachinePresence {
                     return Ok(());
                 }
                 ended = &mut refresh_task => ended.unwrap_or("refresh task failed"),
-                () = self.publish_until_id_lost(&mut publisher, expiry) => "overwritten by another process",
+                () = self.publish_while_registered(&mut publisher, expiry) => "overwritten by another process",
             };
             // Suspend all work, because another machine may hold the id now.
             self.registered.send_replace(None);
@@ -131,7 +131,7 @@ impl MachinePresence {
     }
 
     /// Publishes the unit states and machine info until this machine no longer owns its id in the store.
-    async fn publish_until_id_lost(
+    async fn publish_while_registered(
         &mut self,
         publisher: &mut StatePublisher,
         mut expiry: watch::Receiver<Instant>,

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::client::{Backoff, PutOptions};
 use crate::repeats::LogThrottle;
 
-use super::tracked_client::TrackedClient;
+use super::tracked_client::ReachabilityTrackingClient;
 
 /// Returns the options that refresh an existing machine directory.
 pub(super) fn refresh_options(ttl: Duration) -> PutOptions {
@@ -22,7 +22,7 @@ pub(super) fn refresh_options(ttl: Duration) -> PutOptions {
 }
 
 pub(super) struct PresenceRefresher {
-    pub store: TrackedClient,
+    pub store: ReachabilityTrackingClient,
     /// Key of this machine's registration directory in the store.
     pub dir: String,
     pub ttl: Duration,

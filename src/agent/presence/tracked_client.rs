@@ -9,14 +9,14 @@ use crate::schedule::StoreReachability;
 
 /// A store client that records whether its requests reach the store. Clones share that record.
 #[derive(Clone)]
-pub(in crate::agent) struct TrackedClient {
+pub(in crate::agent) struct ReachabilityTrackingClient {
     pub client: Client,
     pub reachability: Arc<Mutex<StoreReachability>>,
     /// The instant from which the times in `reachability` are measured.
     pub epoch: Instant,
 }
 
-impl TrackedClient {
+impl ReachabilityTrackingClient {
     /// Awaits a request and records whether the store responded.
     pub async fn track_request(
         &self,

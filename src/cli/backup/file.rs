@@ -43,7 +43,7 @@ impl BackupTarget {
                 .truncate(true)
                 .mode(FILE_MODE)
                 .open(&target.temp_path);
-            target.file = Some(file.map_err(|e| target.write_error_to_failure(&e))?);
+            target.file = Some(file.map_err(|e| target.write_failure(&e))?);
         }
         Ok(target)
     }
@@ -58,7 +58,7 @@ impl BackupTarget {
             Some(file) => file.write_all(bytes),
             None => io::stdout().write_all(bytes),
         };
-        result.map_err(|e| self.write_error_to_failure(&e))
+        result.map_err(|e| self.write_failure(&e))
     }
 
     /// Empties the backup file so that the backup can start over. Returns `false` if that is impossible because bytes
@@ -69,7 +69,7 @@ impl BackupTarget {
             None => Ok(self.bytes_written == 0),
         };
         self.bytes_written = 0;
-        result.map_err(|e| self.write_error_to_failure(&e))
+        result.map_err(|e| self.write_failure(&e))
     }
 
     /// Completes the backup: syncs the temporary file and renames it to the destination path.
@@ -79,14 +79,14 @@ impl BackupTarget {
     /// meantime.
     pub fn finish(self) -> Result<(), Failure> {
         let Some(file) = &self.file else {
-            return io::stdout().flush().map_err(|e| self.write_error_to_failure(&e));
+            return io::stdout().flush().map_err(|e| self.write_failure(&e));
         };
         self.check_overwrite_allowed().inspect_err(|_| self.discard())?;
         let directory = self.path.parent().filter(|directory| !directory.as_os_str().is_empty());
         file.sync_all()
             .and_then(|()| std::fs::rename(&self.temp_path, &self.path))
             .and_then(|()| File::open(directory.unwrap_or(Path::new(".")))?.sync_all())
-            .map_err(|e| self.write_error_to_failure(&e))
+            .map_err(|e| self.write_failure(&e))
     }
 
     /// Removes the temporary file.
@@ -108,7 +108,7 @@ impl BackupTarget {
         )))
     }
 
-    fn write_error_to_failure(&self, error: &io::Error) -> Failure {
+    fn write_failure(&self, error: &io::Error) -> Failure {
         Failure::new(format!("cannot write {}: {error}", display_name(&self.path)))
     }
 }

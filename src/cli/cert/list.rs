@@ -23,7 +23,7 @@ pub(super) async fn list_certificates(client: &Client, format: Format) -> Result
     let issued = read_tree(client, ADMISSIONS_DIR).await?.files;
     let revoked = read_tree(client, REVOCATIONS_DIR).await?.files;
     let is_revoked = |key: &str| {
-        certificate::revocation_key_for(key)
+        certificate::admission_to_revocation_key(key)
             .is_some_and(|revocation_key| revoked.contains_key(&revocation_key))
     };
     let all: Vec<_> = issued

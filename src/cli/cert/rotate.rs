@@ -18,7 +18,7 @@ use crate::model::lookup::{self, KnownMachine};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Number of consecutive polls without progress after which `muster cert rotate-ca` prints troubleshooting advice.
-const STALL_HINT_THRESHOLD_POLLS: u32 = 20;
+const POLLS_BEFORE_STALL_HINT: u32 = 20;
 
 /// Replace the cluster's CA without downtime
 ///
@@ -97,7 +97,7 @@ async fn complete_rotation(rotation: &CaRotation) -> Result<(), Failure> {
         last_line = line;
         match change {
             Some(change) if change.pending.is_empty() => continue,
-            Some(change) if unchanged_polls == STALL_HINT_THRESHOLD_POLLS => {
+            Some(change) if unchanged_polls == POLLS_BEFORE_STALL_HINT => {
                 progress!("{}", stalled_rotation_hint(&change))
             }
             _ => {}

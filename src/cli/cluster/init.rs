@@ -13,7 +13,7 @@ use crate::client::{Client, ClientError, PutOptions};
 use crate::clock::wall_time;
 use crate::enrollment::{
     EnrollmentDir, EnrollmentError, EnrollmentFile, FirstMemberConfig, GeneratedConfig, LocalCertificate,
-    MachineRole, has_unedited_config, is_store_local_only,
+    MachineRole, has_unedited_config, is_store_loopback_only,
 };
 use crate::ids::AdmissionId;
 use crate::model::certificate::{self, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, CaFingerprints};
@@ -61,7 +61,7 @@ impl Init {
         machine_id::require_unchanged_machine_id()?;
         let directory = EnrollmentDir::system()?;
         if self.listen.is_some() {
-            require_same_address(&directory, &advertised_host)?;
+            require_unchanged_address(&directory, &advertised_host)?;
         }
         let changed = create_missing_files(&directory, &host, &advertised_host, wall_time())?;
         let output = context.output;
@@ -77,10 +77,10 @@ impl Init {
                 .await?;
             // Update the peer URL only if `advertised_host` matches the existing configuration. Without --listen, a
             // repeated `muster init` may detect a different address.
-            if require_same_address(&directory, &advertised_host).is_ok() {
+            if require_unchanged_address(&directory, &advertised_host).is_ok() {
                 update_peer_url(&client, &advertised_host).await?;
             }
-            if is_store_local_only(&directory)? {
+            if is_store_loopback_only(&directory)? {
                 write_config(&directory, &host, &advertised_host, false)?;
                 services.start(STORE_UNIT, true).await?;
                 wait_for_store(&client).await?;
@@ -110,7 +110,7 @@ impl Init {
 
 /// Fails if this machine is already configured with an address other than `advertised_host`. The address cannot simply
 /// be changed, because it also appears in certificates and in the member list.
-fn require_same_address(directory: &EnrollmentDir, advertised_host: &str) -> Result<(), Failure> {
+fn require_unchanged_address(directory: &EnrollmentDir, advertised_host: &str) -> Result<(), Failure> {
     let config = directory.read(EnrollmentFile::Config)?;
     if config.is_none_or(|text| text.contains(&GeneratedConfig::client_url(advertised_host))) {
         return Ok(());
@@ -208,8 +208,8 @@ fn load_or_create_ca(
 ) -> Result<(CertificateAuthority, bool), Failure> {
     let read = |file| directory.read(file).map_err(Failure::new);
     // Ignore a CA certificate left by a join attempt that obtained no machine certificate.
-    let is_unused = directory.is_unused()?;
-    let certificates = read(EnrollmentFile::Authority)?.filter(|_| !is_unused);
+    let is_free_for_enrollment = directory.is_free_for_enrollment()?;
+    let certificates = read(EnrollmentFile::Authority)?.filter(|_| !is_free_for_enrollment);
     match (certificates, directory.load_signing_ca()?) {
         (Some(_), Some(known)) => Ok((known, false)),
         (Some(_), None) => Err(Failure::new(format!(
@@ -220,7 +220,7 @@ fn load_or_create_ca(
         (None, _) => {
             let new = CertificateAuthority::create(now)?;
             let key = PrivateKey::from_pem(&new.key_pem())?;
-            directory.save_authority_keys([&key])?;
+            directory.save_ca_keys([&key])?;
             directory.write(EnrollmentFile::Authority, new.pem())?;
             Ok((new, true))
         }
@@ -245,7 +245,7 @@ async fn wait_for_store(client: &Client) -> Result<(), Failure> {
 /// afterwards.
 async fn enable_access_control(client: &Client, host: &LocalMachine) -> Result<(), Failure> {
     let enable = async || {
-        client.ensure_shared_roles().await?;
+        client.ensure_cluster_wide_roles().await?;
         // Create the guest role first. If it were missing, enabling access control would create it with full access.
         client.ensure_role(&builtin_roles::guest_role()).await?;
         client.ensure_user(builtin_roles::ROOT, &[builtin_roles::ROOT.into()]).await?;

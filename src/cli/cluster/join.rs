@@ -25,7 +25,7 @@ use crate::trust::fingerprint::Fingerprint;
 use crate::trust::token::{ParsedJoinToken, TokenError};
 
 /// Argument that makes the command read the token from standard input.
-const STDIN_PLACEHOLDER: &str = "-";
+const TOKEN_FROM_STDIN_ARG: &str = "-";
 
 /// Time for which a failed join request is retried. It must outlast a brief cluster outage. It must also outlast the
 /// old registration of a machine that has just rebooted, which blocks the join for up to 10 seconds.
@@ -77,7 +77,7 @@ impl Join {
                 services.start(STORE_UNIT, is_new).await?;
                 let endpoint = parse_urls(&[GeneratedConfig::client_url(&advertised_host)])?;
                 let client = create_client(&directory.client_settings(endpoint, Some(EnrollmentFile::Root)))?;
-                promotion::promote_replicas(&client, &host.hostname).await?;
+                promotion::promote_read_replicas(&client, &host.hostname).await?;
                 let members = client.members().await?;
                 update_endpoints(&directory, &members)?;
             }
@@ -97,7 +97,7 @@ impl Join {
 /// Parses the token from the argument, or from standard input for `-`.
 fn read_token(argument: &str) -> Result<ParsedJoinToken, Failure> {
     let mut text = argument.to_string();
-    if argument == STDIN_PLACEHOLDER {
+    if argument == TOKEN_FROM_STDIN_ARG {
         text.clear();
         // Read at most 64 KiB, which is more than any token needs.
         let mut input = std::io::stdin().lock().take(1 << 16);
@@ -119,8 +119,8 @@ async fn obtain_certificates(
 ) -> Result<bool, Failure> {
     let saved_ca = directory.read(EnrollmentFile::Authority)?;
     // Ignore a CA certificate left by a join attempt that obtained no machine certificate.
-    let is_unused = directory.is_unused()?;
-    if let Some(saved_ca) = saved_ca.filter(|_| !is_unused)
+    let is_free_for_enrollment = directory.is_free_for_enrollment()?;
+    if let Some(saved_ca) = saved_ca.filter(|_| !is_free_for_enrollment)
         && token.ca_fingerprint.find_certificate(&saved_ca).is_none()
     {
         return Err(Failure::new(format!(
@@ -143,7 +143,7 @@ async fn obtain_certificates(
             .await;
         let key = key.map_err(|error| Failure::new(format!("cannot fetch the CA key: {error}")))?;
         let keys = PrivateKey::all_from_pem(&key)?;
-        directory.save_authority_keys(&keys)?;
+        directory.save_ca_keys(&keys)?;
     }
     directory.write(EnrollmentFile::Authority, &response.authority)?;
     directory.write(EnrollmentFile::Machine, &response.machine)?;

@@ -64,7 +64,7 @@ impl Leave {
         let directory = EnrollmentDir::system()?;
         let is_configured = has_unedited_config(&directory)?;
         let has = |file| directory.has_file(file).map_err(Failure::new);
-        if directory.is_unused()? {
+        if directory.is_free_for_enrollment()? {
             return remove_partial_join(&directory);
         }
         require_cluster_files_exist(&directory, is_configured)?;
@@ -118,7 +118,7 @@ impl Leave {
             let node = node.as_ref().zip(member);
             let should_drain = !self.keep_units && !removed;
             if let Err(failure) = self.drain_and_remove_member(&store, &host.id, should_drain, node).await {
-                cancel_cluster_leave(&store, &host.id).await;
+                clear_leaving_flag(&store, &host.id).await;
                 return Err(failure);
             }
             self.stop_services(&services, &agent).await?;
@@ -259,7 +259,7 @@ async fn remove_local_state(
 }
 
 /// Clears the `leaving` flag in the machine's record, so that units can be placed on the machine again.
-async fn cancel_cluster_leave(store: &Client, id: &MachineId) {
+async fn clear_leaving_flag(store: &Client, id: &MachineId) {
     if let Err(failure) = set_machine_leaving(store, id, false).await {
         progress!(
             "cannot cancel the drain: {}; no units are placed on this machine until you run `systemctl restart \

@@ -11,7 +11,7 @@ pub(super) use host::LocalMachine;
 pub(super) use init::Init;
 pub(super) use join::Join;
 pub(super) use leave::Leave;
-pub(super) use services::{last_error_line, wait_until_store_serves};
+pub(super) use services::{last_error_line, wait_until_store_ready};
 
 use futures_util::future::join_all;
 use url::Url;

@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits until the store's non-voting members have caught up with the leader, then promotes them to voters. Promotes
 /// none while the store has fewer than three members.
-pub(super) async fn promote_replicas(client: &Client, own_name: &str) -> Result<(), Failure> {
+pub(super) async fn promote_read_replicas(client: &Client, own_name: &str) -> Result<(), Failure> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mut has_reported = false;
     loop {

@@ -73,7 +73,7 @@ impl LocalServices {
             let result =
                 retry_while_busy(&format!("start {unit}"), || self.systemd.start(&name, &on_queued)).await?;
             let has_failed =
-                result == JobResult::Done && unit == STORE_UNIT && !wait_until_store_serves().await;
+                result == JobResult::Done && unit == STORE_UNIT && !wait_until_store_ready().await;
             Ok::<_, Failure>(if has_failed { JobResult::Failed } else { result })
         });
         let result = loop {
@@ -169,7 +169,7 @@ fn dbus_error_to_failure(action: &str, error: &BusError) -> Failure {
 
 /// Waits until this machine's store node serves requests. Returns `false` if the node exits first. Waiting for systemd's
 /// start job is not enough, because that job ends as soon as the node listens.
-pub(in crate::cli) async fn wait_until_store_serves() -> bool {
+pub(in crate::cli) async fn wait_until_store_ready() -> bool {
     loop {
         // Keep polling if the query fails: systemd does not answer while it reloads.
         if let Some(properties) = systemctl::read_properties(STORE_UNIT, &["ActiveState", "StatusText"]).await

@@ -13,7 +13,7 @@ use crate::cli::terminal::tree::read_tree;
 use crate::cli::{Cli, Context, Failure, GlobalArgs, block_on};
 use crate::client::{Client, GetOptions};
 use crate::ids::UnitName;
-use crate::model::adoption::{self, ADOPTIONS_DIR};
+use crate::model::adoption::{self, ADOPTED_UNITS_DIR};
 use crate::model::budget::BUDGETS_DIR;
 use crate::model::{self, UNITS_DIR};
 use crate::schedule::budget;
@@ -82,7 +82,7 @@ fn complete_machine_or_unit(word: &OsStr) -> Vec<CompletionCandidate> {
 
 async fn fetch_unit_names(client: &Client) -> Result<Vec<String>, Failure> {
     let stored = read_tree(client, UNITS_DIR).await?;
-    let adopted = read_tree(client, ADOPTIONS_DIR).await.unwrap_or_default();
+    let adopted = read_tree(client, ADOPTED_UNITS_DIR).await.unwrap_or_default();
     let adopted: BTreeSet<UnitName> =
         adopted.files.keys().filter_map(|key| Some(adoption::parse_record_key(key)?.1)).collect();
     Ok(stored

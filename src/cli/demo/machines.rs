@@ -54,7 +54,7 @@ impl SimulatedMachines {
     }
 
     /// Starts or ends a power outage if one is due. Returns a status line.
-    pub fn start_or_end_outage_if_due(&mut self) -> String {
+    pub fn advance_outage_simulation(&mut self) -> String {
         let name = machine_name(self.outage_machine_index);
         if self.last_power_change.elapsed()
             > if self.is_outage_active { OUTAGE_DURATION } else { OUTAGE_INTERVAL }

@@ -157,7 +157,7 @@ async fn show_live_status(
     let mut screen = RefreshingScreen::default();
     loop {
         let (_, text) = status::fetch_health_and_status_text(client).await;
-        let outage_status = machines.start_or_end_outage_if_due();
+        let outage_status = machines.advance_outage_simulation();
         screen.show(format!(
             "{text}\n\
              {outage_status}\n\

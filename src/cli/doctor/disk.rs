@@ -13,9 +13,9 @@ use crate::config::{StoreFragment, StoreSettings};
 const DISK_CHECK_NAME: &str = "disk";
 const FLUSH_SAMPLE_COUNT: usize = 15;
 /// Size of each write used to measure flush latency. It is comparable to a small write to the Raft log.
-const TEST_WRITE_BYTES: usize = 4096;
+const FLUSH_SAMPLE_BYTES: usize = 4096;
 /// Longest median flush time that passes the check. With slower flushes, a busy follower may miss Raft heartbeats.
-const MAX_FLUSH_TIME: Duration = Duration::from_millis(25);
+const MAX_MEDIAN_FLUSH_LATENCY: Duration = Duration::from_millis(25);
 /// Space needed for the Raft log and snapshots.
 const MIN_FREE_BYTES: u64 = 1 << 30;
 
@@ -56,12 +56,12 @@ pub(super) fn check_data_disk(context: &Context) -> Vec<Finding> {
         Err(error) => {
             Finding::unknown(DISK_CHECK_NAME, format!("cannot measure the flush latency in {path}: {error}"))
         }
-        Ok(latency) if latency > MAX_FLUSH_TIME => Finding::failed(
+        Ok(latency) if latency > MAX_MEDIAN_FLUSH_LATENCY => Finding::failed(
             DISK_CHECK_NAME,
             format!(
                 "a flush in {path} takes {} ms (expected at most {} ms), which delays every write",
                 latency.as_millis(),
-                MAX_FLUSH_TIME.as_millis()
+                MAX_MEDIAN_FLUSH_LATENCY.as_millis()
             ),
             "move data_dir to a faster disk, or move other workloads off this disk",
         ),
@@ -80,7 +80,7 @@ fn measure_flush_latency(directory: &Path) -> std::io::Result<Duration> {
         let mut times = (0..FLUSH_SAMPLE_COUNT)
             .map(|_| {
                 let started_at = Instant::now();
-                file.write_all(&[0; TEST_WRITE_BYTES])?;
+                file.write_all(&[0; FLUSH_SAMPLE_BYTES])?;
                 file.sync_data()?;
                 Ok(started_at.elapsed())
             })

@@ -9,7 +9,7 @@ use super::Finding;
 use crate::cli::journal::strip_controls;
 use crate::cli::terminal::tree::read_tree;
 use crate::client::Client;
-use crate::model::adoption::{self, ADOPTIONS_DIR, AdoptionRecord};
+use crate::model::adoption::{self, ADOPTED_UNITS_DIR, AdoptionRecord};
 use crate::model::budget::{BUDGETS_DIR, Budget, parse_budget_key};
 use crate::model::machine::MachineSettings;
 use crate::model::unit::{PlacementRecord, UnitRecord};
@@ -97,10 +97,10 @@ fn validate_record(key: &str, value: &str) -> Result<(), String> {
 }
 
 /// Returns the key that an operator should delete to get rid of the invalid record at `key`. For `directory/a/b`, that
-/// is normally `directory/a`. Below [`ADOPTIONS_DIR`], `key` itself is returned, because deleting its parent would also
+/// is normally `directory/a`. Below [`ADOPTED_UNITS_DIR`], `key` itself is returned, because deleting its parent would also
 /// delete valid records.
 fn key_to_delete_for_repair(directory: &str, key: &str) -> String {
-    if key.starts_with(&format!("{ADOPTIONS_DIR}/")) {
+    if key.starts_with(&format!("{ADOPTED_UNITS_DIR}/")) {
         return key.into();
     }
     let rest = key.strip_prefix(directory).unwrap_or(key).trim_start_matches('/');

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use crate::config::{EtcdSyntax, STORE_SETTINGS, SettingDeclaration};
+use crate::config::{EtcdFlagValueKind, STORE_SETTINGS, SettingDeclaration};
 use EtcdFlagType::{Choice, Number, Switch, Text, Urls};
 use FlagHandling::{Ignored, Logging, PrintsText, Restricted, Sets};
 
@@ -68,7 +68,7 @@ const NO_BBOLT_DATABASE_MESSAGE: &str = "the store keeps its keys in memory, not
 const NO_PROXY_MODE_MESSAGE: &str =
     "there is no proxy mode; use a read replica instead (see `muster store --join`)";
 const REMOVED_IN_ETCD_2_MESSAGE: &str = "etcd removed it in 2.0";
-const AUTOMATIC_CLEANUP_MESSAGE: &str =
+const NO_RETENTION_SETTINGS_MESSAGE: &str =
     "the store keeps one log and one snapshot, and removes old data automatically";
 
 /// Returns all flags, grouped under the headings of the help.
@@ -82,11 +82,11 @@ pub(super) fn flags_by_heading() -> impl Iterator<Item = (&'static str, &'static
 /// if [`FLAG_GROUPS`] defines the flag explicitly.
 fn flag_for_setting(setting: &SettingDeclaration) -> Option<EtcdFlag> {
     let kind = match setting.etcd_syntax? {
-        EtcdSyntax::Switch => Switch("false"),
-        EtcdSyntax::Text => Text(setting.default),
-        EtcdSyntax::Number => Number(setting.default),
-        EtcdSyntax::Urls => Urls(setting.default),
-        EtcdSyntax::Choice(values) => Choice(values, setting.default),
+        EtcdFlagValueKind::Switch => Switch("false"),
+        EtcdFlagValueKind::Text => Text(setting.default),
+        EtcdFlagValueKind::Number => Number(setting.default),
+        EtcdFlagValueKind::Urls => Urls(setting.default),
+        EtcdFlagValueKind::Choice(values) => Choice(values, setting.default),
     };
     let name = setting.name.replace('_', "-");
     let is_defined = FLAG_GROUPS.iter().flat_map(|(_, flags)| *flags).any(|flag| flag.name == name);
@@ -121,8 +121,8 @@ const MEMBER_FLAGS: &[EtcdFlag] = &[
         Ignored("a starting node waits at most one election timeout"),
         "Whether a starting node calls an election sooner",
     ),
-    flag("max-snapshots", Number("5"), Ignored(AUTOMATIC_CLEANUP_MESSAGE), "Snapshots to keep"),
-    flag("max-wals", Number("5"), Ignored(AUTOMATIC_CLEANUP_MESSAGE), "Log files to keep"),
+    flag("max-snapshots", Number("5"), Ignored(NO_RETENTION_SETTINGS_MESSAGE), "Snapshots to keep"),
+    flag("max-wals", Number("5"), Ignored(NO_RETENTION_SETTINGS_MESSAGE), "Log files to keep"),
     flag(
         "backend-batch-interval",
         Text(""),

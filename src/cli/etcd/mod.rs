@@ -15,7 +15,7 @@ use tracing::level_filters::LevelFilter;
 use super::logging::{self, LogOutput};
 use super::{Failure, store};
 use crate::config::{
-    SettingAssignment, StoreFragment, StoreSettings, section_from_strings, setting_key_for_env_var,
+    SettingAssignment, StoreFragment, StoreSettings, section_from_assignments, setting_key_for_env_var,
 };
 use crate::store::http::ETCD_VERSION;
 use args::{FlagSource, ParsedFlag};
@@ -194,7 +194,7 @@ fn build_store_settings(
     flag_settings: &[ParsedFlag],
 ) -> Result<StoreSettings, EtcdStartError> {
     let mut fragment: StoreFragment =
-        section_from_strings(assignments).map_err(EtcdStartError::muster_specific_error)?;
+        section_from_assignments(assignments).map_err(EtcdStartError::muster_specific_error)?;
     let has_flag = |name: &str| {
         flag_settings
             .iter()

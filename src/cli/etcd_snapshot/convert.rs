@@ -9,13 +9,13 @@ use super::bolt::{BoltFile, EntryVisitor, corruption_error};
 use super::{EtcdSnapshot, file_failure, parse_main_revision};
 use crate::cli::Failure;
 use crate::proto::{KeyValue, Message, Permission, UserAddOptions};
-use crate::store::{V3Import, write_imported_backup};
+use crate::store::{V3Importer, write_import_as_backup};
 
 /// Length of a revision key in etcd's `key` bucket: two 8-byte revisions and a separator. Tombstones are a byte longer.
 const REVISION_KEY_BYTES: usize = 17;
 
 #[derive(Message)]
-struct StoredLease {
+struct EtcdLeaseRecord {
     #[prost(int64, tag = 1)]
     id: i64,
     #[prost(int64, tag = 2)]
@@ -23,7 +23,7 @@ struct StoredLease {
 }
 
 #[derive(Message)]
-struct StoredUser {
+struct EtcdUserRecord {
     #[prost(string, tag = 1)]
     name: String,
     #[prost(string, tag = 2)]
@@ -35,7 +35,7 @@ struct StoredUser {
 }
 
 #[derive(Message)]
-struct StoredRole {
+struct EtcdRoleRecord {
     #[prost(string, tag = 1)]
     name: String,
     #[prost(message, repeated, tag = 2)]
@@ -71,7 +71,7 @@ impl RestoreSource {
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary).map_err(failure)?;
         let (source, mut output) =
             (Self { path: temporary.clone(), is_temporary: true }, BufWriter::new(file));
-        write_imported_backup(&import, &mut output).and_then(|()| output.flush()).map_err(failure)?;
+        write_import_as_backup(&import, &mut output).and_then(|()| output.flush()).map_err(failure)?;
         Ok(source)
     }
 
@@ -100,7 +100,7 @@ fn read_bucket(database: &BoltFile, name: &str, visit: &mut EntryVisitor<'_>) ->
     Ok(exists)
 }
 
-fn read_v3_data(database: &BoltFile) -> io::Result<V3Import> {
+fn read_v3_data(database: &BoltFile) -> io::Result<V3Importer> {
     // Treat a scheduled compaction as finished, because it may already have removed part of the history.
     let mut compact_revision = 0;
     read_bucket(database, "meta", &mut |key, value| {
@@ -109,9 +109,9 @@ fn read_v3_data(database: &BoltFile) -> io::Result<V3Import> {
         }
         Ok(())
     })?;
-    let mut import = V3Import::new(compact_revision);
+    let mut import = V3Importer::new(compact_revision);
     read_bucket(database, "lease", &mut |_, value| {
-        let lease = StoredLease::decode(value).map_err(corruption_error)?;
+        let lease = EtcdLeaseRecord::decode(value).map_err(corruption_error)?;
         import.add_lease(lease.id, lease.ttl);
         Ok(())
     })?;
@@ -131,13 +131,13 @@ fn read_v3_data(database: &BoltFile) -> io::Result<V3Import> {
     Ok(import)
 }
 
-fn import_auth_data(database: &BoltFile, import: &mut V3Import) -> io::Result<()> {
+fn import_auth_data(database: &BoltFile, import: &mut V3Importer) -> io::Result<()> {
     read_bucket(database, "authRoles", &mut |_, value| {
-        let role = StoredRole::decode(value).map_err(corruption_error)?;
+        let role = EtcdRoleRecord::decode(value).map_err(corruption_error)?;
         import.add_role(&role.name, &role.permissions).map_err(io::Error::other)
     })?;
     read_bucket(database, "authUsers", &mut |_, value| {
-        let user = StoredUser::decode(value).map_err(corruption_error)?;
+        let user = EtcdUserRecord::decode(value).map_err(corruption_error)?;
         let has_password =
             !user.password_hash.is_empty() && !user.options.is_some_and(|options| options.no_password);
         let hash = has_password.then_some(user.password_hash.as_str());

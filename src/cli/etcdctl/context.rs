@@ -12,7 +12,7 @@ use url::Url;
 
 use super::endpoints;
 use super::flags::{EtcdctlArgs, GoDuration};
-use crate::cli::kv::output::{KvOutput, KvOutputFormat, STORE_ERROR_STATUS};
+use crate::cli::kv::output::{KvOutput, KvOutputFormat, STORE_ERROR_EXIT_STATUS};
 use crate::cli::terminal::password;
 use crate::cli::terminal::say::MessageStyle;
 use crate::cli::{Failure, Format};
@@ -91,7 +91,7 @@ async fn fetch_member_endpoints(settings: ClientSettings, global: &EtcdctlArgs) 
                     "Try '--no-sync' if you want to access non-published client endpoints({configured}).\n\
                      Error:  client: no endpoints available"
                 );
-                return Err(Failure::with_code(STORE_ERROR_STATUS, ""));
+                return Err(Failure::with_code(STORE_ERROR_EXIT_STATUS, ""));
             }
             let urls: Result<Vec<Url>, _> = texts.iter().map(|text| Url::parse(text)).collect();
             Ok(urls.map_or(configured, shuffle_urls))

@@ -6,7 +6,7 @@ use url::Url;
 const DEFAULT_ENDPOINTS: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
 
 /// Pairs of a flag and an environment variable that can set the endpoints, in order of precedence.
-const ENDPOINT_SOURCES: [(&str, &str); 3] =
+const ENDPOINT_FLAGS_AND_ENV_VARS: [(&str, &str); 3] =
     [("endpoints", "ETCDCTL_ENDPOINTS"), ("endpoint", "ETCDCTL_ENDPOINT"), ("peers", "ETCDCTL_PEERS")];
 
 /// Returns the unparsed endpoint list from flags, variables or the default.
@@ -14,7 +14,7 @@ pub(super) fn configured_endpoints(
     global: &EtcdctlArgs,
     variable: impl Fn(&str) -> Option<String>,
 ) -> String {
-    ENDPOINT_SOURCES
+    ENDPOINT_FLAGS_AND_ENV_VARS
         .iter()
         .flat_map(|(flag, name)| [Some(global.string_flag(flag).to_string()), variable(name)])
         .flatten()

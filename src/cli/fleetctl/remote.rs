@@ -14,7 +14,7 @@ use crate::cli::ssh::is_safe_ssh_host;
 use crate::cli::terminal::say::strip_controls;
 use crate::cli::terminal::this_machine;
 use crate::cli::unit::unit_name;
-use crate::client::ResponseLines;
+use crate::client::ResponseLineReader;
 use crate::ids::UnitName;
 
 async fn machine_of_unit(fleet: &FleetClient, name: &UnitName) -> Result<ListedMachine, Failure> {
@@ -36,7 +36,7 @@ async fn query_agent(
     machine: &ListedMachine,
     route: &str,
     parameters: &[(&str, String)],
-) -> Option<ResponseLines> {
+) -> Option<ResponseLineReader> {
     let (agents, id) = (fleet.agent_client().await?, machine.id.parse().ok()?);
     if !agents.has_address(&id) {
         return None;

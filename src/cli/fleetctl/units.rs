@@ -50,7 +50,7 @@ async fn create_missing_units(
     for (index, (argument, name)) in arguments.iter().zip(&units).enumerate() {
         create_or_replace_unit(fleet, argument, name, args.is_flag_set("replace"))
             .await
-            .map_err(note_unfinished_units(&units, index))
+            .map_err(append_unfinished_units(&units, index))
             .map_err(add_context)?;
     }
     Ok(units)
@@ -58,7 +58,7 @@ async fn create_missing_units(
 
 /// Returns a `map_err` closure for a command that failed at `units[index]`. The closure adds the failed unit and all
 /// later units to the error message. It adds nothing if the command has only one unit.
-fn note_unfinished_units(units: &[UnitName], index: usize) -> impl Fn(Failure) -> Failure {
+fn append_unfinished_units(units: &[UnitName], index: usize) -> impl Fn(Failure) -> Failure {
     move |failure| {
         if units.len() < 2 {
             return failure;
@@ -141,7 +141,7 @@ async fn set_desired_state(
 ) -> Result<Vec<UnitName>, Failure> {
     let mut pending = Vec::new();
     for (index, name) in units.iter().enumerate() {
-        let Some(unit) = fleet.fetch_unit(name).await.map_err(note_unfinished_units(units, index))? else {
+        let Some(unit) = fleet.fetch_unit(name).await.map_err(append_unfinished_units(units, index))? else {
             return Err(Failure::new(format!("unit {name} no longer exists")));
         };
         // `load` must not stop a launched unit.
@@ -152,7 +152,7 @@ async fn set_desired_state(
             fleet
                 .put_unit(name, &json!({ "name": name, "desiredState": desired }))
                 .await
-                .map_err(note_unfinished_units(units, index))?;
+                .map_err(append_unfinished_units(units, index))?;
         } else if unit.current_state.as_deref() == Some(desired) {
             continue;
         }
@@ -265,7 +265,7 @@ pub(super) async fn destroy_units(fleet: &FleetClient, arguments: &[String]) -> 
         fleet
             .request(hyper::Method::DELETE, &path, None)
             .await
-            .map_err(note_unfinished_units(&units, index))
+            .map_err(append_unfinished_units(&units, index))
             .map_err(|error| Failure::new(format!("Error destroying units: {}", error.message)))?;
         outln!("Destroyed {name}");
     }

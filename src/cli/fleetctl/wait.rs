@@ -13,7 +13,7 @@ use crate::ids::UnitName;
 /// Interval between polls of a unit's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time that one attempt of `--block-attempts` stands for. With N attempts, the timeout is N times this value.
-const BLOCK_ATTEMPT_DURATION: Duration = Duration::from_secs(2);
+const TIMEOUT_PER_BLOCK_ATTEMPT: Duration = Duration::from_secs(2);
 
 /// Maximum time to wait for a unit in the state `activating`. Equals systemd's default start timeout
 /// (`DefaultTimeoutStartSec=`).
@@ -35,7 +35,7 @@ impl<'a> UnitStateWaiter<'a> {
         verb: &'a str,
     ) -> Result<Self, Failure> {
         let attempts = args.number_flag("block-attempts", 0)?;
-        let timeout = (attempts > 0).then(|| BLOCK_ATTEMPT_DURATION * attempts);
+        let timeout = (attempts > 0).then(|| TIMEOUT_PER_BLOCK_ATTEMPT * attempts);
         let machines = fleet.fetch_machines().await?;
         Ok(Self { fleet, machines, command_name: verb, timeout, no_block: args.is_flag_set("no-block") })
     }
@@ -74,7 +74,7 @@ impl<'a> UnitStateWaiter<'a> {
                 return Err(Failure::new(message));
             }
             // Unlike fleetctl, explain why the unit is waiting.
-            if started_at.elapsed() >= BLOCK_ATTEMPT_DURATION / 2
+            if started_at.elapsed() >= TIMEOUT_PER_BLOCK_ATTEMPT / 2
                 && let Some(reason) = self.fleet.unplaced_reason(name).await
                 && last_reason.as_ref() != Some(&reason)
             {
@@ -107,7 +107,7 @@ pub(super) async fn wait_until_units_active(fleet: &FleetClient, units: &[UnitNa
                 break;
             }
             let is_starting = states.iter().any(|state| state.active == "activating");
-            let timeout = if is_starting { START_TIMEOUT } else { BLOCK_ATTEMPT_DURATION };
+            let timeout = if is_starting { START_TIMEOUT } else { TIMEOUT_PER_BLOCK_ATTEMPT };
             if started_at.elapsed() >= timeout {
                 let seconds = timeout.as_secs();
                 return Err(Failure::new(format!("Failed to find an active unit {name} within {seconds}s")));

@@ -19,7 +19,7 @@ use crate::cli::{Failure, block_on};
 use crate::heartbeat::probe::HealthMonitor;
 use crate::heartbeat::sender::HeartbeatSender;
 use crate::heartbeat::supervise::{
-    FINAL_REQUEST_TIMEOUT, HeartbeatReporter, time_since_healthy, wait_for_health_change,
+    FINAL_HEARTBEAT_TIMEOUT, LoggingHeartbeatSender, time_since_healthy, wait_for_health_change,
 };
 use crate::model::heartbeat_record::HeartbeatName;
 
@@ -46,18 +46,18 @@ pub(super) fn run(
             .spawn()
             .map_err(|e| Failure::with_code(127, format!("cannot run {}: {e}", command[0].display())))?;
         let mut health = check_args.spawn_health_monitor(None, sender.interval());
-        let mut reporter = HeartbeatReporter::new(sender.with_pid(child.id()));
+        let mut reporter = LoggingHeartbeatSender::new(sender.with_pid(child.id()));
         let (status, stop_requested) = tokio::select! {
-            ended = wait_forwarding_signals(&mut child, &mut signals) => ended?,
+            ended = forward_signals_until_exit(&mut child, &mut signals) => ended?,
             never = send_heartbeats(&mut reporter, &mut health) => match never {},
         };
         // Delete the heartbeat key only after an intended exit. After a failure, let it expire, so that watchers see
         // `lost`.
         if status.success() || stop_requested {
-            let _ = tokio::time::timeout(FINAL_REQUEST_TIMEOUT, reporter.stop()).await;
+            let _ = tokio::time::timeout(FINAL_HEARTBEAT_TIMEOUT, reporter.stop()).await;
         } else if health.is_none() && !reporter.has_started() {
             // The command failed before its first heartbeat. Create the key now, so that watchers see it expire.
-            let _ = tokio::time::timeout(FINAL_REQUEST_TIMEOUT, reporter.beat()).await;
+            let _ = tokio::time::timeout(FINAL_HEARTBEAT_TIMEOUT, reporter.beat()).await;
         }
         Ok(status)
     })?;
@@ -66,7 +66,7 @@ pub(super) fn run(
 
 /// Waits for the child process to exit and forwards signals to it meanwhile. Returns its exit status and whether a
 /// signal asked it to terminate.
-async fn wait_forwarding_signals(
+async fn forward_signals_until_exit(
     child: &mut Child,
     signals: &mut mpsc::UnboundedReceiver<Signal>,
 ) -> Result<(ExitStatus, bool), Failure> {
@@ -95,7 +95,7 @@ async fn wait_forwarding_signals(
 }
 
 async fn send_heartbeats(
-    reporter: &mut HeartbeatReporter,
+    reporter: &mut LoggingHeartbeatSender,
     health: &mut Option<HealthMonitor>,
 ) -> std::convert::Infallible {
     let mut ticks = tokio::time::interval(reporter.interval());

@@ -20,7 +20,7 @@ use crate::client::Client;
 use crate::config::{HeartbeatFragment, HeartbeatSettings, HumanDuration};
 use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
 use crate::heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
-use crate::heartbeat::supervise::{self, FINAL_REQUEST_TIMEOUT, HeartbeatReporter};
+use crate::heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, LoggingHeartbeatSender};
 use crate::ids::{MachineId, UnitName};
 use crate::model::heartbeat_options::HealthCheck;
 use crate::model::heartbeat_record::{HeartbeatName, HeartbeatSource, ServiceInfo, validate_tag};
@@ -219,7 +219,7 @@ async fn send_unit_heartbeats(
     }
     let _endpoint_refresh = sender.spawn_endpoint_refresh();
     let health = check_args.spawn_health_monitor(Some((systemd.clone(), unit.clone())), sender.interval());
-    let mut reporter = HeartbeatReporter::new(sender);
+    let mut reporter = LoggingHeartbeatSender::new(sender);
     let signal = tokio::select! {
         () = supervise::supervise_unit(&mut reporter, &systemd, &unit, health) => unreachable!("supervise_unit never returns"),
         signal = shutdown.recv() => signal,
@@ -227,7 +227,7 @@ async fn send_unit_heartbeats(
     tracing::info!(%signal, "stopping the heartbeat sender");
     if systemd.is_shutting_down().await {
         // A system shutdown is an intended stop, so delete the key.
-        let _ = tokio::time::timeout(FINAL_REQUEST_TIMEOUT, reporter.stop()).await;
+        let _ = tokio::time::timeout(FINAL_HEARTBEAT_TIMEOUT, reporter.stop()).await;
     }
     Ok(())
 }

@@ -74,7 +74,7 @@ fn install_command() -> String {
 }
 
 fn install() -> Result<(), Failure> {
-    require_binary_not_packaged()?;
+    refuse_package_owned_binary()?;
     if let Err(error) = Command::new("systemd-sysusers").arg("--version").output() {
         return Err(Failure::new(format!(
             "Muster's services need systemd; cannot run systemd-sysusers: {error}"
@@ -98,7 +98,7 @@ fn install() -> Result<(), Failure> {
 }
 
 fn uninstall() -> Result<(), Failure> {
-    require_binary_not_packaged()?;
+    refuse_package_owned_binary()?;
     let root = Path::new("/");
     if files::read_manifest(root)?.is_empty() {
         return Err(Failure::new(
@@ -117,7 +117,7 @@ fn uninstall() -> Result<(), Failure> {
 
 /// Fails if dpkg, rpm or pacman reports that `/usr/bin/muster` belongs to a package. The check is needed even after an
 /// earlier `muster install`, because a package may have replaced the binary since.
-fn require_binary_not_packaged() -> Result<(), Failure> {
+fn refuse_package_owned_binary() -> Result<(), Failure> {
     let binary = format!("/{}", files::BINARY_PATH);
     for (manager, flag) in PACKAGE_OWNER_QUERIES {
         match Command::new(manager).args([flag, &binary]).output() {

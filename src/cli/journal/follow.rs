@@ -77,7 +77,7 @@ impl JournalFollowers {
     }
 
     /// Replaces the client used for future connections.
-    pub fn set_agents(&self, agents: AgentClient) {
+    pub fn set_agent_client(&self, agents: AgentClient) {
         *self.shared.agents.lock().expect("mutex is not poisoned") = agents;
     }
 

@@ -18,7 +18,7 @@ const MAX_CONCURRENT_REQUESTS: usize = 64;
 const CHANNEL_CAPACITY: usize = 64;
 
 #[derive(Debug, Default)]
-pub(in crate::cli) struct JournalHistory {
+pub(in crate::cli) struct JournalHistoryOutcome {
     /// Journal cursor for each machine, from which newer entries can be read.
     pub cursors: BTreeMap<MachineId, Option<String>>,
     /// Errors of machines that were unreachable or rejected the query.
@@ -35,7 +35,7 @@ pub(in crate::cli) async fn read_history(
     machines: &[MachineId],
     question: &LogQuery,
     take: impl FnMut(JournalEntry) -> Result<(), Failure>,
-) -> Result<JournalHistory, Failure> {
+) -> Result<JournalHistoryOutcome, Failure> {
     let (calls, mut asking, mut sources) =
         (Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)), JoinSet::new(), Vec::new());
     for machine in machines {
@@ -49,7 +49,7 @@ pub(in crate::cli) async fn read_history(
         });
     }
     merge_sorted(sources, take).await?;
-    let mut past = JournalHistory::default();
+    let mut past = JournalHistoryOutcome::default();
     while let Some(Ok((machine, told))) = asking.join_next().await {
         match told {
             Ok(position) => drop(past.cursors.insert(machine, position)),

@@ -12,7 +12,7 @@ pub(super) use follow::{FollowEvent, JournalFollowers};
 pub(super) use history::read_history;
 pub(super) use time::parse_time;
 
-use crate::client::{AgentClient, ResponseLines};
+use crate::client::{AgentClient, ResponseLineReader};
 use crate::ids::{MachineId, UnitName};
 use crate::overview::log_entry::{JournalItem, parse_line};
 
@@ -51,7 +51,7 @@ impl LogQuery {
 /// Stream of entries from one machine.
 struct JournalResponse {
     machine: MachineId,
-    lines: ResponseLines,
+    lines: ResponseLineReader,
     /// Latest journal cursor in this response. A later request can resume from it.
     cursor: Option<String>,
 }

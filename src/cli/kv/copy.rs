@@ -20,7 +20,7 @@ const MAX_CONCURRENT_WRITES: usize = 16;
      with _, are copied only if you name them, such as /_coreos.com.\n\n\
      If the source has no v2 API, or with --api 3, the command copies the v3 keys and their leases instead."
 )]
-pub(super) struct CopyKeys {
+pub(super) struct CopyKeysArgs {
     /// Client URLs of the source store
     #[arg(long, required = true, value_name = "URLS", value_delimiter = ',')]
     from: Vec<String>,
@@ -42,7 +42,7 @@ pub(super) struct CopyKeys {
     key: String,
 }
 
-impl CopyKeys {
+impl CopyKeysArgs {
     pub async fn run(
         self,
         client: &Client,

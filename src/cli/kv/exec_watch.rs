@@ -9,7 +9,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 
 use super::output::{KvOutput, report_invalid_argument};
-use super::watch::KeyWatchArgs;
+use super::watch::WatchScopeArgs;
 use crate::cli::Failure;
 use crate::client::{Client, KeyWatch, WatchEvent};
 
@@ -28,7 +28,7 @@ pub(super) struct ExecWatch {
     key: String,
 
     #[command(flatten)]
-    target: KeyWatchArgs,
+    target: WatchScopeArgs,
 
     /// Command to run
     #[arg(last = true, required = true, value_name = "CMD")]
@@ -62,7 +62,7 @@ pub(in crate::cli) async fn run_on_changes(
             errln!("Ignored dir {} change", event.node.key);
             continue;
         }
-        if let Some(signal) = wait_forwarding_signals(spawn_command(command, &event)?, signals).await? {
+        if let Some(signal) = forward_signals_until_exit(spawn_command(command, &event)?, signals).await? {
             return Ok(signal);
         }
     }
@@ -87,7 +87,7 @@ fn spawn_command(command: &[OsString], event: &WatchEvent) -> Result<Child, Fail
 }
 
 /// Waits for the command while forwarding signals to it. Returns the first signal received.
-async fn wait_forwarding_signals(
+async fn forward_signals_until_exit(
     mut child: Child,
     signals: &mut TerminationSignals,
 ) -> Result<Option<Signal>, Failure> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use super::output::{KvOutput, STORE_ERROR_STATUS};
+use super::output::{KvOutput, STORE_ERROR_EXIT_STATUS};
 use crate::cli::Failure;
 use crate::client::{Client, ClientError, FailedAttempt, MemberInfo};
 
@@ -46,7 +46,7 @@ pub(in crate::cli) async fn print_cluster_health(
     let interrupted = tokio::signal::ctrl_c();
     tokio::select! {
         outcome = run_health_checks(forever, &members, client, output) => outcome,
-        outcome = interrupted, if forever => outcome.map_err(|e| Failure::with_code(STORE_ERROR_STATUS, e)),
+        outcome = interrupted, if forever => outcome.map_err(|e| Failure::with_code(STORE_ERROR_EXIT_STATUS, e)),
     }
 }
 

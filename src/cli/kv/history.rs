@@ -2,7 +2,7 @@
 
 use jiff::tz::TimeZone;
 
-use super::output::{KvOutput, KvOutputFormat, STORE_ERROR_STATUS};
+use super::output::{KvOutput, KvOutputFormat, STORE_ERROR_EXIT_STATUS};
 use crate::cli::journal::parse_time;
 use crate::cli::terminal::table;
 use crate::cli::timeline::local_time;
@@ -40,7 +40,7 @@ pub(super) struct KeyHistoryArgs {
 fn report_journal_error(output: &KvOutput, error: JournalError) -> Failure {
     match error {
         JournalError::Client(error) => output.report_store_error(error),
-        JournalError::NoJournal(problem) => Failure::with_code(STORE_ERROR_STATUS, problem),
+        JournalError::NoJournal(problem) => Failure::with_code(STORE_ERROR_EXIT_STATUS, problem),
     }
 }
 
@@ -91,7 +91,7 @@ fn history_row(entry: &JournalEntry) -> Vec<String> {
 }
 
 /// Parses the value of `--at`. A plain number is a store index.
-pub(super) fn parse_point(text: &str) -> Result<PointInTime, String> {
+pub(super) fn parse_point_in_time(text: &str) -> Result<PointInTime, String> {
     match text.parse() {
         Ok(index) => Ok(PointInTime::Index(index)),
         Err(_) => parse_time(text, wall_time(), &TimeZone::system()).map(PointInTime::Time),

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::etcd04_snapshot::{Etcd04Snapshot, ImportStep};
-use super::output::{KvOutput, STORE_ERROR_STATUS};
+use super::output::{KvOutput, STORE_ERROR_EXIT_STATUS};
 use crate::cli::Failure;
 use crate::client::{Client, PutOptions};
 use crate::clock::wall_time;
 
 /// Minimum TTL of an imported key. Shorter TTLs are raised, so that keys do not expire before clients can use them.
-const MIN_TTL_SECONDS: i64 = 300;
+const MIN_IMPORTED_TTL_SECONDS: i64 = 300;
 
 /// Import the keys of an etcd 0.4 snapshot
 #[derive(clap::Args, Debug)]
@@ -64,7 +64,7 @@ pub(in crate::cli) async fn import_snapshot(
     for tree in std::iter::once("/").chain(hidden.iter().map(String::as_str)) {
         let Some(found) = snapshot.import_steps(tree, now) else {
             errln!("Error:  100: Key not found ({tree}) [{}]", snapshot.index());
-            return Err(Failure::with_code(STORE_ERROR_STATUS, ""));
+            return Err(Failure::with_code(STORE_ERROR_EXIT_STATUS, ""));
         };
         steps.extend(found);
     }
@@ -87,10 +87,10 @@ async fn apply_import_step(step: ImportStep, client: &Client, output: &KvOutput)
     };
     errln!("copying key: {key}");
     let ttl = ttl.filter(|ttl| *ttl != 0).map(|ttl| {
-        if ttl < MIN_TTL_SECONDS {
-            errln!("extending key {key}'s ttl to {MIN_TTL_SECONDS} seconds");
+        if ttl < MIN_IMPORTED_TTL_SECONDS {
+            errln!("extending key {key}'s ttl to {MIN_IMPORTED_TTL_SECONDS} seconds");
         }
-        ttl.max(MIN_TTL_SECONDS).unsigned_abs()
+        ttl.max(MIN_IMPORTED_TTL_SECONDS).unsigned_abs()
     });
     let options = PutOptions { value: Some(value), ttl, ..PutOptions::default() };
     client.put(&key, &options).await.map(drop).map_err(|error| {

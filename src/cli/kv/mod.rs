@@ -92,7 +92,7 @@ enum KvSubcommand {
     /// Copy a stopped node's data directory for a new cluster
     Backup(backup::Backup),
     /// Copy keys from another store, such as etcd
-    Copy(copy::CopyKeys),
+    Copy(copy::CopyKeysArgs),
     /// Import the keys of an etcd 0.4 snapshot
     Import(import::Import),
 }

@@ -9,7 +9,7 @@ use crate::cli::{Failure, Format};
 use crate::client::{ClientError, KeyResponse, WatchEvent};
 
 /// Exit status if the store rejects a request or is unreachable.
-pub(in crate::cli) const STORE_ERROR_STATUS: u8 = 4;
+pub(in crate::cli) const STORE_ERROR_EXIT_STATUS: u8 = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::cli) enum KvOutputFormat {
@@ -97,7 +97,7 @@ impl KvOutput {
     /// Prints a store error as etcdctl does, and returns a failure with status 4.
     pub fn report_store_error(&self, error: ClientError) -> Failure {
         errln!("Error:  {}", self.error_text(&error));
-        Failure::with_code(STORE_ERROR_STATUS, "")
+        Failure::with_code(STORE_ERROR_EXIT_STATUS, "")
     }
 
     /// Prints the error of a `member`, `user` or `role` command and returns a failure with exit status 1. Like etcdctl,

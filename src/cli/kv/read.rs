@@ -22,7 +22,7 @@ pub(super) struct GetKeyArgs {
     key: String,
 
     /// Print the value at a past store index, or at a time such as 2h or '2026-12-24 18:00'
-    #[arg(long, value_name = "TIME|INDEX", value_parser = history::parse_point, conflicts_with = "quorum")]
+    #[arg(long, value_name = "TIME|INDEX", value_parser = history::parse_point_in_time, conflicts_with = "quorum")]
     at: Option<PointInTime>,
 
     #[command(flatten)]

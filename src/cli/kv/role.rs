@@ -20,7 +20,7 @@ pub(in crate::cli) struct RoleCommand {
 
 /// A role and a permission to grant or revoke.
 #[derive(clap::Args, Debug)]
-struct PermissionChange {
+struct PermissionChangeArgs {
     /// Role name
     #[arg(value_name = "ROLE")]
     name: String,
@@ -79,9 +79,9 @@ enum RoleSubcommand {
     #[command(visible_alias = "ls")]
     List,
     /// Grant a permission to a role
-    Grant(PermissionChange),
+    Grant(PermissionChangeArgs),
     /// Revoke a permission from a role
-    Revoke(PermissionChange),
+    Revoke(PermissionChangeArgs),
     /// Create or reset the built-in roles: machine, operator, viewer, and machine:ID for each machine's own keys.
     /// Permissions added to them are removed
     Setup {
@@ -99,10 +99,10 @@ impl RoleCommand {
             RoleSubcommand::Remove { name } => remove_role(&name, client, output).await,
             RoleSubcommand::Get { name } => print_role(&name, client, output).await,
             RoleSubcommand::List => list_roles_with_descriptions(client, output).await,
-            RoleSubcommand::Grant(PermissionChange { name, path, kind }) => {
+            RoleSubcommand::Grant(PermissionChangeArgs { name, path, kind }) => {
                 grant_permission(&name, &path, kind.permission_kind(), client, output).await
             }
-            RoleSubcommand::Revoke(PermissionChange { name, path, kind }) => {
+            RoleSubcommand::Revoke(PermissionChangeArgs { name, path, kind }) => {
                 revoke_permission(&name, &path, kind.permission_kind(), client, output).await
             }
             RoleSubcommand::Setup { machines } => set_up_builtin_roles(&machines, client, output).await,
@@ -197,7 +197,8 @@ async fn set_up_builtin_roles(
     } else {
         machine_names.iter().map(|text| lookup.find_or_parse_id(text)).collect::<Result<_, _>>()?
     };
-    let mut changed = client.ensure_shared_roles().await.map_err(|error| output.report_admin_error(error))?;
+    let mut changed =
+        client.ensure_cluster_wide_roles().await.map_err(|error| output.report_admin_error(error))?;
     for role in machines.iter().map(builtin_roles::machine_role) {
         if client.ensure_role(&role).await.map_err(|error| output.report_admin_error(error))? {
             changed.push(role.name);

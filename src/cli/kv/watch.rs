@@ -6,7 +6,7 @@ use crate::client::{self, Client, ClientError, GetOptions};
 
 /// Scope and start index of a watch.
 #[derive(clap::Args, Debug)]
-pub(super) struct KeyWatchArgs {
+pub(super) struct WatchScopeArgs {
     /// Also watch everything below the key
     #[arg(short, long)]
     recursive: bool,
@@ -16,7 +16,7 @@ pub(super) struct KeyWatchArgs {
     after_index: Option<u64>,
 }
 
-impl KeyWatchArgs {
+impl WatchScopeArgs {
     /// Starts a watch. Fails if the store is unreachable now; once started, the watch survives outages.
     pub async fn watch(
         &self,
@@ -49,7 +49,7 @@ pub(super) struct Watch {
     key: String,
 
     #[command(flatten)]
-    target: KeyWatchArgs,
+    target: WatchScopeArgs,
 
     /// Keep watching after the first change
     #[arg(short, long)]

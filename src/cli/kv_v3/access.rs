@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, Read};
 
-use super::arguments::{Arguments, lossy_text};
+use super::arguments::{V3CommandArgs, lossy_text};
 use super::context::V3Context;
 use super::go_text::quote;
 use super::keys::{ZERO_BYTE, prefix_range};
@@ -24,7 +24,7 @@ macro_rules! call_and_print {
 
 pub(super) async fn run_auth_command(
     command: &str,
-    args: &Arguments,
+    args: &V3CommandArgs,
     context: &V3Context,
 ) -> Result<(), Failure> {
     args.require_operands(0..=0, &format!("auth {command} command does not accept any arguments"))?;
@@ -52,7 +52,7 @@ pub(super) async fn run_auth_command(
 
 pub(super) async fn run_user_command(
     command: &str,
-    args: &Arguments,
+    args: &V3CommandArgs,
     context: &V3Context,
 ) -> Result<(), Failure> {
     let (count, message) = match command {
@@ -94,9 +94,9 @@ pub(super) async fn run_user_command(
     }
 }
 
-fn user_add_request(args: &Arguments, context: &V3Context) -> Result<proto::AuthUserAddRequest, Failure> {
+fn user_add_request(args: &V3CommandArgs, context: &V3Context) -> Result<proto::AuthUserAddRequest, Failure> {
     let (operand, no_password) = (args.operand_text(0), args.is_flag_enabled("no-password"));
-    let (name, password) = match (args.text("new-user-password"), operand.split_once(':')) {
+    let (name, password) = match (args.string_flag_value("new-user-password"), operand.split_once(':')) {
         _ if no_password => (&*operand, String::new()),
         ("", Some(("", _))) => return Err(bad_arguments("empty user name is not allowed")),
         ("", Some((name, password))) => (name, password.into()),
@@ -107,7 +107,7 @@ fn user_add_request(args: &Arguments, context: &V3Context) -> Result<proto::Auth
     Ok(proto::AuthUserAddRequest { name: name.into(), password, options, ..Default::default() })
 }
 
-fn read_password(name: &str, args: &Arguments, context: &V3Context) -> Result<String, Failure> {
+fn read_password(name: &str, args: &V3CommandArgs, context: &V3Context) -> Result<String, Failure> {
     let password = if args.is_flag_enabled("interactive") {
         let first = password::prompt(&format!("Password of {name}: "), context.style)?;
         let again = format!("Type password of {name} again for confirmation: ");
@@ -144,7 +144,7 @@ async fn print_user(name: String, with_permissions: bool, context: &V3Context) -
 
 pub(super) async fn run_role_command(
     command: &str,
-    args: &Arguments,
+    args: &V3CommandArgs,
     context: &V3Context,
 ) -> Result<(), Failure> {
     let (count, message) = match command {
@@ -203,7 +203,7 @@ pub(super) async fn run_role_command(
 }
 
 /// Returns the key and range end of a permission, whose key is the operand at `position`.
-fn permission_range(args: &Arguments, position: usize) -> Result<(Bytes, Bytes), Failure> {
+fn permission_range(args: &V3CommandArgs, position: usize) -> Result<(Bytes, Bytes), Failure> {
     let (key, has_end) = (args.operand(position), args.operands.len() > position + 1);
     match (args.is_flag_enabled("prefix"), args.is_flag_enabled("from-key")) {
         (true, true) => Err(bad_arguments("--from-key and --prefix flags are mutually exclusive")),

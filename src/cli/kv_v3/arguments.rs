@@ -13,7 +13,7 @@ use crate::cli::Failure;
 use crate::proto::Bytes;
 
 #[derive(Debug, Default)]
-pub(super) struct Arguments {
+pub(super) struct V3CommandArgs {
     known: Vec<&'static Flag>,
     given: BTreeMap<&'static str, String>,
     pub operands: Vec<Bytes>,
@@ -22,7 +22,7 @@ pub(super) struct Arguments {
     pub wants_help: bool,
 }
 
-impl Arguments {
+impl V3CommandArgs {
     pub fn new(known: &[&'static [Flag]]) -> Self {
         Self { known: known.iter().copied().flatten().collect(), ..Self::default() }
     }
@@ -89,26 +89,26 @@ impl Arguments {
         Ok(())
     }
 
-    pub fn is_given(&self, name: &str) -> bool {
+    pub fn has_flag(&self, name: &str) -> bool {
         self.given.contains_key(name)
     }
 
     /// Returns a flag's value or its default.
-    pub fn text(&self, name: &str) -> &str {
+    pub fn string_flag_value(&self, name: &str) -> &str {
         let default = || self.known.iter().find(|flag| flag.name == name).map_or("", |flag| flag.default);
         self.given.get(name).map_or_else(default, String::as_str)
     }
 
     pub fn is_flag_enabled(&self, name: &str) -> bool {
-        go_text::parse_bool(self.text(name)) == Ok(true)
+        go_text::parse_bool(self.string_flag_value(name)) == Ok(true)
     }
 
-    pub fn integer(&self, name: &str) -> i64 {
-        self.text(name).parse().unwrap_or(0)
+    pub fn integer_flag_value(&self, name: &str) -> i64 {
+        self.string_flag_value(name).parse().unwrap_or(0)
     }
 
-    pub fn duration(&self, name: &str) -> Duration {
-        humantime::parse_duration(self.text(name)).unwrap_or_default()
+    pub fn duration_flag_value(&self, name: &str) -> Duration {
+        humantime::parse_duration(self.string_flag_value(name)).unwrap_or_default()
     }
 
     /// Fails with `message` unless the number of operands is in `count`.
@@ -148,9 +148,9 @@ mod tests {
     use super::super::commands::{OUTPUT_FLAGS, find_command};
     use super::*;
 
-    fn parse(line: &'static str) -> Result<Arguments, String> {
+    fn parse(line: &'static str) -> Result<V3CommandArgs, String> {
         let words: Vec<Bytes> = line.split(' ').map(Bytes::from).collect();
-        Arguments::parse(&[find_command("get").unwrap().flags, OUTPUT_FLAGS], &words)
+        V3CommandArgs::parse(&[find_command("get").unwrap().flags, OUTPUT_FLAGS], &words)
     }
 
     #[test]
@@ -161,7 +161,11 @@ mod tests {
             (&["a".into(), Bytes::from("--rev")][..], Some(1))
         );
         assert_eq!(
-            (parsed.integer("limit"), parsed.text("write-out"), parsed.text("consistency")),
+            (
+                parsed.integer_flag_value("limit"),
+                parsed.string_flag_value("write-out"),
+                parsed.string_flag_value("consistency")
+            ),
             (3, "json", "l")
         );
         assert!(parsed.is_flag_enabled("hex") && !parsed.is_flag_enabled("prefix"));

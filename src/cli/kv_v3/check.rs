@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep_until};
 
-use super::arguments::Arguments;
+use super::arguments::V3CommandArgs;
 use super::context::{V3Context, header_revision};
 use super::keys::prefix_range;
 use super::output::{invalid_input, print_json, unsupported_error};
@@ -18,7 +18,7 @@ use crate::proto::{
 };
 
 const PERF_TEST_SECONDS: u32 = 60;
-const MIN_THROUGHPUT_SHARE: f64 = 0.9;
+const MIN_FRACTION_OF_TARGET_RATE: f64 = 0.9;
 const MAX_LATENCY_SECONDS: f64 = 0.5;
 const MAX_LATENCY_STDDEV_SECONDS: f64 = 0.1;
 /// Timeout for deleting the written keys, and for compacting and defragmenting.
@@ -43,8 +43,8 @@ struct WriteMeasurements {
 
 /// Returns the workload that `--load` selects: the number of clients, the writes per second for `check perf`, and the
 /// number of keys for `check datascale`.
-fn workload_parameters(args: &Arguments) -> Result<(usize, u32, u32), Failure> {
-    match args.text("load") {
+fn workload_parameters(args: &V3CommandArgs) -> Result<(usize, u32, u32), Failure> {
+    match args.string_flag_value("load") {
         "s" | "small" => Ok((50, 150, 10_000)),
         "m" | "medium" => Ok((200, 1000, 100_000)),
         "l" | "large" => Ok((500, 8000, 1_000_000)),
@@ -53,13 +53,13 @@ fn workload_parameters(args: &Arguments) -> Result<(usize, u32, u32), Failure> {
     }
 }
 
-pub(super) async fn check_performance(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn check_performance(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let (clients, rate, _) = workload_parameters(args)?;
     let interval = Duration::from_secs(1) / rate;
     let load =
         Workload { clients, writes: rate * PERF_TEST_SECONDS, interval, key_bytes: 256, value_bytes: 1024 };
     require_unused_prefix(args, context).await?;
-    let measured = write_keys(args.text("prefix"), &load, context).await;
+    let measured = write_keys(args.string_flag_value("prefix"), &load, context).await;
     clean_up_after_test(args, context).await?;
     let WriteMeasurements { latencies, errors, elapsed } = measured?;
     let count = latencies.len().max(1) as f64;
@@ -68,7 +68,11 @@ pub(super) async fn check_performance(args: &Arguments, context: &V3Context) -> 
     let deviation = (latencies.iter().map(|latency| (latency - mean).powi(2)).sum::<f64>() / count).sqrt();
     let slowest = latencies.iter().copied().fold(0.0, f64::max);
     let checks = [
-        (throughput > f64::from(rate) * MIN_THROUGHPUT_SHARE, "Throughput is", "FAIL: Throughput too low:"),
+        (
+            throughput > f64::from(rate) * MIN_FRACTION_OF_TARGET_RATE,
+            "Throughput is",
+            "FAIL: Throughput too low:",
+        ),
         (slowest <= MAX_LATENCY_SECONDS, "Slowest request took", "Slowest request took too long:"),
         (deviation <= MAX_LATENCY_STDDEV_SECONDS, "Stddev is", "Stddev too high:"),
     ];
@@ -91,7 +95,7 @@ pub(super) async fn check_performance(args: &Arguments, context: &V3Context) -> 
     if has_passed { Ok(()) } else { Err(Failure::new("")) }
 }
 
-pub(super) async fn check_data_scale(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn check_data_scale(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let (clients, _, writes) = workload_parameters(args)?;
     let load = Workload { clients, writes, interval: Duration::ZERO, key_bytes: 512, value_bytes: 512 };
     require_unused_prefix(args, context).await?;
@@ -102,7 +106,7 @@ pub(super) async fn check_data_scale(args: &Arguments, context: &V3Context) -> R
              concurrent clients]."
         );
     }
-    let measured = write_keys(args.text("prefix"), &load, context).await;
+    let measured = write_keys(args.string_flag_value("prefix"), &load, context).await;
     let after = resident_bytes(context).await;
     clean_up_after_test(args, context).await?;
     let (errors, used) = (measured?.errors, after? - before);
@@ -137,8 +141,8 @@ async fn resident_bytes(context: &V3Context) -> Result<f64, Failure> {
     value.ok_or_else(|| Failure::new(format!("{name}/metrics has no process_resident_memory_bytes")))
 }
 
-async fn require_unused_prefix(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    let prefix = args.text("prefix");
+async fn require_unused_prefix(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
+    let prefix = args.string_flag_value("prefix");
     if prefix.is_empty() {
         return Err(invalid_input("--prefix must not be empty, because all keys with it are deleted"));
     }
@@ -184,7 +188,7 @@ async fn write_keys(
     }
 }
 
-async fn clean_up_after_test(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+async fn clean_up_after_test(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let (client, failure) =
         (context.client.with_timeout(CLEANUP_TIMEOUT), |error| context.to_failure(&error));
     let report = |text: String| -> Result<(), Failure> {
@@ -193,7 +197,7 @@ async fn clean_up_after_test(args: &Arguments, context: &V3Context) -> Result<()
         }
         Ok(())
     };
-    let (key, range_end) = prefix_range(args.text("prefix").as_bytes());
+    let (key, range_end) = prefix_range(args.string_flag_value("prefix").as_bytes());
     let deleted =
         client.call(DeleteRangeRequest { key, range_end, prev_kv: false }).await.map_err(failure)?;
     if args.is_flag_enabled("auto-compact") {

@@ -118,10 +118,11 @@ const CLUSTER_FLAG: Flag = bool_flag("cluster", "Use the endpoints of all member
 const PEER_URLS_FLAG: Flag = string_flag("peer-urls", "URLS", "Peer URLs of the member");
 const PASSWORD_PROMPT_FLAG: Flag =
     bool_flag("interactive", "Prompt twice; false reads one line from standard input").with_default("true");
-const LOAD_FLAG: Flag = string_flag("load", "SIZE", "Size of the load: s, m, l or xl").with_default("s");
+const WORKLOAD_SIZE_FLAG: Flag =
+    string_flag("load", "SIZE", "Size of the load: s, m, l or xl").with_default("s");
 const AUTO_COMPACT_FLAG: Flag = bool_flag("auto-compact", "Compact the whole history afterwards");
 const AUTO_DEFRAG_FLAG: Flag = bool_flag("auto-defrag", "Defragment the endpoints afterwards");
-const CHECK_PREFIX_FLAG: Flag = string_flag("prefix", "PREFIX", "Prefix of the keys to write and delete");
+const BENCHMARK_PREFIX_FLAG: Flag = string_flag("prefix", "PREFIX", "Prefix of the keys to write and delete");
 
 const PUT_FLAGS: &[Flag] = &[
     string_flag("lease", "ID", "Lease to attach the key to, in hexadecimal"),
@@ -244,9 +245,9 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     command("copy", "--from URLS [PREFIX]", "Copy keys and their leases from another store, once", COPY_FLAGS),
     command("make-mirror", "DESTINATION", "Copy keys to another store, and keep copying changes", MIRROR_FLAGS),
     command("check perf", "", "Write for a minute and judge throughput and latency",
-        &[LOAD_FLAG, CHECK_PREFIX_FLAG.with_default("/etcdctl-check-perf/"), AUTO_COMPACT_FLAG, AUTO_DEFRAG_FLAG]),
+        &[WORKLOAD_SIZE_FLAG, BENCHMARK_PREFIX_FLAG.with_default("/etcdctl-check-perf/"), AUTO_COMPACT_FLAG, AUTO_DEFRAG_FLAG]),
     command("check datascale", "", "Measure the memory that a number of keys takes",
-        &[LOAD_FLAG, CHECK_PREFIX_FLAG.with_default("/etcdctl-check-datascale/"), AUTO_COMPACT_FLAG, AUTO_DEFRAG_FLAG]),
+        &[WORKLOAD_SIZE_FLAG, BENCHMARK_PREFIX_FLAG.with_default("/etcdctl-check-datascale/"), AUTO_COMPACT_FLAG, AUTO_DEFRAG_FLAG]),
     command("migrate", "", "Not supported: Muster serves v2 keys as they are", MIGRATE_FLAGS),
     command("version", "", "Print the version of etcdctl that these commands follow", &[]),
 ];
@@ -268,22 +269,22 @@ const TXN_HELP: StaticStr = "The input has three parts, each ended by an empty l
     Example:\n  value(\"a\") = \"1\"\n\n  put a 2\n\n  get a\n";
 
 /// Ids of two positional clap arguments. The first collects the operands before `--`, the second those after it.
-pub(super) const OPERAND_IDS: [StaticStr; 2] = ["operands", "operands-after-separator"];
+pub(super) const OPERAND_ARG_IDS: [StaticStr; 2] = ["operands", "operands-after-separator"];
 
 pub(super) fn find_command(path: &str) -> Option<&'static CommandSpec> {
     COMMANDS.iter().find(|command| command.path == path)
 }
 
-pub(super) fn is_group(name: &str) -> bool {
+pub(super) fn is_command_group(name: &str) -> bool {
     COMMAND_GROUPS.iter().any(|(group, _)| *group == name)
 }
 
 /// Adds all v3 commands to `root` as subcommands. `program` is the program name shown in their usage lines.
-pub(super) fn add_to_clap(mut root: Command, program: &str) -> Command {
+pub(super) fn add_v3_subcommands(mut root: Command, program: &str) -> Command {
     for spec in COMMANDS {
         let (group, name) = spec.path.split_once(' ').unwrap_or(("", spec.path));
         let [before, after] =
-            OPERAND_IDS.map(|id| Arg::new(id).num_args(1..).action(ArgAction::Append).hide(true));
+            OPERAND_ARG_IDS.map(|id| Arg::new(id).num_args(1..).action(ArgAction::Append).hide(true));
         let operands =
             [before, after.last(true)].map(|arg| arg.value_parser(value_parser!(std::ffi::OsString)));
         let leaf = Command::new(name)

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use url::Url;
 
-use super::arguments::Arguments;
+use super::arguments::V3CommandArgs;
 use super::output::{
-    CONNECTION_ERROR_STATUS, OutputFormat, Printer, bad_arguments, json, json_string, print_json,
+    CONNECTION_ERROR_EXIT_STATUS, OutputFormat, ResponsePrinter, bad_arguments, json, json_string, print_json,
 };
 use crate::cli::Failure;
 use crate::cli::terminal::password;
@@ -20,7 +20,7 @@ pub(super) struct V3Context {
     pub settings: ClientSettings,
     /// Each endpoint with the name that the user gave it.
     pub endpoints: Vec<(String, Url)>,
-    pub printer: Printer,
+    pub printer: ResponsePrinter,
     pub style: MessageStyle,
 }
 
@@ -37,7 +37,7 @@ impl V3Context {
         let cannot_log_in =
             error.is_unavailable() && self.settings.credentials.is_some() && self.is_etcdctl();
         let status =
-            if error.is(&V3Error::AuthFailed) || cannot_log_in { CONNECTION_ERROR_STATUS } else { 1 };
+            if error.is(&V3Error::AuthFailed) || cannot_log_in { CONNECTION_ERROR_EXIT_STATUS } else { 1 };
         Failure::with_code(status, self.error_text(error))
     }
 
@@ -98,13 +98,13 @@ pub(super) fn endpoint_name(url: &Url) -> String {
 /// for example, `dest-` selects `--dest-cacert`.
 pub(super) fn settings_from_flags(
     endpoints: &str,
-    args: &Arguments,
+    args: &V3CommandArgs,
     prefix: &str,
     style: MessageStyle,
 ) -> Result<ClientSettings, Failure> {
     let flag = |name: &str| format!("{prefix}{name}");
-    let file = |name: &str| match args.text(&flag(name)) {
-        "" if args.is_given(&flag(name)) => {
+    let file = |name: &str| match args.string_flag_value(&flag(name)) {
+        "" if args.has_flag(&flag(name)) => {
             Err(bad_arguments(format!("empty string is passed to --{prefix}{name} option")))
         }
         "" => Ok(None),
@@ -116,7 +116,7 @@ pub(super) fn settings_from_flags(
     let (cert_file, key_file, trusted_ca_file) = (file("cert")?, file("key")?, file("cacert")?);
     let skips_verification = args.is_flag_enabled(&flag("insecure-skip-tls-verify"));
     let is_tls_requested =
-        args.is_given(&flag("insecure-transport")) && !args.is_flag_enabled(&flag("insecure-transport"));
+        args.has_flag(&flag("insecure-transport")) && !args.is_flag_enabled(&flag("insecure-transport"));
     let has_file = [&cert_file, &key_file, &trusted_ca_file].iter().any(|file| file.is_some());
     let tls = ClientTlsFragment { trusted_ca_file, cert_file, key_file, ..ClientTlsFragment::default() };
     let fragment = ClientFragment {
@@ -127,7 +127,7 @@ pub(super) fn settings_from_flags(
     };
     let mut settings = ClientSettings::try_from(fragment).map_err(bad_arguments)?;
     settings.tls.skip_verification = skips_verification;
-    let (user, given) = (args.text(&flag("user")), args.text(&flag("password")));
+    let (user, given) = (args.string_flag_value(&flag("user")), args.string_flag_value(&flag("password")));
     let (username, password) = match user.split_once(':') {
         _ if user.is_empty() => return Ok(settings),
         _ if !given.is_empty() => (user, given.into()),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::arguments::{Arguments, lossy_text};
+use super::arguments::{V3CommandArgs, lossy_text};
 use super::context::{V3Context, header_revision, settings_from_flags};
 use super::keys::prefix_range;
 use super::output::{bad_arguments, print_json};
@@ -26,13 +26,13 @@ const MAX_TXN_OPERATIONS: usize = 128;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Reads the keys with a prefix in pages, all at the revision of the first page.
-struct PagedRead<'a> {
+struct PagedRangeReader<'a> {
     client: &'a V3Client,
     request: RangeRequest,
     has_more: bool,
 }
 
-impl<'a> PagedRead<'a> {
+impl<'a> PagedRangeReader<'a> {
     fn new(client: &'a V3Client, prefix: &[u8]) -> Self {
         let (key, range_end) = prefix_range(prefix);
         Self {
@@ -76,12 +76,12 @@ async fn put_all(client: &V3Client, requests: Vec<PutRequest>) -> Result<(), Fai
     stream::iter(requests).map(Ok).try_for_each_concurrent(MAX_CONCURRENT_WRITES, put).await
 }
 
-pub(super) async fn copy(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn copy(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     args.require_operands(0..=1, "copy takes at most one prefix")?;
-    if args.text("from").is_empty() {
+    if args.string_flag_value("from").is_empty() {
         return Err(bad_arguments("copy needs --from URLS"));
     }
-    let mut source = settings_from_flags(args.text("from"), args, "from-", context.style)?;
+    let mut source = settings_from_flags(args.string_flag_value("from"), args, "from-", context.style)?;
     source.request_timeout = context.settings.request_timeout;
     copy_keys(&V3Client::new(&source)?, &context.client, &args.operand(0), context.is_json_required()).await
 }
@@ -93,7 +93,7 @@ pub(in crate::cli) async fn copy_keys(
     prefix: &[u8],
     prints_json: bool,
 ) -> Result<(), Failure> {
-    let mut pages = PagedRead::new(source, prefix);
+    let mut pages = PagedRangeReader::new(source, prefix);
     let (mut is_alive, mut keys) = (BTreeMap::new(), 0);
     while let Some(page) = pages.next().await? {
         let mut requests = Vec::new();
@@ -139,17 +139,18 @@ async fn copy_lease(source: &V3Client, destination: &V3Client, id: i64) -> Resul
     outcome.map(|()| true).map_err(|error| Failure::new(format!("cannot grant lease {id:x}: {error}")))
 }
 
-pub(super) async fn make_mirror(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn make_mirror(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let destination = args.single_operand("make-mirror takes one destination argument")?;
-    let (prefix, new_prefix) = match (args.text("dest-prefix"), args.is_flag_enabled("no-dest-prefix")) {
-        ("", false) => (args.text("prefix"), args.text("prefix")),
-        (new_prefix @ "", true) | (new_prefix, false) => (args.text("prefix"), new_prefix),
-        _ => {
-            return Err(bad_arguments(
-                "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
-            ));
-        }
-    };
+    let (prefix, new_prefix) =
+        match (args.string_flag_value("dest-prefix"), args.is_flag_enabled("no-dest-prefix")) {
+            ("", false) => (args.string_flag_value("prefix"), args.string_flag_value("prefix")),
+            (new_prefix @ "", true) | (new_prefix, false) => (args.string_flag_value("prefix"), new_prefix),
+            _ => {
+                return Err(bad_arguments(
+                    "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
+                ));
+            }
+        };
     let mut settings = settings_from_flags(&destination, args, "dest-", context.style)?;
     settings.request_timeout = context.settings.request_timeout;
     let destination = V3Client::new(&settings)?.with_retry_until_timeout();
@@ -180,7 +181,7 @@ async fn mirror_keys(
         value: pair.value.clone(),
         ..Default::default()
     };
-    let mut pages = PagedRead::new(&context.client, prefix);
+    let mut pages = PagedRangeReader::new(&context.client, prefix);
     while let Some(page) = pages.next().await? {
         put_all(destination, page.iter().map(put).collect()).await?;
         total.set(total.get() + page.len());

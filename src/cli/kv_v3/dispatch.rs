@@ -2,9 +2,9 @@
 
 use futures_util::FutureExt;
 
-use super::arguments::Arguments;
+use super::arguments::V3CommandArgs;
 use super::context::V3Context;
-use super::output::{OutputFormat, Printer, print_json, unsupported_error};
+use super::output::{OutputFormat, ResponsePrinter, print_json, unsupported_error};
 use super::{access, check, copy, endpoints, keys, leases, locks, members, snapshot, txn, watch};
 use crate::cli::Failure;
 use crate::config::StoreFragment;
@@ -15,8 +15,8 @@ pub(super) const OFFLINE_COMMANDS: [&str; 4] = ["snapshot status", "snapshot res
 /// Runs one of [`OFFLINE_COMMANDS`]. `store` holds the configured defaults for a restored member.
 pub(super) fn run_offline(
     path: &str,
-    args: &Arguments,
-    printer: Printer,
+    args: &V3CommandArgs,
+    printer: ResponsePrinter,
     store: StoreFragment,
 ) -> Result<(), Failure> {
     match path {
@@ -34,7 +34,7 @@ pub(super) fn run_offline(
     }
 }
 
-pub(super) async fn run(path: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn run(path: &str, args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let (group, name) = path.split_once(' ').unwrap_or((path, ""));
     let command = match (group, name) {
         ("put", _) => keys::put(args, context).boxed_local(),

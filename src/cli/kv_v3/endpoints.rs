@@ -4,11 +4,11 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use url::Url;
 
-use super::arguments::Arguments;
+use super::arguments::V3CommandArgs;
 use super::context::V3Context;
 use super::go_text::{self, quote};
 use super::output::{
-    OutputBuffer, OutputFormat, Printer, json, json_list, json_string, print_json, unsupported_error,
+    OutputBuffer, OutputFormat, ResponsePrinter, json, json_list, json_string, print_json, unsupported_error,
 };
 use crate::cli::Failure;
 use crate::proto::{
@@ -17,7 +17,10 @@ use crate::proto::{
 };
 
 /// Returns the given endpoints, or all members' endpoints with `--cluster`.
-async fn selected_endpoints(args: &Arguments, context: &V3Context) -> Result<Vec<(String, Url)>, Failure> {
+async fn selected_endpoints(
+    args: &V3CommandArgs,
+    context: &V3Context,
+) -> Result<Vec<(String, Url)>, Failure> {
     if !args.is_flag_enabled("cluster") {
         return Ok(context.endpoints.clone());
     }
@@ -35,7 +38,11 @@ struct EndpointReport {
     fields: OutputBuffer,
 }
 
-fn print_reports(printer: Printer, headings: &[&str], reports: Vec<EndpointReport>) -> Result<(), Failure> {
+fn print_reports(
+    printer: ResponsePrinter,
+    headings: &[&str],
+    reports: Vec<EndpointReport>,
+) -> Result<(), Failure> {
     let reports = reports.into_iter();
     match printer.format {
         OutputFormat::Simple | OutputFormat::Table => {
@@ -50,7 +57,7 @@ fn print_reports(printer: Printer, headings: &[&str], reports: Vec<EndpointRepor
     }
 }
 
-pub(super) async fn check_health(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn check_health(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let probes = selected_endpoints(args, context).await?.into_iter().map(|(name, url)| async move {
         let (start, request) =
             (Instant::now(), RangeRequest { key: "health".into(), ..RangeRequest::default() });
@@ -95,7 +102,7 @@ pub(super) async fn check_health(args: &Arguments, context: &V3Context) -> Resul
 
 /// Sends `request` to each endpoint and reports those that fail. Returns the responses and the last error.
 async fn call_each_endpoint<R: Rpc>(
-    args: &Arguments,
+    args: &V3CommandArgs,
     context: &V3Context,
     subject: &str,
     request: R,
@@ -117,7 +124,7 @@ async fn call_each_endpoint<R: Rpc>(
     Ok((responses, last_error))
 }
 
-pub(super) async fn print_status(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn print_status(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     const STATUS_TABLE_HEADINGS: &str =
         "ENDPOINT,ID,VERSION,DB SIZE,IS LEADER,IS LEARNER,RAFT TERM,RAFT INDEX,RAFT APPLIED INDEX,ERRORS";
     let (responses, error) = call_each_endpoint(args, context, "status", StatusRequest {}).await?;
@@ -126,7 +133,7 @@ pub(super) async fn print_status(args: &Arguments, context: &V3Context) -> Resul
     error.map_or(Ok(()), |_| Err(Failure::new("")))
 }
 
-fn status_report(printer: Printer, name: String, status: &StatusResponse) -> EndpointReport {
+fn status_report(printer: ResponsePrinter, name: String, status: &StatusResponse) -> EndpointReport {
     let mut fields = printer.new_buffer();
     fields.write_header_fields(&status.header);
     fields.write_field("Version", quote(&status.version));
@@ -154,9 +161,10 @@ fn status_report(printer: Printer, name: String, status: &StatusResponse) -> End
     EndpointReport { row, json, fields }
 }
 
-pub(super) async fn print_kv_hashes(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn print_kv_hashes(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let (responses, error) =
-        call_each_endpoint(args, context, "hash", HashKvRequest { revision: args.integer("rev") }).await?;
+        call_each_endpoint(args, context, "hash", HashKvRequest { revision: args.integer_flag_value("rev") })
+            .await?;
     let reports = responses.into_iter().map(|(name, response)| {
         let mut fields = context.printer.new_buffer();
         fields.write_header_fields(&response.header);
@@ -169,8 +177,8 @@ pub(super) async fn print_kv_hashes(args: &Arguments, context: &V3Context) -> Re
     error.map_or(Ok(()), |error| Err(Failure::new(error)))
 }
 
-pub(super) async fn defragment(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    if args.is_given("data-dir") {
+pub(super) async fn defragment(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
+    if args.has_flag("data-dir") {
         return Err(unsupported_error(
             "--data-dir is not supported: Muster's data directory needs no defragmentation",
         ));
@@ -194,7 +202,7 @@ pub(super) async fn defragment(args: &Arguments, context: &V3Context) -> Result<
 /// Runs `alarm list` or `alarm disarm`.
 pub(super) async fn run_alarm_command(
     name: &str,
-    args: &Arguments,
+    args: &V3CommandArgs,
     context: &V3Context,
 ) -> Result<(), Failure> {
     args.require_operands(0..=0, &format!("alarm {name} command accepts no arguments"))?;

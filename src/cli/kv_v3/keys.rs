@@ -2,10 +2,10 @@
 
 use std::io::Read;
 
-use super::arguments::Arguments;
+use super::arguments::V3CommandArgs;
 use super::context::V3Context;
 use super::go_text;
-use super::output::{OutputBuffer, OutputFormat, Printer, bad_arguments, unsupported_error};
+use super::output::{OutputBuffer, OutputFormat, ResponsePrinter, bad_arguments, unsupported_error};
 use crate::cli::Failure;
 use crate::proto::{
     Bytes, CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
@@ -23,7 +23,7 @@ pub(super) fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
 }
 
 /// Returns the range that the operands, `--prefix` and `--from-key` select.
-fn selected_range(args: &Arguments, command: &str) -> Result<(Bytes, Bytes), Failure> {
+fn key_range_from_args(args: &V3CommandArgs, command: &str) -> Result<(Bytes, Bytes), Failure> {
     args.require_operands(
         1..,
         &format!("{command} command needs one argument as key and an optional argument as range_end"),
@@ -42,7 +42,7 @@ fn selected_range(args: &Arguments, command: &str) -> Result<(Bytes, Bytes), Fai
     }
 }
 
-pub(super) fn put_request(args: &Arguments, input: impl Read) -> Result<PutRequest, Failure> {
+pub(super) fn put_request(args: &V3CommandArgs, input: impl Read) -> Result<PutRequest, Failure> {
     const MISSING_VALUE_MESSAGE: &str = "put command needs 1 argument and input from stdin or 2 arguments";
     args.require_operands(1.., MISSING_VALUE_MESSAGE)?;
     let (ignore_value, mut value) = (args.is_flag_enabled("ignore-value"), args.operand(1));
@@ -56,40 +56,41 @@ pub(super) fn put_request(args: &Arguments, input: impl Read) -> Result<PutReque
             _ => value = bytes.into(),
         }
     }
-    let lease = go_text::parse_int(if args.is_given("lease") { args.text("lease") } else { "0" }, 16)
-        .map_err(|error| bad_arguments(format!("bad lease ID ({error}), expecting ID in Hex")))?;
+    let lease =
+        go_text::parse_int(if args.has_flag("lease") { args.string_flag_value("lease") } else { "0" }, 16)
+            .map_err(|error| bad_arguments(format!("bad lease ID ({error}), expecting ID in Hex")))?;
     let (prev_kv, ignore_lease) = (args.is_flag_enabled("prev-kv"), args.is_flag_enabled("ignore-lease"));
     Ok(PutRequest { key: args.operand(0), value, lease, prev_kv, ignore_value, ignore_lease })
 }
 
-pub(super) fn range_request(args: &Arguments) -> Result<RangeRequest, Failure> {
-    let (key, range_end) = selected_range(args, "get")?;
-    let serializable = match args.text("consistency") {
+pub(super) fn range_request(args: &V3CommandArgs) -> Result<RangeRequest, Failure> {
+    let (key, range_end) = key_range_from_args(args, "get")?;
+    let serializable = match args.string_flag_value("consistency") {
         "l" => false,
         "s" => true,
         other => return Err(unsupported_error(format!("unknown consistency flag {other:?}"))),
     };
-    let order = match &*args.text("order").to_uppercase() {
+    let order = match &*args.string_flag_value("order").to_uppercase() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
-        _ => return Err(unsupported_error(format!("bad sort order {}", args.text("order")))),
+        _ => return Err(unsupported_error(format!("bad sort order {}", args.string_flag_value("order")))),
     };
-    let target = match &*args.text("sort-by").to_uppercase() {
+    let target = match &*args.string_flag_value("sort-by").to_uppercase() {
         "" | "KEY" => SortTarget::Key,
         "CREATE" => SortTarget::Create,
         "MODIFY" => SortTarget::Mod,
         "VALUE" => SortTarget::Value,
         "VERSION" => SortTarget::Version,
-        _ => return Err(unsupported_error(format!("bad sort target {}", args.text("sort-by")))),
+        _ => return Err(unsupported_error(format!("bad sort target {}", args.string_flag_value("sort-by")))),
     };
     // Send no sort order for ascending keys, which is the default. The server can then stop reading at the limit.
     let order = if (target, order) == (SortTarget::Key, SortOrder::Ascend) { SortOrder::None } else { order };
     Ok(RangeRequest {
         key,
         range_end,
-        limit: args.integer("limit"),
-        revision: args.integer("rev").max(0),
+        limit: args.integer_flag_value("limit"),
+        revision: args.integer_flag_value("rev").max(0),
         sort_order: order.into(),
         sort_target: target.into(),
         serializable,
@@ -99,13 +100,13 @@ pub(super) fn range_request(args: &Arguments) -> Result<RangeRequest, Failure> {
     })
 }
 
-pub(super) fn delete_request(args: &Arguments) -> Result<DeleteRangeRequest, Failure> {
-    let (key, range_end) = selected_range(args, "del")?;
+pub(super) fn delete_request(args: &V3CommandArgs) -> Result<DeleteRangeRequest, Failure> {
+    let (key, range_end) = key_range_from_args(args, "del")?;
     Ok(DeleteRangeRequest { key, range_end, prev_kv: args.is_flag_enabled("prev-kv") })
 }
 
 /// Rejects surplus operands, which usually come from missing quotes. When running as `etcdctl`, ignores them.
-fn reject_surplus_operands(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+fn reject_surplus_operands(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     if context.is_etcdctl() {
         Ok(())
     } else {
@@ -113,7 +114,7 @@ fn reject_surplus_operands(args: &Arguments, context: &V3Context) -> Result<(), 
     }
 }
 
-pub(super) async fn put(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn put(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     reject_surplus_operands(args, context)?;
     let response = context.call(put_request(args, std::io::stdin())?).await?;
     context.printer.print(
@@ -123,7 +124,7 @@ pub(super) async fn put(args: &Arguments, context: &V3Context) -> Result<(), Fai
     )
 }
 
-pub(super) async fn get(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn get(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     reject_surplus_operands(args, context)?;
     let (request, is_simple) = (range_request(args)?, context.printer.has_format(OutputFormat::Simple));
     if args.is_flag_enabled("print-value-only") && !is_simple {
@@ -141,7 +142,7 @@ pub(super) async fn get(args: &Arguments, context: &V3Context) -> Result<(), Fai
     lines.print()
 }
 
-pub(super) async fn delete(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn delete(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     reject_surplus_operands(args, context)?;
     let response = context.call(delete_request(args)?).await?;
     context.printer.print(
@@ -151,14 +152,14 @@ pub(super) async fn delete(args: &Arguments, context: &V3Context) -> Result<(), 
     )
 }
 
-pub(super) async fn compact(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn compact(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let revision = go_text::parse_int(&args.single_operand("compaction command needs 1 argument")?, 10)?;
     let response =
         context.call(CompactionRequest { revision, physical: args.is_flag_enabled("physical") }).await?;
     context.print_confirmation(&response, &format!("compacted revision {revision}"))
 }
 
-pub(super) fn print_range(printer: Printer, response: &RangeResponse) -> Result<(), Failure> {
+pub(super) fn print_range(printer: ResponsePrinter, response: &RangeResponse) -> Result<(), Failure> {
     printer.print(
         response,
         |lines| lines.write_key_values(&response.kvs),

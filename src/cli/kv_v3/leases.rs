@@ -6,11 +6,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::arguments::{Arguments, lossy_text};
+use super::arguments::{V3CommandArgs, lossy_text};
 use super::context::V3Context;
 use super::go_text::{self, format_lease_id, quote};
 use super::output::{
-    CONNECTION_ERROR_STATUS, OutputBuffer, OutputFormat, bad_arguments, json, json_list, json_string,
+    CONNECTION_ERROR_EXIT_STATUS, OutputBuffer, OutputFormat, bad_arguments, json, json_list, json_string,
     print_json,
 };
 use crate::cli::Failure;
@@ -22,13 +22,13 @@ use crate::proto::{
 
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-fn parse_id(args: &Arguments, missing: &str) -> Result<i64, Failure> {
+fn parse_id(args: &V3CommandArgs, missing: &str) -> Result<i64, Failure> {
     go_text::parse_int(&args.single_operand(missing)?, 16)
         .map_err(|error| bad_arguments(format!("bad lease ID arg ({error}), expecting ID in Hex")))
 }
 
 /// Prints one JSON object with the fields of `header` and the JSON fields in `rest`, as etcdctl does for leases.
-fn print_flat_json(header: &Option<ResponseHeader>, rest: &str) -> Result<(), Failure> {
+fn print_json_with_header(header: &Option<ResponseHeader>, rest: &str) -> Result<(), Failure> {
     let header = json(&header.clone().unwrap_or_default());
     let separator = if header == "{}" { "" } else { "," };
     print_json(&format!("{}{separator}{rest}}}", header.trim_end_matches('}')))
@@ -40,7 +40,7 @@ fn write_lease_fields(lines: &mut OutputBuffer, header: &Option<ResponseHeader>,
     lines.write_field("TTL", ttl);
 }
 
-pub(super) async fn grant(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn grant(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let ttl = go_text::parse_int(&args.single_operand("lease grant command needs TTL argument")?, 10)
         .map_err(|error| bad_arguments(format!("bad TTL ({error})")))?;
     let response = context
@@ -50,7 +50,10 @@ pub(super) async fn grant(args: &Arguments, context: &V3Context) -> Result<(), F
     let (id, ttl) = (response.id, response.ttl);
     if context.printer.has_format(OutputFormat::Json) {
         let error = json_string(&response.error);
-        return print_flat_json(&response.header, &format!(r#""ID":{id},"TTL":{ttl},"Error":{error}"#));
+        return print_json_with_header(
+            &response.header,
+            &format!(r#""ID":{id},"TTL":{ttl},"Error":{error}"#),
+        );
     }
     context.printer.print(
         &response,
@@ -63,7 +66,7 @@ fn lease_action_failure(verb: &str, failure: Failure) -> Failure {
     Failure::with_code(failure.code, format!("failed to {verb} lease ({})", failure.message))
 }
 
-pub(super) async fn revoke(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn revoke(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let id = parse_id(args, "lease revoke command needs 1 argument")?;
     let response = context
         .call(LeaseRevokeRequest { id })
@@ -76,7 +79,7 @@ pub(super) async fn revoke(args: &Arguments, context: &V3Context) -> Result<(), 
     )
 }
 
-pub(super) async fn print_time_to_live(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn print_time_to_live(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let (id, keys) = (
         parse_id(args, "lease timetolive command needs lease ID as argument")?,
         args.is_flag_enabled("keys"),
@@ -87,7 +90,7 @@ pub(super) async fn print_time_to_live(args: &Arguments, context: &V3Context) ->
         let list = json_list(response.keys.iter().map(|key| json_string(&STANDARD.encode(key))));
         let list = if response.keys.is_empty() { "null" } else { &list };
         let rest = format!(r#""id":{id},"ttl":{ttl},"granted-ttl":{granted},"keys":{list}"#);
-        return print_flat_json(&response.header, &rest);
+        return print_json_with_header(&response.header, &rest);
     }
     let simple = |lines: &mut OutputBuffer| {
         let names: Vec<String> = response.keys.iter().map(|key| lossy_text(key)).collect();
@@ -109,7 +112,7 @@ pub(super) async fn print_time_to_live(args: &Arguments, context: &V3Context) ->
 }
 
 fn as_connection_failure(failure: Failure) -> Failure {
-    Failure { code: CONNECTION_ERROR_STATUS, ..failure }
+    Failure { code: CONNECTION_ERROR_EXIT_STATUS, ..failure }
 }
 
 pub(super) async fn list(context: &V3Context) -> Result<(), Failure> {
@@ -117,7 +120,7 @@ pub(super) async fn list(context: &V3Context) -> Result<(), Failure> {
     let ids = || response.leases.iter().map(|lease| lease.id);
     if context.printer.has_format(OutputFormat::Json) {
         let list = json_list(ids().map(|id| format!(r#"{{"id":{id}}}"#)));
-        return print_flat_json(&response.header, &format!(r#""leases":{list}"#));
+        return print_json_with_header(&response.header, &format!(r#""leases":{list}"#));
     }
     let simple = |lines: &mut OutputBuffer| {
         lines.write_line(format!("found {} leases", response.leases.len()));
@@ -129,12 +132,12 @@ pub(super) async fn list(context: &V3Context) -> Result<(), Failure> {
     })
 }
 
-pub(super) async fn keep_alive(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn keep_alive(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let id = parse_id(args, "lease keep-alive command needs lease ID as argument")?;
     let print = |response: &LeaseKeepAliveResponse| {
         let ttl = response.ttl;
         if context.printer.has_format(OutputFormat::Json) {
-            return print_flat_json(&response.header, &format!(r#""ID":{id},"TTL":{ttl}"#));
+            return print_json_with_header(&response.header, &format!(r#""ID":{id},"TTL":{ttl}"#));
         }
         context.printer.print(
             response,
@@ -149,7 +152,9 @@ pub(super) async fn keep_alive(args: &Arguments, context: &V3Context) -> Result<
     }
     match (args.is_flag_enabled("once"), response.ttl > 0) {
         (true, true) => return Ok(()),
-        (true, false) => return Err(Failure::with_code(CONNECTION_ERROR_STATUS, V3Error::LeaseNotFound)),
+        (true, false) => {
+            return Err(Failure::with_code(CONNECTION_ERROR_EXIT_STATUS, V3Error::LeaseNotFound));
+        }
         (false, true) => renew_until_lost(context, id, sent_at, response.ttl, print).await?,
         (false, false) => {}
     }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use clap::Command;
 
-use super::arguments::{Arguments, lossy_text, os_string_to_bytes};
+use super::arguments::{V3CommandArgs, lossy_text, os_string_to_bytes};
 use super::commands::{self, CONNECTION_FLAGS, FlagType, OUTPUT_FLAGS};
 use super::context::{V3Context, endpoint_name, settings_from_flags};
 use super::dispatch;
-use super::output::{CONNECTION_ERROR_STATUS, OutputFormat, Printer, bad_arguments};
+use super::output::{CONNECTION_ERROR_EXIT_STATUS, OutputFormat, ResponsePrinter, bad_arguments};
 use crate::cli::terminal::say::MessageStyle;
 use crate::cli::{Failure, block_on};
 use crate::client::v3::ConnectionOptions;
@@ -43,19 +43,19 @@ fn run(mut words: Vec<Bytes>) -> Result<(), Failure> {
     if path == "completion" {
         return print_completion(&take_command_word(&mut words).unwrap_or_default());
     }
-    if commands::is_group(&path) {
+    if commands::is_command_group(&path) {
         let subcommand = take_command_word(&mut words).map(|name| format!("{path} {name}"));
         path = subcommand.filter(|path| commands::find_command(path).is_some()).unwrap_or(path);
     }
     let command = commands::find_command(&path);
-    if command.is_none() && !path.is_empty() && !commands::is_group(&path) {
+    if command.is_none() && !path.is_empty() && !commands::is_command_group(&path) {
         return Err(Failure::new(format!(
             "unknown command {path:?} for \"etcdctl\"\nRun 'etcdctl --help' for usage."
         )));
     }
     let flags = command.map_or(&[][..], |command| command.flags);
     let mut args =
-        Arguments::parse(&[flags, OUTPUT_FLAGS, CONNECTION_FLAGS], &words).map_err(Failure::new)?;
+        V3CommandArgs::parse(&[flags, OUTPUT_FLAGS, CONNECTION_FLAGS], &words).map_err(Failure::new)?;
     if is_help || args.wants_help || command.is_none() {
         return print_help(&path);
     }
@@ -63,8 +63,10 @@ fn run(mut words: Vec<Bytes>) -> Result<(), Failure> {
     if !is_offline {
         apply_environment_variables(&mut args)?;
     }
-    let printer =
-        Printer { format: OutputFormat::parse(args.text("write-out"))?, is_hex: args.is_flag_enabled("hex") };
+    let printer = ResponsePrinter {
+        format: OutputFormat::parse(args.string_flag_value("write-out"))?,
+        is_hex: args.is_flag_enabled("hex"),
+    };
     if is_offline {
         return dispatch::run_offline(&path, &args, printer, StoreFragment::default());
     }
@@ -74,7 +76,7 @@ fn run(mut words: Vec<Bytes>) -> Result<(), Failure> {
 /// Removes and returns the first word that is neither a flag nor a flag's value.
 fn take_command_word(words: &mut Vec<Bytes>) -> Option<String> {
     let cluster_flag = commands::find_command("endpoint health")?.flags;
-    let known = Arguments::new(&[OUTPUT_FLAGS, CONNECTION_FLAGS, cluster_flag]);
+    let known = V3CommandArgs::new(&[OUTPUT_FLAGS, CONNECTION_FLAGS, cluster_flag]);
     let mut position = 0;
     loop {
         let word = lossy_text(words.get(position).filter(|word| *word != "--")?);
@@ -88,11 +90,11 @@ fn take_command_word(words: &mut Vec<Bytes>) -> Option<String> {
 }
 
 /// Sets global flags from their `ETCDCTL_*` variables. As in etcdctl, a flag must not be given in both ways.
-fn apply_environment_variables(args: &mut Arguments) -> Result<(), Failure> {
+fn apply_environment_variables(args: &mut V3CommandArgs) -> Result<(), Failure> {
     for flag in OUTPUT_FLAGS.iter().chain(CONNECTION_FLAGS) {
         let name = format!("ETCDCTL_{}", flag.name.to_uppercase().replace('-', "_"));
         let Some(value) = std::env::var(&name).ok().filter(|value| !value.is_empty()) else { continue };
-        if args.is_given(flag.name) {
+        if args.has_flag(flag.name) {
             return Err(Failure::new(format!(
                 "conflicting environment variable {name:?} is shadowed by corresponding command-line flag (either \
                  unset environment variable or disable flag)"
@@ -103,35 +105,35 @@ fn apply_environment_variables(args: &mut Arguments) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn connect(args: &Arguments, printer: Printer) -> Result<V3Context, Failure> {
-    let (domain, style) = (args.text("discovery-srv"), MessageStyle::Etcdctl);
+async fn connect(args: &V3CommandArgs, printer: ResponsePrinter) -> Result<V3Context, Failure> {
+    let (domain, style) = (args.string_flag_value("discovery-srv"), MessageStyle::Etcdctl);
     let mut names = if domain.is_empty() { Vec::new() } else { discover_endpoints(domain, args).await? };
     if names.is_empty() {
-        names = args.text("endpoints").split(',').map(|name| name.trim().into()).collect();
+        names = args.string_flag_value("endpoints").split(',').map(|name| name.trim().into()).collect();
     }
     if args.is_flag_enabled("debug") {
         errln!("ETCDCTL_ENDPOINTS=[{}]", names.join(","));
     }
     let mut settings = settings_from_flags(&names.join(","), args, "", style)?;
-    settings.request_timeout = args.duration("command-timeout");
+    settings.request_timeout = args.duration_flag_value("command-timeout");
     if !domain.is_empty() && !args.is_flag_enabled("insecure-discovery") {
         // Verify certificates against the discovery domain, because host names in SRV records can be forged.
         settings.tls.server_name = Some(domain.into());
     }
     let options = ConnectionOptions {
-        connect_timeout: Some(args.duration("dial-timeout")).filter(|timeout| !timeout.is_zero()),
-        ping_interval: args.duration("keepalive-time").max(MIN_PING_INTERVAL),
-        ping_timeout: args.duration("keepalive-timeout").max(Duration::from_secs(1)),
+        connect_timeout: Some(args.duration_flag_value("dial-timeout")).filter(|timeout| !timeout.is_zero()),
+        ping_interval: args.duration_flag_value("keepalive-time").max(MIN_PING_INTERVAL),
+        ping_timeout: args.duration_flag_value("keepalive-timeout").max(Duration::from_secs(1)),
     };
     let client = V3Client::with_options(&settings, options)
-        .map_err(|error| Failure::with_code(CONNECTION_ERROR_STATUS, error))?
+        .map_err(|error| Failure::with_code(CONNECTION_ERROR_EXIT_STATUS, error))?
         .with_retry_until_timeout();
     let endpoints = names.into_iter().zip(settings.endpoints.clone()).collect();
     Ok(V3Context { client, settings, endpoints, printer, style })
 }
 
-async fn discover_endpoints(domain: &str, args: &Arguments) -> Result<Vec<String>, Failure> {
-    let suffix = Some(args.text("discovery-srv-name")).filter(|name| !name.is_empty());
+async fn discover_endpoints(domain: &str, args: &V3CommandArgs) -> Result<Vec<String>, Failure> {
+    let suffix = Some(args.string_flag_value("discovery-srv-name")).filter(|name| !name.is_empty());
     let mut names = Vec::new();
     for url in srv::client_urls(domain, suffix, None).await? {
         if url.scheme() == "https" || args.is_flag_enabled("insecure-discovery") {
@@ -149,7 +151,7 @@ fn clap_command() -> Command {
         .about("Muster's etcdctl for the v3 API. Each global option can also be set as ETCDCTL_NAME.")
         .max_term_width(100)
         .args(global.map(|flag| flag.to_clap().global(true).help_heading("Global options")));
-    commands::add_to_clap(root, "etcdctl")
+    commands::add_v3_subcommands(root, "etcdctl")
         .subcommand(Command::new("completion").about("Print a script for bash, fish, powershell or zsh"))
 }
 

@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::Instant;
 
-use super::arguments::{Arguments, bytes_to_os_string, lossy_text};
+use super::arguments::{V3CommandArgs, bytes_to_os_string, lossy_text};
 use super::context::{V3Context, header_revision};
 use super::keys::{prefix_range, print_range};
 use super::leases::renew_until_lost;
@@ -26,13 +26,13 @@ use crate::proto::{
 const DEFAULT_TTL_SECONDS: i64 = 60;
 const SESSION_EXPIRED_MESSAGE: &str = "session expired";
 
-pub(super) async fn lock(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn lock(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     args.require_operands(1.., "lock takes a lock name argument and an optional command to execute")?;
-    let ttl = Some(args.integer("ttl")).filter(|ttl| *ttl > 0).unwrap_or(DEFAULT_TTL_SECONDS);
+    let ttl = Some(args.integer_flag_value("ttl")).filter(|ttl| *ttl > 0).unwrap_or(DEFAULT_TTL_SECONDS);
     acquire_and_hold_lock(context, &args.operand(0), Bytes::new(), ttl, &args.operands[1..]).await
 }
 
-pub(super) async fn elect(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn elect(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     args.require_operands(1..=2, "elect takes one election name argument and an optional proposal argument")?;
     let name = args.operand(0);
     match (args.operands.get(1), args.is_flag_enabled("listen")) {
@@ -93,7 +93,7 @@ async fn acquire_and_hold_lock(
 }
 
 /// Returns a request that reads the oldest (`Ascend`) or newest (`Descend`) key in the queue of the lock `name`.
-fn contender_key_request(name: &[u8], order: SortOrder) -> RangeRequest {
+fn lock_queue_key_request(name: &[u8], order: SortOrder) -> RangeRequest {
     let (key, range_end) = prefix_range(&[name, b"/"].concat());
     let (sort_order, sort_target) = (order.into(), SortTarget::Create.into());
     RangeRequest { key, range_end, limit: 1, sort_order, sort_target, ..RangeRequest::default() }
@@ -112,7 +112,7 @@ async fn acquire_lock(context: &V3Context, name: &[u8], put: PutRequest) -> Resu
         let earlier = RangeRequest {
             max_create_revision: created - 1,
             revision: at,
-            ..contender_key_request(name, SortOrder::Descend)
+            ..lock_queue_key_request(name, SortOrder::Descend)
         };
         let earlier = match context.client.call(earlier).await {
             Err(error) if error.is(&V3Error::Compacted) => continue,
@@ -176,7 +176,7 @@ async fn run_command(
 
 /// Prints the leader's key whenever the leader or its value changes.
 async fn observe_election(context: &V3Context, name: &[u8]) -> Result<(), Failure> {
-    let leader = contender_key_request(name, SortOrder::Ascend);
+    let leader = lock_queue_key_request(name, SortOrder::Ascend);
     let mut printed = 0;
     let mut print_if_new = |response: RangeResponse| match response.kvs.first() {
         Some(pair) if pair.mod_revision != printed => {

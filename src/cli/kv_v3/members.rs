@@ -2,7 +2,7 @@
 
 use url::Url;
 
-use super::arguments::Arguments;
+use super::arguments::V3CommandArgs;
 use super::context::V3Context;
 use super::go_text::{self, quote};
 use super::output::{OutputFormat, bad_arguments};
@@ -47,15 +47,15 @@ pub(super) async fn list(context: &V3Context) -> Result<(), Failure> {
     )
 }
 
-fn peer_urls(args: &Arguments) -> Result<Vec<String>, Failure> {
-    if args.text("peer-urls").is_empty() {
+fn peer_urls(args: &V3CommandArgs) -> Result<Vec<String>, Failure> {
+    if args.string_flag_value("peer-urls").is_empty() {
         return Err(bad_arguments("member peer urls not provided"));
     }
     let check = |text: &str| match Url::parse(text) {
         Ok(url) if ["http", "https", "unix", "unixs"].contains(&url.scheme()) => Ok(text.to_string()),
         _ => Err(Failure::new(format!("URL scheme must be http, https, unix, or unixs: {text}"))),
     };
-    args.text("peer-urls").split(',').map(check).collect()
+    args.string_flag_value("peer-urls").split(',').map(check).collect()
 }
 
 fn format_member_change(id: u64, change: &str, header: &Option<ResponseHeader>) -> String {
@@ -65,7 +65,7 @@ fn format_member_change(id: u64, change: &str, header: &Option<ResponseHeader>) 
     )
 }
 
-pub(super) async fn add(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn add(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     args.require_operands(1.., "member name not provided")?;
     let hint = if args.operand_text(1).starts_with("http") {
         format!(", did you mean --peer-urls={}", args.operand_text(1))
@@ -88,13 +88,17 @@ pub(super) async fn add(args: &Arguments, context: &V3Context) -> Result<(), Fai
         format_member_change(id, "added to", &response.header),
         quote(&name),
         quote(cluster.join(",")),
-        quote(args.text("peer-urls")),
+        quote(args.string_flag_value("peer-urls")),
     );
     context.printer.print_text(&response, &text)
 }
 
 /// Runs `member update`, `member promote` or `member remove`.
-pub(super) async fn change_member(name: &str, args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn change_member(
+    name: &str,
+    args: &V3CommandArgs,
+    context: &V3Context,
+) -> Result<(), Failure> {
     let id = go_text::parse_hex_id(&args.single_operand("member ID is not provided")?)
         .map_err(|error| bad_arguments(format!("bad member ID arg ({error}), expecting ID in Hex")))?;
     match name {
@@ -113,7 +117,7 @@ pub(super) async fn change_member(name: &str, args: &Arguments, context: &V3Cont
     }
 }
 
-pub(super) async fn move_leader(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn move_leader(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let target_id = go_text::parse_hex_id(&args.single_operand("move-leader command needs 1 argument")?)
         .map_err(bad_arguments)?;
     // Only the leader accepts the request. `muster kv` searches all members for the leader, not only the endpoints.

@@ -6,11 +6,11 @@ use std::ffi::OsString;
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
-use super::arguments::{Arguments, os_string_to_bytes};
-use super::commands::{self, OPERAND_IDS, OUTPUT_FLAGS};
+use super::arguments::{V3CommandArgs, os_string_to_bytes};
+use super::commands::{self, OPERAND_ARG_IDS, OUTPUT_FLAGS};
 use super::context::{V3Context, endpoint_name};
 use super::dispatch;
-use super::output::{BAD_ARGUMENTS_STATUS, OutputFormat, Printer};
+use super::output::{BAD_ARGUMENTS_EXIT_STATUS, OutputFormat, ResponsePrinter};
 use crate::cli::terminal::say::MessageStyle;
 use crate::cli::{Context, EX_USAGE, Failure, Format, GlobalArgs, block_on};
 use crate::client::V3Client;
@@ -65,7 +65,7 @@ pub(in crate::cli) fn explain_missing_api_flag(
 ) -> Option<Failure> {
     let name = error.get(clap::error::ContextKind::InvalidSubcommand)?.to_string();
     let follows_kv = words.skip_while(|word| word != "kv").nth(1).is_some_and(|word| word == *name);
-    let is_known = commands::is_group(&name) || commands::find_command(&name).is_some();
+    let is_known = commands::is_command_group(&name) || commands::find_command(&name).is_some();
     (follows_kv && is_known).then(|| {
         Failure::usage(format!("{name} is a command of the v3 API: run `muster kv --api 3 {name} …`"))
     })
@@ -75,7 +75,7 @@ pub(in crate::cli) fn explain_missing_api_flag(
 pub(in crate::cli) fn explain_v2_command(error: &clap::Error, v2_syntax: &Command) -> Option<Failure> {
     let name = error.get(clap::error::ContextKind::InvalidSubcommand)?.to_string();
     v2_syntax.find_subcommand("kv")?.find_subcommand(&name)?;
-    let is_v3_command = commands::is_group(&name) || commands::find_command(&name).is_some();
+    let is_v3_command = commands::is_command_group(&name) || commands::find_command(&name).is_some();
     (!is_v3_command).then(|| {
         Failure::usage(format!(
             "{name} is a command of the v2 API: run `muster kv --api 2 {name} …`, or see `muster kv --api 3 --help`"
@@ -98,24 +98,26 @@ pub(in crate::cli) fn clap_command() -> Command {
         .propagate_version(true)
         .max_term_width(100)
         .subcommand_required(true)
-        .subcommand(commands::add_to_clap(kv, "muster kv --api 3"))
+        .subcommand(commands::add_v3_subcommands(kv, "muster kv --api 3"))
 }
 
 pub(in crate::cli) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let context = Context::load(GlobalArgs::from_arg_matches(matches)?)?;
     run_in_context(matches, &context).map_err(|failure| match failure.code {
-        BAD_ARGUMENTS_STATUS => Failure::with_code(EX_USAGE, format!("{} (see --help)", failure.message)),
+        BAD_ARGUMENTS_EXIT_STATUS => {
+            Failure::with_code(EX_USAGE, format!("{} (see --help)", failure.message))
+        }
         _ => context.add_hint_to_failure(failure),
     })
 }
 
 fn run_in_context(matches: &ArgMatches, context: &Context) -> Result<(), Failure> {
-    let (path, args) = to_arguments(matches)?;
+    let (path, args) = parse_clap_matches(matches)?;
     let format = match context.output {
         _ if context.service_format.is_some() => {
             return Err(Failure::usage("-o takes simple, extended or json"));
         }
-        _ if args.is_given("write-out") => OutputFormat::parse(args.text("write-out"))?,
+        _ if args.has_flag("write-out") => OutputFormat::parse(args.string_flag_value("write-out"))?,
         Format::Simple => OutputFormat::Simple,
         Format::Extended if supports_table_output(&path) => OutputFormat::Table,
         Format::Extended => OutputFormat::Fields,
@@ -128,7 +130,7 @@ fn run_in_context(matches: &ArgMatches, context: &Context) -> Result<(), Failure
     let lacks_fields =
         matches!(&*path, "user get" | "user list" | "move-leader") || path.starts_with("member ");
     let is_replaced = format == OutputFormat::Fields && lacks_fields && path != "member list";
-    let printer = Printer {
+    let printer = ResponsePrinter {
         format: if is_replaced { OutputFormat::Simple } else { format },
         is_hex: args.is_flag_enabled("hex"),
     };
@@ -146,7 +148,7 @@ fn supports_table_output(path: &str) -> bool {
     matches!(path, "member list" | "snapshot status") || path.starts_with("endpoint ")
 }
 
-fn to_arguments(mut matches: &ArgMatches) -> Result<(String, Arguments), Failure> {
+fn parse_clap_matches(mut matches: &ArgMatches) -> Result<(String, V3CommandArgs), Failure> {
     let mut names = Vec::new();
     while let Some((name, inner)) = matches.subcommand() {
         names.push(name);
@@ -154,13 +156,13 @@ fn to_arguments(mut matches: &ArgMatches) -> Result<(String, Arguments), Failure
     }
     let path = names.get(1..).unwrap_or_default().join(" ");
     let command = commands::find_command(&path).ok_or_else(|| Failure::usage("a command is required"))?;
-    let mut args = Arguments::new(&[command.flags, OUTPUT_FLAGS]);
+    let mut args = V3CommandArgs::new(&[command.flags, OUTPUT_FLAGS]);
     for flag in command.flags.iter().chain(OUTPUT_FLAGS) {
         if let Some(value) = matches.get_one::<String>(flag.name) {
             args.set(flag, value).map_err(Failure::usage)?;
         }
     }
-    let [before, after] = OPERAND_IDS.map(|id| matches.get_many::<OsString>(id).unwrap_or_default());
+    let [before, after] = OPERAND_ARG_IDS.map(|id| matches.get_many::<OsString>(id).unwrap_or_default());
     args.separator = (after.len() > 0).then_some(before.len());
     args.operands = before.chain(after).cloned().map(os_string_to_bytes).collect();
     Ok((path, args))
@@ -183,9 +185,9 @@ mod tests {
     fn clap_yields_the_same_arguments_as_the_link() {
         clap_command().debug_assert();
         let line = "muster kv -w json --api 3 watch a --prefix --rev 4 -- echo -n";
-        let (path, args) = to_arguments(&clap_command().get_matches_from(line.split(' '))).unwrap();
+        let (path, args) = parse_clap_matches(&clap_command().get_matches_from(line.split(' '))).unwrap();
         assert_eq!((&*path, args.separator, args.operand_text(2)), ("watch", Some(1), "-n".into()));
         assert!(args.is_flag_enabled("prefix") && !args.is_flag_enabled("prev-kv"));
-        assert_eq!((args.integer("rev"), args.text("write-out")), (4, "json"));
+        assert_eq!((args.integer_flag_value("rev"), args.string_flag_value("write-out")), (4, "json"));
     }
 }

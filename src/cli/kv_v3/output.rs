@@ -7,22 +7,22 @@ use crate::cli::Failure;
 use crate::cli::terminal::say;
 use crate::proto::{JsonMessage, JsonStyle, KeyValue, Message, ResponseHeader};
 
-pub(super) const CONNECTION_ERROR_STATUS: u8 = 2;
-pub(super) const INVALID_INPUT_STATUS: u8 = 3;
-pub(super) const UNSUPPORTED_STATUS: u8 = 4;
-pub(super) const INTERRUPTED_STATUS: u8 = 5;
-pub(super) const BAD_ARGUMENTS_STATUS: u8 = 128;
+pub(super) const CONNECTION_ERROR_EXIT_STATUS: u8 = 2;
+pub(super) const INVALID_INPUT_EXIT_STATUS: u8 = 3;
+pub(super) const UNSUPPORTED_EXIT_STATUS: u8 = 4;
+pub(super) const INTERRUPTED_EXIT_STATUS: u8 = 5;
+pub(super) const BAD_ARGUMENTS_EXIT_STATUS: u8 = 128;
 
 pub(super) fn bad_arguments(message: impl Display) -> Failure {
-    Failure::with_code(BAD_ARGUMENTS_STATUS, message)
+    Failure::with_code(BAD_ARGUMENTS_EXIT_STATUS, message)
 }
 
 pub(super) fn invalid_input(message: impl Display) -> Failure {
-    Failure::with_code(INVALID_INPUT_STATUS, message)
+    Failure::with_code(INVALID_INPUT_EXIT_STATUS, message)
 }
 
 pub(super) fn unsupported_error(message: impl Display) -> Failure {
-    Failure::with_code(UNSUPPORTED_STATUS, message)
+    Failure::with_code(UNSUPPORTED_EXIT_STATUS, message)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,12 +53,12 @@ impl OutputFormat {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Printer {
+pub(super) struct ResponsePrinter {
     pub format: OutputFormat,
     pub is_hex: bool,
 }
 
-impl Printer {
+impl ResponsePrinter {
     /// Prints `response` in the selected output format. Calls `simple` to render the `simple` format, and `fields` to
     /// render the `fields` format.
     pub fn print(

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
-use super::arguments::{Arguments, bytes_to_os_string};
+use super::arguments::{V3CommandArgs, bytes_to_os_string};
 use super::context::{V3Context, os_error_text};
 use super::go_text;
 use super::output::{
-    INTERRUPTED_STATUS, OutputFormat, Printer, bad_arguments, json_string, print_json, unsupported_error,
+    INTERRUPTED_EXIT_STATUS, OutputFormat, ResponsePrinter, bad_arguments, json_string, print_json,
+    unsupported_error,
 };
 use crate::cli::Failure;
 use crate::cli::backup::{BackupTarget, open_backup, verify_backup_file};
@@ -22,20 +23,20 @@ use crate::store;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 const SHA256_BYTES: usize = 32;
 
-fn file_operand(args: &Arguments, message: &str) -> Result<PathBuf, Failure> {
+fn file_operand(args: &V3CommandArgs, message: &str) -> Result<PathBuf, Failure> {
     args.require_operands(1..=1, message).map(|()| bytes_to_os_string(&args.operand(0)).into())
 }
 
-pub(super) async fn save(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn save(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let path = file_operand(args, "snapshot save expects one argument")?;
     if context.is_etcdctl() && context.endpoints.len() > 1 {
         let names: Vec<&str> = context.endpoints.iter().map(|(name, _)| name.as_str()).collect();
         let message =
             format!("snapshot must be requested to one selected node, not multiple [{}]", names.join(" "));
-        return Err(Failure::with_code(INTERRUPTED_STATUS, message));
+        return Err(Failure::with_code(INTERRUPTED_EXIT_STATUS, message));
     }
     let with_status = |failure: Failure| {
-        if context.is_etcdctl() { Failure { code: INTERRUPTED_STATUS, ..failure } } else { failure }
+        if context.is_etcdctl() { Failure { code: INTERRUPTED_EXIT_STATUS, ..failure } } else { failure }
     };
     let mut target = BackupTarget::open(&path, true).map_err(with_status)?;
     if let Err(failure) = download(context, &mut target).await {
@@ -74,7 +75,7 @@ async fn download(context: &V3Context, target: &mut BackupTarget) -> Result<(), 
     }
 }
 
-pub(super) fn print_status(args: &Arguments, printer: Printer) -> Result<(), Failure> {
+pub(super) fn print_status(args: &V3CommandArgs, printer: ResponsePrinter) -> Result<(), Failure> {
     let path = file_operand(args, "snapshot status requires exactly one argument")?;
     std::fs::metadata(&path)
         .map_err(|error| format!("stat {}: {}", path.display(), os_error_text(&error)))?;
@@ -116,13 +117,17 @@ fn backup_status(path: &Path) -> Result<SnapshotStatus, Failure> {
     Ok(SnapshotStatus { hash: u32::from_be_bytes([a, b, c, d]), revision, keys, bytes: summary.bytes })
 }
 
-pub(super) fn restore(args: &Arguments, printer: Printer, configured: StoreFragment) -> Result<(), Failure> {
+pub(super) fn restore(
+    args: &V3CommandArgs,
+    printer: ResponsePrinter,
+    configured: StoreFragment,
+) -> Result<(), Failure> {
     let path = file_operand(args, "snapshot restore requires exactly one argument")?;
-    if !args.text("wal-dir").is_empty() {
+    if !args.string_flag_value("wal-dir").is_empty() {
         return Err(unsupported_error("Muster has no separate WAL directory: omit --wal-dir"));
     }
-    let given = |name: &str| args.is_given(name).then(|| args.text(name).to_string());
-    let name = given("name").or(configured.name).unwrap_or_else(|| args.text("name").into());
+    let given = |name: &str| args.has_flag(name).then(|| args.string_flag_value(name).to_string());
+    let name = given("name").or(configured.name).unwrap_or_else(|| args.string_flag_value("name").into());
     let peer_urls =
         given("initial-advertise-peer-urls").map(|urls| urls.split(',').map(Into::into).collect());
     let settings = StoreSettings::try_from(StoreFragment {

@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, Read};
 
-use super::arguments::{Arguments, lossy_text};
+use super::arguments::{V3CommandArgs, lossy_text};
 use super::commands::find_command;
 use super::context::V3Context;
 use super::output::{OutputBuffer, OutputFormat, invalid_input, json, json_list, print_json};
@@ -13,7 +13,7 @@ use crate::proto::{
     TxnResult,
 };
 
-pub(super) async fn run(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
+pub(super) async fn run(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     args.require_operands(0..=0, "txn command does not accept argument")?;
     let mut input = std::io::stdin().lock().take(keys::MAX_INPUT_BYTES);
     let prompt = |text: &str| -> Result<(), Failure> {
@@ -108,7 +108,7 @@ fn parse_request(line: &[u8]) -> Result<RequestOp, String> {
         return Err(format!("invalid txn compare request: {}", lossy_text(line)));
     }
     let command = find_command(&lossy_text(&words[0])).ok_or_else(invalid)?;
-    let args = Arguments::parse(&[command.flags], &words[1..]).map_err(|_| invalid())?;
+    let args = V3CommandArgs::parse(&[command.flags], &words[1..]).map_err(|_| invalid())?;
     let operation = match command.path {
         "put" => keys::put_request(&args, std::io::empty()).map(TxnOperation::Put),
         "get" => keys::range_request(&args).map(TxnOperation::Range),

@@ -8,14 +8,14 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, mpsc};
 
-use super::arguments::{Arguments, bytes_to_os_string, lossy_text, os_string_to_bytes};
+use super::arguments::{V3CommandArgs, bytes_to_os_string, lossy_text, os_string_to_bytes};
 use super::commands::find_command;
 use super::context::{V3Context, header_revision};
 use super::go_text::{self, quote};
 use super::keys::{MAX_INPUT_BYTES, prefix_range};
 use super::output::{
-    INTERRUPTED_STATUS, OutputBuffer, OutputFormat, Printer, bad_arguments, invalid_input, json, json_list,
-    print_json,
+    INTERRUPTED_EXIT_STATUS, OutputBuffer, OutputFormat, ResponsePrinter, bad_arguments, invalid_input, json,
+    json_list, print_json,
 };
 use crate::cli::Failure;
 use crate::client::{V3ClientError, V3Watch};
@@ -27,8 +27,8 @@ struct WatchWithCommand {
     command: Vec<Bytes>,
 }
 
-pub(super) async fn run(args: &Arguments, context: &V3Context) -> Result<(), Failure> {
-    if let ("", range_end) = (&*lossy_text(&watch_env_var("KEY")), watch_env_var("RANGE_END"))
+pub(super) async fn run(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
+    if let ("", range_end) = (&*lossy_text(&read_watch_env_var("KEY")), read_watch_env_var("RANGE_END"))
         && !range_end.is_empty()
     {
         let range_end = quote(range_end);
@@ -48,21 +48,21 @@ pub(super) async fn run(args: &Arguments, context: &V3Context) -> Result<(), Fai
         }
     }
     print_until_cancelled(started_watch, &Notify::new(), context).await?;
-    Err(Failure::with_code(INTERRUPTED_STATUS, "watch is canceled by the server"))
+    Err(Failure::with_code(INTERRUPTED_EXIT_STATUS, "watch is canceled by the server"))
 }
 
-fn watch_env_var(name: &str) -> Bytes {
+fn read_watch_env_var(name: &str) -> Bytes {
     os_string_to_bytes(std::env::var_os(format!("ETCDCTL_WATCH_{name}")).unwrap_or_default())
 }
 
-fn start_watch(args: &Arguments, context: &V3Context) -> Result<WatchWithCommand, &'static str> {
+fn start_watch(args: &V3CommandArgs, context: &V3Context) -> Result<WatchWithCommand, &'static str> {
     let (range, command) = args.operands.split_at(args.separator.unwrap_or(args.operands.len()));
     if args.separator.is_some() && command.is_empty() {
         return Err("bad number of arguments (found separator --, but no commands)");
     }
-    let (key, range_end) = match (range, watch_env_var("KEY").is_empty()) {
+    let (key, range_end) = match (range, read_watch_env_var("KEY").is_empty()) {
         ([], true) => return Err("bad number of arguments"),
-        ([], false) => (watch_env_var("KEY"), watch_env_var("RANGE_END")),
+        ([], false) => (read_watch_env_var("KEY"), read_watch_env_var("RANGE_END")),
         (_, false) => return Err("bad number of arguments (found conflicting environment key)"),
         ([key, range_end], true) => (key.clone(), range_end.clone()),
         ([_, _, ..], true) if !context.is_etcdctl() => {
@@ -78,7 +78,7 @@ fn start_watch(args: &Arguments, context: &V3Context) -> Result<WatchWithCommand
     let request = WatchCreateRequest {
         key,
         range_end,
-        start_revision: args.integer("rev"),
+        start_revision: args.integer_flag_value("rev"),
         prev_kv: args.is_flag_enabled("prev-kv"),
         progress_notify: args.is_flag_enabled("progress-notify"),
         ..WatchCreateRequest::default()
@@ -107,11 +107,11 @@ async fn run_interactive(context: &V3Context) -> Result<(), Failure> {
                 progress.notify_waiters();
                 continue;
             }
-            Some((name, [])) if name == "watch" && watch_env_var("KEY").is_empty() => {
+            Some((name, [])) if name == "watch" && read_watch_env_var("KEY").is_empty() => {
                 Err("command type or key is not provided".into())
             }
             Some((name, rest)) if name == "watch" => {
-                Arguments::parse(&[find_command("watch").map_or(&[], |watch| watch.flags)], rest)
+                V3CommandArgs::parse(&[find_command("watch").map_or(&[], |watch| watch.flags)], rest)
                     .and_then(|args| Ok(start_watch(&args, context)?))
             }
             Some(_) => Err("only support watch".into()),
@@ -179,7 +179,7 @@ fn report_cancellation(watch: &V3Watch, error: &V3ClientError, context: &V3Conte
     )
 }
 
-fn print_events(printer: Printer, response: &WatchResponse) -> Result<(), Failure> {
+fn print_events(printer: ResponsePrinter, response: &WatchResponse) -> Result<(), Failure> {
     if printer.has_format(OutputFormat::Json) {
         return print_json(&format!(
             r#"{{"Header":{},"Events":{},"CompactRevision":{},"Canceled":{},"Created":false}}"#,

@@ -152,7 +152,7 @@ async fn run_command_under_lock(
     let foreground = group.0.and_then(ForegroundGroup::give_terminal_to_group);
     let resume_loop = async {
         match &foreground {
-            Some(foreground) => foreground.resume_when_stopped().await,
+            Some(foreground) => foreground.resume_whenever_suspended().await,
             None => std::future::pending().await,
         }
     };

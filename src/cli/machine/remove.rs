@@ -109,7 +109,10 @@ async fn delete_machine_keys(client: &Client, id: &MachineId) -> Result<(), Fail
     for directory in [MACHINES_DIR, REFUSED_MACHINES_DIR, HEARTBEATS_DIR, REBOOT_DIR] {
         let files = read_tree(client, directory).await?.files;
         let writable_prefix = |key: &String| {
-            write_patterns.iter().find_map(|pattern| matching_prefix(pattern, key)).map(str::to_string)
+            write_patterns
+                .iter()
+                .find_map(|pattern| key_prefix_matching_pattern(pattern, key))
+                .map(str::to_string)
         };
         for key in files.keys().filter_map(writable_prefix).collect::<BTreeSet<_>>() {
             delete_recursive(client, &key).await?;
@@ -119,7 +122,7 @@ async fn delete_machine_keys(client: &Client, id: &MachineId) -> Result<(), Fail
 }
 
 /// Returns the prefix of `key` that matches `pattern`, in which `*` matches one component.
-fn matching_prefix<'a>(pattern: &str, key: &'a str) -> Option<&'a str> {
+fn key_prefix_matching_pattern<'a>(pattern: &str, key: &'a str) -> Option<&'a str> {
     let (mut parts, mut length) = (key.split('/'), 0);
     for expected in pattern.strip_suffix("/*").unwrap_or(pattern).split('/') {
         let part = parts.next().filter(|part| expected == "*" || expected == *part)?;
@@ -203,7 +206,7 @@ mod tests {
     #[test]
     fn machine_owned_keys_match_at_any_depth() {
         let own = builtin_roles::machine_role(&"m4".parse().unwrap()).permissions.write;
-        let of = |key| own.iter().find_map(|pattern| matching_prefix(pattern, key));
+        let of = |key| own.iter().find_map(|pattern| key_prefix_matching_pattern(pattern, key));
         assert_eq!(of("/muster/heartbeats/db/m4"), Some("/muster/heartbeats/db/m4"));
         assert_eq!(of("/muster/heartbeats/db/m4/junk"), Some("/muster/heartbeats/db/m4"));
         assert_eq!(of("/muster/reboot/default/requests/m4/a/b"), Some("/muster/reboot/default/requests/m4"));

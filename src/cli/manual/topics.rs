@@ -19,7 +19,7 @@ macro_rules! topics {
         const TOPICS: &[(&str, &str)] = &[$(($name, include_str!(concat!("../../../contrib/doc/", $file, ".md")))),*];
 
         /// Returns the topic name of a documentation file.
-        fn topic_of(file: &str) -> Option<&'static str> {
+        fn topic_for_doc_file(file: &str) -> Option<&'static str> {
             [$((concat!($file, ".md"), $name)),*].into_iter().find_map(|(known, name)| (known == file).then_some(name))
         }
     };
@@ -117,7 +117,7 @@ fn print_topic(topic: &str) -> Result<(), Failure> {
     let text = plain::render_plain_text(
         page,
         screen::usable_width().map_or(MAX_LINE_CHARS, |width| width.min(MAX_LINE_CHARS)),
-        topic_of,
+        topic_for_doc_file,
     );
     show_in_pager(&format!(
         "{text}\nLinks to other topics appear as [TOPIC]: run `muster help TOPIC` to read one.\n"

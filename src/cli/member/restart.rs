@@ -25,7 +25,7 @@ const RESTART_LOCK_NAME: &str = "muster-store-restart";
 /// TTL of the restart lock. It must exceed the time a node takes to start.
 const LOCK_TTL_SECONDS: u64 = 60;
 /// Time without a response from the store after which the command suggests `--force`.
-const UNAVAILABLE_HINT_DELAY: Duration = Duration::from_secs(10);
+const FORCE_HINT_DELAY: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time allowed for releasing the lock. An unreleased lock expires with its TTL.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -110,7 +110,7 @@ impl RollingRestart {
             }
         };
         let print_hint = async {
-            sleep(UNAVAILABLE_HINT_DELAY).await;
+            sleep(FORCE_HINT_DELAY).await;
             errln!("muster: waiting for the store to respond; pass --force to restart the node anyway");
             std::future::pending::<Infallible>().await
         };
@@ -204,7 +204,7 @@ async fn restart_node() -> Result<(), Failure> {
     let unit: UnitName = STORE_UNIT.parse()?;
     let systemd = systemd1::connect(Bus::system()).await.map_err(to_failure)?;
     match systemd.restart(&unit, &|| {}).await.map_err(to_failure)? {
-        JobResult::Done if crate::cli::cluster::wait_until_store_serves().await => Ok(()),
+        JobResult::Done if crate::cli::cluster::wait_until_store_ready().await => Ok(()),
         JobResult::Done => Err(Failure::new(format!(
             "{STORE_UNIT} exited after its restart (run `journalctl -u muster-store` for details)"
         ))),

@@ -37,7 +37,7 @@ enum RebootOutcome {
 
 /// Tracks one machine's reboot from changes to its request and its reboot record.
 #[derive(Clone, Debug, Default)]
-struct RebootTracker {
+struct MachineRebootTracker {
     /// Store index of the reboot request that is being tracked. It is 0 if the machine started the reboot itself, for
     /// example because of `/run/reboot-required`.
     request_index: u64,
@@ -51,7 +51,7 @@ struct RebootTracker {
     last_printed: String,
 }
 
-impl RebootTracker {
+impl MachineRebootTracker {
     fn apply_request(&mut self, index: u64, exists: bool) {
         // Ignore older events, which belong to an earlier reboot request.
         if index >= self.request_index {
@@ -104,11 +104,11 @@ impl RebootTracker {
 }
 
 /// Watches the reboots of a group and prints their progress.
-pub(super) struct RebootWatch {
+pub(super) struct GroupRebootWatcher {
     client: Client,
     group: RebootGroup,
     records: RebootRecords,
-    trackers: BTreeMap<MachineId, RebootTracker>,
+    trackers: BTreeMap<MachineId, MachineRebootTracker>,
     watch: KeyWatch,
     record_cache: RebootRecordCache,
     queue_filter: RebootQueueOutputFilter,
@@ -117,7 +117,7 @@ pub(super) struct RebootWatch {
     stop_on_failure: bool,
 }
 
-impl RebootWatch {
+impl GroupRebootWatcher {
     /// Starts watching the group's reboots in the store. Call this before requesting reboots, so that no event is
     /// missed.
     pub(super) async fn start(
@@ -128,7 +128,9 @@ impl RebootWatch {
         let records = RebootRecords::new(client.clone(), group.clone());
         let index = fetch_store_index(client).await?;
         let reboots = records.list_reboot_records().await?;
-        let tracker = |id: MachineId| (id, RebootTracker { in_progress: true, ..RebootTracker::default() });
+        let tracker = |id: MachineId| {
+            (id, MachineRebootTracker { in_progress: true, ..MachineRebootTracker::default() })
+        };
         Ok(Self {
             client: client.clone(),
             group: group.clone(),
@@ -331,7 +333,7 @@ impl RebootWatch {
 
 /// Succeeds only if all machines have rebooted.
 fn require_all_rebooted(
-    trackers: &BTreeMap<MachineId, RebootTracker>,
+    trackers: &BTreeMap<MachineId, MachineRebootTracker>,
     lookup: &MachineLookup,
 ) -> Result<(), Failure> {
     let names_with_outcome = |end: RebootOutcome| {
@@ -380,8 +382,8 @@ mod tests {
     }
 
     /// Returns a tracker for a request at index 7.
-    fn new_tracker() -> RebootTracker {
-        RebootTracker { request_index: 7, requested: true, ..RebootTracker::default() }
+    fn new_tracker() -> MachineRebootTracker {
+        MachineRebootTracker { request_index: 7, requested: true, ..MachineRebootTracker::default() }
     }
 
     #[test]
@@ -415,7 +417,7 @@ mod tests {
         assert_eq!(leaves.outcome, Some(RebootOutcome::Done));
 
         // A watcher that starts late sees only the last phase.
-        let mut late = RebootTracker { request_index: 7, ..RebootTracker::default() };
+        let mut late = MachineRebootTracker { request_index: 7, ..MachineRebootTracker::default() };
         late.apply_record(Some(&RebootRecord {
             shutdown_started_at: Some(RecordTime::new(wall_time())),
             ..reboot_record("releasing", 7)
@@ -432,7 +434,7 @@ mod tests {
 
     #[test]
     fn earlier_reboot_does_not_complete_this_request() {
-        let mut tracker = RebootTracker { in_progress: true, ..new_tracker() };
+        let mut tracker = MachineRebootTracker { in_progress: true, ..new_tracker() };
         tracker.apply_record(Some(&reboot_record("checking", 3)));
         tracker.apply_record(None);
         assert_eq!(tracker.outcome, None);
@@ -440,7 +442,7 @@ mod tests {
 
     #[test]
     fn missed_events_give_an_unknown_outcome() {
-        let mut tracker = RebootTracker { missed_events: true, ..new_tracker() };
+        let mut tracker = MachineRebootTracker { missed_events: true, ..new_tracker() };
         tracker.apply_request(9, false);
         assert_eq!(tracker.outcome, Some(RebootOutcome::Unknown));
         let trackers = BTreeMap::from([("m1".parse().unwrap(), tracker)]);
@@ -450,7 +452,7 @@ mod tests {
 
     #[test]
     fn status_text_shows_the_outcome() {
-        let ended = |end| RebootTracker { outcome: end, ..new_tracker() };
+        let ended = |end| MachineRebootTracker { outcome: end, ..new_tracker() };
         let reason = "/run/reboot-required is still there after the reboot for it";
         let answered = machine_status("answered", Some(reason));
         assert_eq!(ended(Some(RebootOutcome::Done)).status_text(None).as_deref(), Some("done"));

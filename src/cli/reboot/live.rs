@@ -20,7 +20,7 @@ const MAX_QUEUED_MACHINES_REPORTED: usize = 8;
 /// change.
 pub(super) struct RebootRecordCache {
     /// Local copy of the store directory that holds the reboot records. It is updated from the same watch events as the
-    /// `RebootTracker`s, so it is never ahead of or behind them.
+    /// `MachineRebootTracker`s, so it is never ahead of or behind them.
     reboots: Arc<DirectoryTree>,
     machines: Mirror,
 }

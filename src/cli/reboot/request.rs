@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::SelectedMachines;
-use super::follow::RebootWatch;
+use super::follow::GroupRebootWatcher;
 use super::retry::{MAX_ACCESS_DENIED_ERRORS, with_retries};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
@@ -69,7 +69,7 @@ pub(super) async fn request_reboots(
         via_fleetlock: false,
     };
     let reboot_watch =
-        if args.wait { Some(RebootWatch::start(&client, &group, output).await?) } else { None };
+        if args.wait { Some(GroupRebootWatcher::start(&client, &group, output).await?) } else { None };
     let mut request_indexes = BTreeMap::new();
     for id in &selected.machines {
         request_indexes.insert(id.clone(), records.put_request(id, &request).await?);
@@ -91,7 +91,7 @@ pub(super) async fn request_reboots(
 /// Follows all pending reboots of a group.
 pub(super) async fn watch_reboots(client: Client, group: RebootGroup, output: Format) -> Result<(), Failure> {
     // Do not retry the first request, so that a wrong endpoint makes the command fail instead of hang.
-    let reboot_watch = RebootWatch::start(&client, &group, output).await?;
+    let reboot_watch = GroupRebootWatcher::start(&client, &group, output).await?;
     let mut failures = 0;
     loop {
         let overview = with_retries(async || RebootGroupStatus::read(&client, &group).await).await?;

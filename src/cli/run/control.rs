@@ -20,7 +20,7 @@ use crate::schedule::budget as books;
 
 /// Maximum time that a retry of `muster run` waits for the previous attempt to end. It applies to machines that went
 /// offline during that attempt and have reconnected.
-const RESULT_TIMEOUT: Duration = Duration::from_secs(20);
+const PREVIOUS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts a command on the selected machines by writing a run record to the store. Returns the ID of the new run.
@@ -156,7 +156,7 @@ fn parse_progress(tree: &DirectoryTree, id: &RunId) -> Result<RunProgress, Failu
 /// Runs the command again on the machines where it failed or its result is unknown. Also starts it on machines that were
 /// offline and have returned.
 pub(super) async fn retry_unsuccessful_machines(client: &Client, id: &RunId) -> Result<(), Failure> {
-    let (progress, tree) = wait_for_results(client, id).await?;
+    let (progress, tree) = wait_for_previous_attempt(client, id).await?;
     let unsuccessful = |outcome: &crate::model::run::ExecutionOutcome| !outcome.is_success();
     let to_retry = progress.executions.iter().filter(|(machine, execution)| {
         // Skip machines that went offline during the run, because the command may still be running there.
@@ -213,8 +213,11 @@ async fn is_machine_present(client: &Client, machine: &MachineId) -> Result<bool
 
 /// Waits until no reconnected machine is still executing the command of run `id`. A machine that went offline during
 /// the run may have kept the command running. Returns the run's progress and its records in the store.
-async fn wait_for_results(client: &Client, id: &RunId) -> Result<(RunProgress, DirectoryTree), Failure> {
-    let deadline = Instant::now() + RESULT_TIMEOUT;
+async fn wait_for_previous_attempt(
+    client: &Client,
+    id: &RunId,
+) -> Result<(RunProgress, DirectoryTree), Failure> {
+    let deadline = Instant::now() + PREVIOUS_ATTEMPT_TIMEOUT;
     loop {
         let tree = client.read_tree(&id.dir()).await?;
         let progress = parse_progress(&tree, id)?;

@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::report::{MemberReport, ReportPart, StatusReport};
 use crate::cli::cluster::MACHINE_REMOVED_MESSAGE;
 use crate::overview::problems::{
-    format_affected_count, stuck_reboot_problems, unavailable_machines_problem, units_not_running_problem,
+    format_affected_summary, stuck_reboot_problems, unavailable_machines_problem, units_not_running_problem,
     unknown_units_problem,
 };
 
@@ -76,7 +76,7 @@ fn member_problems(report: &StatusReport, now: Timestamp) -> Vec<String> {
         name => name.into(),
     };
     let unhealthy = members.iter().filter(|member| !member.healthy).map(name);
-    let mut problems = Vec::from_iter(format_affected_count(
+    let mut problems = Vec::from_iter(format_affected_summary(
         unhealthy.collect(),
         members.len(),
         "member",
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn long_name_lists_are_abbreviated() {
         let of = |count: usize, total| {
-            super::format_affected_count(
+            super::format_affected_summary(
                 (1..=count).map(|number| format!("m{number}")).collect(),
                 total,
                 "machine",

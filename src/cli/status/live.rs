@@ -33,7 +33,7 @@ const MAX_CACHE_AGE: Duration = Duration::from_secs(300);
 /// Maximum number of machine and heartbeat keys that `muster status --watch` rereads on every screen update. It rereads
 /// them to show remaining TTLs, because watches do not report TTL refreshes. With more keys, the text output omits the
 /// TTLs.
-const MAX_POLLED_KEYS: usize = 1000;
+const MAX_KEYS_FOR_TTL_POLLING: usize = 1000;
 
 pub(super) struct StatusWatcher<'a> {
     client: &'a Client,
@@ -163,7 +163,7 @@ fn includes_store_member(certificates: &DirectoryTree, machines: &BTreeSet<Machi
 /// Returns whether to read the heartbeats' remaining TTLs from the store on every update. Text output skips this in
 /// large clusters. JSON output always includes the TTLs, because programs rely on them.
 fn should_poll_ttls(format: Format, keys: usize) -> bool {
-    format == Format::Json || keys <= MAX_POLLED_KEYS
+    format == Format::Json || keys <= MAX_KEYS_FOR_TTL_POLLING
 }
 
 async fn current_heartbeats(
@@ -213,9 +213,9 @@ mod tests {
 
     #[test]
     fn only_json_output_polls_ttls_in_a_large_cluster() {
-        assert!(should_poll_ttls(Format::Simple, MAX_POLLED_KEYS));
-        assert!(!should_poll_ttls(Format::Simple, MAX_POLLED_KEYS + 1));
-        assert!(should_poll_ttls(Format::Json, MAX_POLLED_KEYS + 1));
+        assert!(should_poll_ttls(Format::Simple, MAX_KEYS_FOR_TTL_POLLING));
+        assert!(!should_poll_ttls(Format::Simple, MAX_KEYS_FOR_TTL_POLLING + 1));
+        assert!(should_poll_ttls(Format::Json, MAX_KEYS_FOR_TTL_POLLING + 1));
     }
 
     #[test]

@@ -55,7 +55,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     block_on(async {
         let Some(interval) = args.watch else {
             let report = fetch::fetch_report(&client, &group).await;
-            if let Some(error) = report.unreachable_error() {
+            if let Some(error) = report.store_unreachable_error() {
                 let health =
                     if report.is_access_denied { OverallHealth::Refused } else { OverallHealth::NoQuorum };
                 if context.output == Format::Json {
@@ -73,7 +73,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         let mut live = live::StatusWatcher::open(&client, &group, context.output).await;
         loop {
             let report = live.report().await;
-            screen.show(match report.unreachable_error() {
+            screen.show(match report.store_unreachable_error() {
                 Some(error) => format!("{error}\n"),
                 None => format_report(&report, context.output, options)?,
             })?;

@@ -11,12 +11,12 @@ use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::screen::{Colour, ColourMode};
 use crate::cli::terminal::{screen, table};
 use crate::cli::{heartbeat, machine, reboot, unit};
-use crate::config::is_plaintext_remote;
+use crate::config::is_remote_plain_http;
 use crate::reboot::overview::RebootGroupStatus;
 
 /// Maximum number of rows for which a table is shown in full. For a longer table, only totals and the rows with a
 /// problem or note are shown.
-const MAX_ROWS_BEFORE_SUMMARIZING: usize = 10;
+const MAX_FULL_TABLE_ROWS: usize = 10;
 /// Maximum number of rows with a problem or note that are shown when a table is too long to print in full.
 const MAX_PROBLEM_ROWS: usize = 15;
 
@@ -148,7 +148,7 @@ impl StatusTable<'_> {
         if count == 0 {
             return None;
         }
-        if count <= MAX_ROWS_BEFORE_SUMMARIZING || options.show_all {
+        if count <= MAX_FULL_TABLE_ROWS || options.show_all {
             return Some(format!(
                 "{}{}",
                 options.colours.paint(&format!("{}\n", self.title), Colour::Bold),
@@ -163,7 +163,7 @@ impl StatusTable<'_> {
         words.sort_by_key(|(word, count)| (std::cmp::Reverse(*count), *word));
         let counts: Vec<String> = words
             .iter()
-            .take(MAX_ROWS_BEFORE_SUMMARIZING / 2)
+            .take(MAX_FULL_TABLE_ROWS / 2)
             .map(|(word, count)| format!("{count} {word}"))
             .collect();
         let mut text = options.colours.paint(&format!("{}: {count}\n", self.title), Colour::Bold);
@@ -233,7 +233,7 @@ fn render_members(reports: &[MemberReport], now: Timestamp, options: RenderOptio
     }
     let urls = reports.iter().flat_map(|member| member.client_urls.iter().chain(&member.peer_urls));
     let plaintext_urls: Vec<&str> = urls
-        .filter(|url| Url::parse(url).is_ok_and(|url| is_plaintext_remote(&url)))
+        .filter(|url| Url::parse(url).is_ok_and(|url| is_remote_plain_http(&url)))
         .map(String::as_str)
         .collect();
     if !plaintext_urls.is_empty() {

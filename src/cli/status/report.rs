@@ -92,7 +92,7 @@ impl<T, E: std::fmt::Display> From<Result<T, E>> for ReportPart<T> {
 impl StatusReport {
     /// Returns an error message if every request to the store failed: the request for the member list and all key
     /// reads.
-    pub fn unreachable_error(&self) -> Option<&str> {
+    pub fn store_unreachable_error(&self) -> Option<&str> {
         self.members.error().filter(|_| self.key_read_error().is_some())
     }
 

@@ -29,7 +29,7 @@ impl ForegroundGroup {
 impl ForegroundGroup {
     /// Resumes the child's process group with SIGCONT whenever Ctrl-Z suspends it. Ctrl-Z does not reach `muster`, so
     /// the shell would keep waiting and the terminal would hang.
-    pub async fn resume_when_stopped(&self) -> Infallible {
+    pub async fn resume_whenever_suspended(&self) -> Infallible {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.0)).unwrap_or_default();

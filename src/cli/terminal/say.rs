@@ -13,7 +13,7 @@ use crate::cli::Failure;
 /// Exit status that shells report for a process killed by SIGPIPE.
 const BROKEN_PIPE_STATUS: u8 = 141;
 
-static IS_TEXT_SENT_TO_STDERR: AtomicBool = AtomicBool::new(false);
+static REDIRECT_TEXT_TO_STDERR: AtomicBool = AtomicBool::new(false);
 
 /// Output format selected by `--output`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -87,12 +87,12 @@ fn write_stderr(text: &str) {
 
 /// Makes `out!` and `outln!` print to standard error from now on. This keeps progress messages out of JSON output.
 pub(in crate::cli) fn send_text_to_stderr() {
-    IS_TEXT_SENT_TO_STDERR.store(true, Ordering::Relaxed);
+    REDIRECT_TEXT_TO_STDERR.store(true, Ordering::Relaxed);
 }
 
 /// Prints text to standard output, with terminal control sequences removed. Returns the same errors as [`verbatim`].
 pub(in crate::cli) fn print_text(text: Arguments<'_>) -> Result<(), Failure> {
-    if IS_TEXT_SENT_TO_STDERR.load(Ordering::Relaxed) {
+    if REDIRECT_TEXT_TO_STDERR.load(Ordering::Relaxed) {
         print_error(text);
         return Ok(());
     }

@@ -16,7 +16,7 @@ use crate::client::{Client, DeleteOptions, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::adoption::{
-    self, ADOPTIONS_DIR, AdoptedUnit, AdoptionRecord, MAX_ADOPTED_UNITS_PER_MACHINE,
+    self, ADOPTED_UNITS_DIR, AdoptedUnit, AdoptionRecord, MAX_ADOPTED_UNITS_PER_MACHINE,
 };
 use crate::model::budget::{self, BUDGETS_DIR};
 use crate::model::tree::VersionedValue;
@@ -29,7 +29,7 @@ const STATE_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which the command waits for the first health check of an active unit to pass.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const MAX_CONCURRENT_MACHINES: usize = 32;
+const MAX_CONCURRENT_ADOPTIONS: usize = 32;
 
 /// Observe services that are installed on machines, without restarting or changing them
 ///
@@ -92,7 +92,7 @@ pub(super) async fn adopt_units(client: &Client, args: AdoptArgs, format: Format
     let pairs: Vec<(&UnitName, &MachineId)> =
         units.iter().flat_map(|unit| machines.iter().map(move |id| (unit, id))).collect();
     let adoptions = pairs.iter().map(|(unit, id)| adopt_unit(client, unit, id, &record));
-    let outcomes: Vec<_> = stream::iter(adoptions).buffered(MAX_CONCURRENT_MACHINES).collect().await;
+    let outcomes: Vec<_> = stream::iter(adoptions).buffered(MAX_CONCURRENT_ADOPTIONS).collect().await;
     let (mut failures, mut documents) = (Vec::new(), Vec::new());
     for ((unit, id), outcome) in pairs.into_iter().zip(outcomes) {
         let machine = view.machine_name(id);
@@ -208,7 +208,7 @@ async fn adopt_unit(
             client.put(&key, &put).await?.node.modified_index
         }
     };
-    let outcome = wait_for_report(client, id, &key, VersionedValue { value, modified_index }).await;
+    let outcome = wait_for_adoption_report(client, id, &key, VersionedValue { value, modified_index }).await;
     if outcome.is_err() && before.is_none() {
         let options = DeleteOptions { prev_index: Some(modified_index), ..DeleteOptions::default() };
         client.delete(&key, &options).await?;
@@ -216,7 +216,7 @@ async fn adopt_unit(
     outcome
 }
 
-async fn wait_for_report(
+async fn wait_for_adoption_report(
     client: &Client,
     id: &MachineId,
     key: &str,
@@ -246,7 +246,7 @@ async fn wait_for_report(
 }
 
 pub(super) async fn release_units(client: &Client, args: ReleaseArgs, format: Format) -> Result<(), Failure> {
-    let records = read_tree(client, ADOPTIONS_DIR).await?.files;
+    let records = read_tree(client, ADOPTED_UNITS_DIR).await?.files;
     let adopted = adoption::adopted_units(&records, &Default::default());
     // Add the machine IDs from the adoption records, because a machine that has left the cluster is not listed
     // elsewhere.

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use futures_util::{StreamExt, stream};
 
-use super::failures::{label_failures_by_unit, unprocessed_units_error_mapper};
+use super::failures::{append_unprocessed_units, label_failures_by_unit};
 use super::progress::AwaitedUnitState;
 use super::source;
-use super::timer_service::find_missing_service;
+use super::timer_service::find_unsubmitted_timer_service;
 use super::update_watch::wait_for_states_and_updates;
 use super::verify::{verify_new_files, verify_unit_texts};
 use super::{WaitArgs, combine_failures, names, unit_name, unit_names};
@@ -22,7 +22,7 @@ use crate::model::unitfile;
 use crate::overview::ClusterView;
 use crate::registry::{
     self, ParsedUnit, RegistryError, StoredUnit, create_unit, delete_unit_records, delete_unused_unit_files,
-    update_cached_record, update_unit_record, update_unit_records,
+    update_record_from_cached, update_unit_record, update_unit_records,
 };
 
 const MAX_CONCURRENT_REQUESTS: usize = 16;
@@ -32,7 +32,7 @@ pub(super) async fn submit_units(
     arguments: &[String],
     replace: bool,
 ) -> Result<(), Failure> {
-    let abort = unprocessed_units_error_mapper("submitted", arguments);
+    let abort = append_unprocessed_units("submitted", arguments);
     let view = require_allowed_names(client, &unit_names(arguments)?).await.map_err(abort)?;
     verify_new_files(arguments, &view, replace).await.map_err(abort)?;
     let submit_one = async |argument: &String| {
@@ -70,7 +70,7 @@ pub(super) async fn start_units(
     replace: bool,
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = unprocessed_units_error_mapper("started", arguments);
+    let abort = append_unprocessed_units("started", arguments);
     let arguments = &names::expand_patterns(client, arguments).await.map_err(abort)?;
     let view = require_allowed_names(client, &unit_names(arguments)?).await.map_err(abort)?;
     for argument in arguments {
@@ -108,7 +108,7 @@ pub(super) async fn start_units(
                 None => ensure_timer_service(client, argument, &stored.record).await?,
             },
         }
-        let generation = update_cached_record(client, &unit, cached, launch).await?;
+        let generation = update_record_from_cached(client, &unit, cached, launch).await?;
         Ok((unit, AwaitedUnitState::Started(generation)))
     };
     // Start services last: systemd refuses to start a socket whose service is already running.
@@ -196,7 +196,7 @@ pub(super) async fn stop_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = unprocessed_units_error_mapper("stopped", arguments);
+    let abort = append_unprocessed_units("stopped", arguments);
     let (units, records) = names::resolve_units_and_read_records(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,
@@ -208,7 +208,7 @@ pub(super) async fn stop_units(
     .map_err(abort)?;
     let halt = |record: &mut UnitRecord| record.desired = record.desired.min(DesiredUnitState::Loaded);
     let results = update_unit_records(client, &units, &records, halt).await;
-    let (goals, failures) = split_goals_and_failures(results, AwaitedUnitState::Stopped);
+    let (goals, failures) = partition_unit_results(results, AwaitedUnitState::Stopped);
     wait_and_combine_failures(client, goals, failures, wait_args).await
 }
 
@@ -217,7 +217,7 @@ pub(super) async fn destroy_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = unprocessed_units_error_mapper("destroyed", arguments);
+    let abort = append_unprocessed_units("destroyed", arguments);
     let (units, records) = names::resolve_units_and_read_records(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,
@@ -229,7 +229,7 @@ pub(super) async fn destroy_units(
     .map_err(abort)?;
     let mut texts = BTreeSet::new();
     let deleted = delete_unit_records(client, &units, &records).await;
-    let (goals, mut failures) = split_goals_and_failures(deleted, |text| {
+    let (goals, mut failures) = partition_unit_results(deleted, |text| {
         texts.extend(text);
         AwaitedUnitState::Removed("destroyed")
     });
@@ -239,7 +239,7 @@ pub(super) async fn destroy_units(
 
 /// Splits the results of updating several units into successes and failures. For each success, `goal` computes the unit
 /// state that the command should wait for.
-pub(super) fn split_goals_and_failures<T>(
+pub(super) fn partition_unit_results<T>(
     results: Vec<(UnitName, Result<T, RegistryError>)>,
     mut goal: impl FnMut(T) -> AwaitedUnitState,
 ) -> (Vec<(UnitName, AwaitedUnitState)>, Vec<Failure>) {
@@ -339,7 +339,9 @@ async fn ensure_socket_service_template(
 
 /// If `timer` is a timer unit whose service is not in the store, submits the service file from the timer's directory.
 async fn ensure_timer_service(client: &Client, argument: &str, timer: &UnitRecord) -> Result<(), Failure> {
-    let Some((service, text)) = find_missing_service(client, argument, timer).await? else { return Ok(()) };
+    let Some((service, text)) = find_unsubmitted_timer_service(client, argument, timer).await? else {
+        return Ok(());
+    };
     require_known_machine(client, &service, &text.record.options).await?;
     if create_unit(client, &service, text).await?.is_some() {
         errln!("{service}: submitted with its timer");

@@ -32,7 +32,7 @@ pub(super) fn label_failures_by_unit(failed: Vec<(String, Failure)>) -> Vec<Fail
 
 /// Returns a closure for `map_err` that appends a line such as `not started: a.service b.service` to an error.
 /// `outcome` is the verb (`started`), and `arguments` are the units.
-pub(super) fn unprocessed_units_error_mapper<T: ToString>(
+pub(super) fn append_unprocessed_units<T: ToString>(
     outcome: &str,
     arguments: &[T],
 ) -> impl Fn(Failure) -> Failure + Copy {

@@ -13,12 +13,12 @@ use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::UnitName;
-use crate::model::job::{FinishedRun, JobState, RunOutcome, RunStart};
+use crate::model::job::{FinishedRun, JobState, RunOutcome, RunStartInfo};
 use crate::model::timer_services::find_timer_for_service;
 use crate::model::unit::{DesiredUnitState, UnitRecord};
 use crate::overview::job_status::{job_state, next_run_text, result_text, run_cause_text, run_machine_name};
 use crate::overview::{ClusterView, LiveClusterView};
-use crate::registry::update_cached_record;
+use crate::registry::update_record_from_cached;
 
 /// Time for which `run-now` waits for the result once the run has started.
 const DEFAULT_RUN_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -27,7 +27,7 @@ const DEFAULT_RUN_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 const SIGNAL_EXIT_STATUS_OFFSET: i32 = 128;
 
 #[derive(clap::Args, Debug)]
-pub(super) struct RunsArgs {
+pub(super) struct ListJobRunsArgs {
     /// Name of a service with Schedule=
     #[arg(value_name = "UNIT")]
     unit: String,
@@ -71,7 +71,11 @@ fn require_job<'a>(view: &'a ClusterView, unit: &UnitName) -> Result<&'a UnitRec
     )))
 }
 
-pub(super) async fn list_runs(client: &Client, args: &RunsArgs, format: Format) -> Result<(), Failure> {
+pub(super) async fn list_runs(
+    client: &Client,
+    args: &ListJobRunsArgs,
+    format: Format,
+) -> Result<(), Failure> {
     let (unit, view) = (unit_name(&args.unit)?, ClusterView::load(client).await?);
     let record = require_job(&view, &unit)?;
     let job = job_state(&view, &unit).cloned().unwrap_or_default();
@@ -94,7 +98,7 @@ pub(super) async fn list_runs(client: &Client, args: &RunsArgs, format: Format) 
 
 /// Formats a job's runs as a table, oldest first. Shows the last output line of each run, or all lines with `-o wide`.
 fn runs_table(job: &JobState, format: Format) -> String {
-    let row = |start: &RunStart, seconds: u64, result: String, output: Option<&String>| {
+    let row = |start: &RunStartInfo, seconds: u64, result: String, output: Option<&String>| {
         let (number, started) = (start.number.to_string(), start.started.to_string());
         let output = output.cloned().unwrap_or_default();
         vec![
@@ -131,7 +135,7 @@ pub(super) async fn run_now(client: &Client, args: &RunNowArgs, format: Format) 
     let (unit, view) = (unit_name(&args.unit)?, ClusterView::load(client).await?);
     require_job(&view, &unit)?;
     if let Some(run) = job_state(&view, &unit).and_then(|job| job.current.as_ref()) {
-        let RunStart { number, started, .. } = &run.start;
+        let RunStartInfo { number, started, .. } = &run.start;
         return Err(Failure::new(format!(
             "{unit} is already running: run {number} started on {} {} ago; follow it with `muster unit logs -f {unit}`",
             run_machine_name(&run.start),
@@ -143,7 +147,7 @@ pub(super) async fn run_now(client: &Client, args: &RunNowArgs, format: Format) 
         // Use the unit record's next generation number as the ID of this `run-now` request.
         record.run_now = Some(record.generation + 1);
     };
-    let request = update_cached_record(client, &unit, view.stored_unit(&unit), request_run).await?;
+    let request = update_record_from_cached(client, &unit, view.stored_unit(&unit), request_run).await?;
     if args.no_block {
         errln!("{unit}: run requested; `muster unit runs {unit}` shows the result");
         return Ok(());

@@ -1,9 +1,9 @@
 //! `muster unit restart`, `reload`, `load` and `unload`.
 
 use super::change::{
-    run_concurrently, split_goals_and_failures, submit_unit_if_missing, wait_and_combine_failures,
+    partition_unit_results, run_concurrently, submit_unit_if_missing, wait_and_combine_failures,
 };
-use super::failures::unprocessed_units_error_mapper;
+use super::failures::append_unprocessed_units;
 use super::progress::AwaitedUnitState;
 use super::verify::verify_new_files;
 use super::{WaitArgs, names, source};
@@ -20,7 +20,7 @@ pub(super) async fn restart_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = unprocessed_units_error_mapper("restarted", arguments);
+    let abort = append_unprocessed_units("restarted", arguments);
     let (units, records) = names::resolve_units_and_read_records(client, arguments).await.map_err(abort)?;
     let view = ClusterView::load_units(client).await.map_err(|error| abort(error.into()))?;
     for unit in &units {
@@ -38,7 +38,7 @@ pub(super) async fn restart_units(
         (record.desired, record.job_type) = (DesiredUnitState::Launched, UnitJobType::Restart)
     };
     let results = update_unit_records(client, &units, &records, mark_restart).await;
-    let (goals, failures) = split_goals_and_failures(results, AwaitedUnitState::Started);
+    let (goals, failures) = partition_unit_results(results, AwaitedUnitState::Started);
     wait_and_combine_failures(client, goals, failures, wait_args).await
 }
 
@@ -48,7 +48,7 @@ pub(super) async fn reload_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = unprocessed_units_error_mapper("reloaded", arguments);
+    let abort = append_unprocessed_units("reloaded", arguments);
     let units = names::resolve_units(client, arguments).await.map_err(abort)?;
     let request = async |unit: &UnitName| {
         let stored = registry::read_record(client, unit).await?;
@@ -69,7 +69,7 @@ pub(super) async fn load_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = unprocessed_units_error_mapper("loaded", arguments);
+    let abort = append_unprocessed_units("loaded", arguments);
     let arguments = &names::expand_patterns(client, arguments).await.map_err(abort)?;
     let view = ClusterView::load_units(client).await.map_err(|error| abort(error.into()))?;
     for argument in arguments {
@@ -98,7 +98,7 @@ pub(super) async fn unload_units(
     arguments: &[String],
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    let abort = unprocessed_units_error_mapper("unloaded", arguments);
+    let abort = append_unprocessed_units("unloaded", arguments);
     let units = names::resolve_units(client, arguments).await.map_err(abort)?;
     budget::reserve_slots(
         client,

@@ -78,7 +78,7 @@ pub(super) async fn print_logs(
 ) -> Result<(), Failure> {
     let view = ClusterView::load(client).await?;
     let named = names::resolve_units(client, &expand_all_braces(&args.units)?).await?;
-    let query = build_query(args, units_with_template_instances(&view, &named))?;
+    let query = build_query(args, expand_template_instances(&view, &named))?;
     let printer = EntryPrinter::new(&view, format);
     let selected = select_machines(&view, &args.machines)?;
     let local_id = this_machine::machine_id_or_local(None).ok();
@@ -186,7 +186,7 @@ async fn follow_logs(
         };
         if api_urls(&changed) != api_urls(&view) {
             let agents = AgentClient::new(settings, &changed.machines, local_id.clone())?;
-            followers.set_agents(agents);
+            followers.set_agent_client(agents);
         }
         view = ClusterView { absent_machines: std::mem::take(&mut view.absent_machines), ..changed };
     }
@@ -213,7 +213,7 @@ fn build_query(args: &Args, units: Vec<UnitName>) -> Result<LogQuery, Failure> {
 }
 
 /// Returns the named units plus all instances of the named templates.
-fn units_with_template_instances(view: &ClusterView, named: &[UnitName]) -> Vec<UnitName> {
+fn expand_template_instances(view: &ClusterView, named: &[UnitName]) -> Vec<UnitName> {
     let mut all = BTreeSet::new();
     for unit in named {
         let known = view.units.keys().chain(view.states.keys());
@@ -267,7 +267,7 @@ fn report_missing_journals(
     let hosts = machines_hosting_units(view, units);
     let mut missing = None;
     let absent: BTreeSet<&MachineId> =
-        units.iter().filter_map(|unit| view.absent_machine_hosting(unit)).collect();
+        units.iter().filter_map(|unit| view.absent_assigned_machine(unit)).collect();
     for machine in absent {
         errln!("muster: {} is absent; its log entries are missing", view.machine_name(machine));
         missing = Some(());

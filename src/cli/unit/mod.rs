@@ -81,7 +81,7 @@ enum UnitSubcommand {
     /// Run a scheduled job now, wait for it and exit with its status
     RunNow(jobs::RunNowArgs),
     /// List the last runs of a scheduled job and its next due time
-    Runs(jobs::RunsArgs),
+    Runs(jobs::ListJobRunsArgs),
     /// Stop units and delete them from the store
     #[command(visible_alias = "rm")]
     Destroy(UnitActionArgs),
@@ -119,7 +119,7 @@ impl UnitSubcommand {
             _ => return Ok(()),
         };
         let arguments = expand_all_braces(arguments)?;
-        let abort = failures::unprocessed_units_error_mapper(outcome, &arguments);
+        let abort = failures::append_unprocessed_units(outcome, &arguments);
         adopt::refuse_adopted_units(client, &arguments).await.map_err(abort)
     }
 }

@@ -2,7 +2,7 @@
 //! scheduler's planner on that copy.
 
 use super::change::changed_unit_file;
-use super::timer_service::find_missing_service;
+use super::timer_service::find_unsubmitted_timer_service;
 use super::{source, unit_name};
 use crate::cli::Failure;
 use crate::client::Client;
@@ -12,7 +12,7 @@ use crate::model::unit::{DesiredUnitState, UnitRecord};
 use crate::overview::ClusterView;
 use crate::overview::job_status::job_state;
 use crate::overview::preview::{
-    PlanPreview, actions_caused_by_change, apply_records, load_cluster, surplus_replicas,
+    PlanPreview, actions_caused_by_change, apply_unit_records, load_cluster, surplus_replicas,
 };
 use crate::registry;
 use crate::schedule::{ClusterState, PlacementAction};
@@ -109,7 +109,7 @@ impl DryRunArgs {
     ) -> Result<bool, Failure> {
         self.print_or_verify_plan(client, |cluster| {
             let records = starts.iter().map(|start| (start.unit.clone(), start.record.clone()));
-            let actions = actions_caused_by_change(cluster, |cluster| apply_records(cluster, records));
+            let actions = actions_caused_by_change(cluster, |cluster| apply_unit_records(cluster, records));
             let mut preview = PlanPreview::new(cluster, &actions);
             preview.lines.splice(0..0, starts.iter().filter_map(|start| start.dry_run_line(&actions)));
             preview
@@ -177,7 +177,7 @@ pub(super) async fn planned_starts(
             },
         };
         record.desired = DesiredUnitState::Launched;
-        if let Some((service, text)) = find_missing_service(client, argument, &record).await? {
+        if let Some((service, text)) = find_unsubmitted_timer_service(client, argument, &record).await? {
             // Insert the timer's service first, so that an explicit argument for the same service overrides it.
             starts
                 .insert(0, PlannedStart { location: None, ..PlannedStart::new(&view, service, text.record) });

@@ -140,7 +140,7 @@ fn unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> Un
         Ok(reported) => reported,
         Err(progress) => return progress,
     };
-    if let Some(target) = unit_awaited_by_trigger(view, unit, state) {
+    if let Some(target) = missing_trigger_target(view, unit, state) {
         return Pending(format!("waiting for {target} on {name}"));
     }
     let (active, sub) = (&state.active, &state.sub);
@@ -183,7 +183,7 @@ fn job_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> Uni
 /// start only after the unit that it activates is installed on the same machine.
 ///
 /// Returns `None` if no unit is missing, or if the missing unit will never be installed on that machine.
-fn unit_awaited_by_trigger(view: &ClusterView, trigger: &UnitName, state: &UnitState) -> Option<UnitName> {
+fn missing_trigger_target(view: &ClusterView, trigger: &UnitName, state: &UnitState) -> Option<UnitName> {
     let target = parse_missing_target(&state.error).filter(|_| state.active != "active")?;
     let record = view
         .units
@@ -269,7 +269,7 @@ fn unit_state_at_generation<'a>(
         return Err(Pending(format!("placed on {name}")));
     };
     if state.unit_generation < generation || state.generation < placement.generation {
-        if state.error.ends_with(crate::model::quadlet::OLD_VERSION_KEPT_SUFFIX) {
+        if state.error.ends_with(crate::model::quadlet::UPDATE_FAILED_MESSAGE_SUFFIX) {
             return Err(Retrying(format!("not updated on {name}, will be retried: {}", state.error)));
         }
         return Err(Pending(format!("{} ({}) on {name}{}", state.active, state.sub, error_suffix(state))));
@@ -295,7 +295,7 @@ fn error_suffix(state: &UnitState) -> String {
 
 /// Returns the status message to show while waiting for machine `id` to confirm that it has removed a unit.
 fn pending_removal_message(view: &ClusterView, unit: &UnitName, id: &MachineId) -> String {
-    match view.absent_machine_hosting(unit) {
+    match view.absent_assigned_machine(unit) {
         Some(absent) => {
             format!("{} is absent and will stop the unit when it returns", view.machine_name(absent))
         }
@@ -333,7 +333,7 @@ fn global_unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64
     let error_text = |id: &MachineId, state: &UnitState| match state.active.as_str() {
         _ if state.refused => Some(view.rejection_text(id, state)),
         _ if parse_missing_target(&state.error).is_some()
-            && unit_awaited_by_trigger(view, unit, state).is_none() =>
+            && missing_trigger_target(view, unit, state).is_none() =>
         {
             Some(format!("inactive on {}: {}", view.machine_name(id), state.error))
         }
@@ -359,7 +359,7 @@ fn unit_stop_status(view: &ClusterView, unit: &UnitName, generation: u64) -> Uni
     if let Some((id, state)) = running {
         return Pending(format!("{} ({}) on {}", state.active, state.sub, view.machine_name(id)));
     }
-    if let Some(id) = view.absent_machine_hosting(unit) {
+    if let Some(id) = view.absent_assigned_machine(unit) {
         return Pending(pending_removal_message(view, unit, id));
     }
     let placed = view.placed_on(unit).filter(|id| view.machines.contains_key(*id));

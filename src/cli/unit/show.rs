@@ -52,9 +52,8 @@ pub(super) async fn print_unit_status(
 ) -> Result<(), Failure> {
     let units = names::resolve_units(client, arguments).await?;
     let view = ClusterView::load(client).await?;
-    let (units, unknown): (Vec<UnitName>, Vec<UnitName>) = units
-        .into_iter()
-        .partition(|unit| is_cluster_unit(&view, unit) || is_adopted_without_cluster_unit(&view, unit));
+    let (units, unknown): (Vec<UnitName>, Vec<UnitName>) =
+        units.into_iter().partition(|unit| is_cluster_unit(&view, unit) || is_adopted_only(&view, unit));
     let unknown = unknown.iter().map(source::unknown_unit_error).collect();
     // Show a template together with its replicas.
     let with_replicas = |unit: UnitName| {
@@ -139,7 +138,7 @@ fn replica_count(view: &ClusterView, unit: &UnitName) -> Option<u32> {
 /// Returns whether the unit is running on at least one machine and has not failed on any. An adopted unit must be
 /// healthy on all its machines.
 fn is_active(view: &ClusterView, unit: &UnitName) -> bool {
-    if is_adopted_without_cluster_unit(view, unit) {
+    if is_adopted_only(view, unit) {
         return view.adoptions_of(unit).all(|adopted| adopted.is_healthy());
     }
     let states = || view.states.get(unit).into_iter().flat_map(|states| states.values());
@@ -151,7 +150,7 @@ fn is_cluster_unit(view: &ClusterView, unit: &UnitName) -> bool {
     view.units.contains_key(unit) || view.states.contains_key(unit) || view.parse_errors.contains_key(unit)
 }
 
-fn is_adopted_without_cluster_unit(view: &ClusterView, unit: &UnitName) -> bool {
+fn is_adopted_only(view: &ClusterView, unit: &UnitName) -> bool {
     !is_cluster_unit(view, unit) && view.adoptions_of(unit).next().is_some()
 }
 
@@ -187,7 +186,7 @@ fn unit_status_json(view: &ClusterView, unit: &UnitName) -> serde_json::Value {
 }
 
 fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdStatusTexts) -> String {
-    if is_adopted_without_cluster_unit(view, unit) {
+    if is_adopted_only(view, unit) {
         return format_adopted_status(view, unit, systemd_texts);
     }
     let mut lines = vec![unit.to_string()];

@@ -16,7 +16,7 @@ use crate::registry::{ParsedUnit, RegistryError, parse_unit, read_record, read_s
 /// Reads and validates the file that `argument` names, if it exists.
 pub(super) fn read_local_unit(argument: &str, unit: &UnitName) -> Result<Option<ParsedUnit>, Failure> {
     let text = match read_unit_file(Path::new(argument))? {
-        None => read_file_beside(argument, unit)?,
+        None => read_sibling_unit_file(argument, unit)?,
         found => found,
     };
     Ok(text.map(|text| parse_unit(unit, text)).transpose()?)
@@ -24,7 +24,7 @@ pub(super) fn read_local_unit(argument: &str, unit: &UnitName) -> Result<Option<
 
 /// Reads the file for the unit `name` from the directory of the path `argument`. A service may have a `.container` file
 /// instead of a `.service` file.
-fn read_file_beside(argument: &str, name: &UnitName) -> Result<Option<String>, Failure> {
+fn read_sibling_unit_file(argument: &str, name: &UnitName) -> Result<Option<String>, Failure> {
     let read = |file: &str| read_unit_file(&PathBuf::from(argument).with_file_name(file));
     if !argument.ends_with(CONTAINER_SUFFIX)
         && let Some(text) = read(name.as_str())?
@@ -75,20 +75,20 @@ pub(super) fn read_local_template(
     template: &UnitName,
     unit: &UnitName,
 ) -> Result<Option<ParsedUnit>, Failure> {
-    Ok(read_file_beside(argument, template)?.map(|text| parse_unit(unit, text)).transpose()?)
+    Ok(read_sibling_unit_file(argument, template)?.map(|text| parse_unit(unit, text)).transpose()?)
 }
 
 /// Reads a unit file and returns the text to store. For a Quadlet file, bundles the files that it refers to.
 fn read_unit_file(path: &Path) -> Result<Option<String>, Failure> {
     let Some(text) = read_text(path).map_err(Failure::new)? else { return Ok(None) };
     let refuse = |problem: String| Failure::new(format!("{}: {problem}", path.display()));
-    check_quadlet_kind(path, &text).map_err(refuse)?;
+    reject_unsupported_quadlet(path, &text).map_err(refuse)?;
     quadlet::bundle(text, |name| read_text(&path.with_file_name(name))).map(Some).map_err(refuse)
 }
 
 /// Rejects Quadlet files that Muster cannot run: unsupported types, companion files such as `.volume`, and `.container`
 /// files that have drop-ins or no image.
-fn check_quadlet_kind(path: &Path, text: &str) -> Result<(), String> {
+fn reject_unsupported_quadlet(path: &Path, text: &str) -> Result<(), String> {
     let name = path.to_string_lossy();
     // A file with `ExecStart=` is a plain service despite its extension. Older releases accepted `a.image` as a
     // service.

@@ -14,7 +14,7 @@ use crate::registry::{self, ParsedUnit};
 /// Returns the name and unit file of the service that `timer` starts, so that both can be submitted together. Looks
 /// next to the timer's path `argument`, then for a template. Returns `None` if the service is already stored or no file
 /// is found.
-pub(super) async fn find_missing_service(
+pub(super) async fn find_unsubmitted_timer_service(
     client: &Client,
     argument: &str,
     timer: &UnitRecord,

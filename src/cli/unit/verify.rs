@@ -20,7 +20,7 @@ use crate::systemd::quadlet_generator::{self, GeneratorError};
 const ANALYZE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// End of the line that systemd-analyze prints for a unit that systemd would not load.
-const BAD_SETTING_SUFFIX: &str = " has a bad unit file setting.";
+const BAD_SETTING_MESSAGE_SUFFIX: &str = " has a bad unit file setting.";
 
 /// Verifies the local unit files that a command is about to store. If several instances share a template file, only the
 /// first instance is verified.
@@ -148,8 +148,9 @@ fn extract_warnings(unit: &UnitName, text: &str, output: &str, file_prefix: &str
 /// Returns the reason why systemd-analyze rejected `unit`, if it did. `output` is the program's output, in which lines
 /// about the unit's file start with `file_prefix`.
 fn rejection_reason(unit: &UnitName, output: &str, file_prefix: &str) -> Option<String> {
-    let refused =
-        output.lines().filter_map(|line| line.strip_prefix("Unit ")?.strip_suffix(BAD_SETTING_SUFFIX));
+    let refused = output
+        .lines()
+        .filter_map(|line| line.strip_prefix("Unit ")?.strip_suffix(BAD_SETTING_MESSAGE_SUFFIX));
     let refused = refused.into_iter().find(|name| name_refers_to_unit(name, unit))?;
     let parse_reason = |line: &str| {
         let line = line.strip_prefix(file_prefix).map(|rest| format!("line {rest}")).or_else(|| {

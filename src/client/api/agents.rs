@@ -43,7 +43,7 @@ pub struct AgentClient {
 
 /// A response body that is read line by line.
 #[derive(Debug)]
-pub struct ResponseLines {
+pub struct ResponseLineReader {
     response: Response,
     /// Received bytes that have not been returned yet.
     buffer: BytesMut,
@@ -125,7 +125,7 @@ impl AgentClient {
         machine: &MachineId,
         route: &str,
         parameters: &[(&str, String)],
-    ) -> Result<ResponseLines, String> {
+    ) -> Result<ResponseLineReader, String> {
         let (http, mut url) = match (&self.local_agent, self.urls.get(machine)) {
             (Some((local_id, http)), _) if local_id == machine => {
                 (http, Url::parse("http://agent").map_err(|error| error.to_string())?)
@@ -147,7 +147,7 @@ impl AgentClient {
         };
         let response = http.get(url).send().await.map_err(describe_error)?;
         if response.status().is_success() {
-            return Ok(ResponseLines { response, buffer: BytesMut::new() });
+            return Ok(ResponseLineReader { response, buffer: BytesMut::new() });
         }
         let status = response.status();
         let text = response.text().await.unwrap_or_default();
@@ -156,7 +156,7 @@ impl AgentClient {
     }
 }
 
-impl ResponseLines {
+impl ResponseLineReader {
     /// Returns the next line without its newline, or `None` at the end of the body. Empty lines are keep-alives.
     /// Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, String> {

@@ -85,7 +85,7 @@ impl WriteOp {
 }
 
 #[derive(Deserialize)]
-struct WriteOpResults {
+struct BatchWriteResponse {
     results: Vec<WriteOpResult>,
 }
 
@@ -140,8 +140,8 @@ impl Client {
             Ok(response) => response,
             Err(error) => return Some(fail_all(error)),
         };
-        match reply.parse::<WriteOpResults>(&endpoint) {
-            Ok(WriteOpResults { results }) if results.len() == writes.len() => {
+        match reply.parse::<BatchWriteResponse>(&endpoint) {
+            Ok(BatchWriteResponse { results }) if results.len() == writes.len() => {
                 let outcomes = writes.iter().zip(&results);
                 Some(
                     outcomes

@@ -23,12 +23,12 @@ const DEFAULT_READ_QUERY: &str = "quorum=false&recursive=false&sorted=false";
 /// Each method takes a `subpath` relative to the directory, such as `_config/size`. An empty `subpath` means the
 /// directory itself. `subpath` may contain only URL-safe characters.
 #[derive(Clone, Debug)]
-pub struct RemoteDirectory {
+pub struct EtcdDirectoryClient {
     http: reqwest::Client,
     url: Url,
 }
 
-impl RemoteDirectory {
+impl EtcdDirectoryClient {
     /// Creates the client without connecting.
     pub fn new(url: Url, proxy: Option<&Url>, tls: &ClientTls) -> Result<Self, ClientError> {
         let tls =

@@ -12,12 +12,12 @@ const MAX_ATTEMPTS: u32 = 8;
 
 /// Number of random bytes in a generated password. The password is these bytes in hex, and must fit bcrypt's limit of
 /// 72 bytes.
-const PASSWORD_BYTES: usize = 32;
+const RANDOM_PASSWORD_BYTES: usize = 32;
 
 impl Client {
     /// Returns the permissions that `user` has on `unit`. Returns `None` if the store is etcd, which does not serve
     /// `/muster/v1/rights`.
-    pub async fn unit_permissions(
+    pub async fn user_permissions_on_unit(
         &self,
         user: &str,
         unit: &UnitName,
@@ -39,7 +39,7 @@ impl Client {
     ///
     /// The caller must create the `guest` role separately, with [`Client::ensure_role`], before it enables access
     /// control. Without a `guest` role, anonymous clients have full access.
-    pub async fn ensure_shared_roles(&self) -> Result<Vec<String>, ClientError> {
+    pub async fn ensure_cluster_wide_roles(&self) -> Result<Vec<String>, ClientError> {
         let mut changed = Vec::new();
         for role in builtin_roles::cluster_wide_roles() {
             if self.ensure_role(&role).await? {
@@ -54,7 +54,7 @@ impl Client {
     pub async fn ensure_machine_account(&self, id: &MachineId) -> Result<bool, ClientError> {
         let role = self.ensure_role(&builtin_roles::machine_role(id)).await?;
         let user = self
-            .ensure_user(&builtin_roles::machine_user_name(id), &builtin_roles::roles_of_machine(id))
+            .ensure_user(&builtin_roles::machine_user_name(id), &builtin_roles::machine_role_names(id))
             .await?;
         Ok(role || user)
     }
@@ -118,7 +118,7 @@ async fn retry_on_conflict(step: impl AsyncFn() -> Result<bool, ClientError>) ->
 }
 
 fn random_password() -> Result<String, ClientError> {
-    let mut bytes = [0; PASSWORD_BYTES];
+    let mut bytes = [0; RANDOM_PASSWORD_BYTES];
     crate::random::fill(&mut bytes).map_err(|error| ClientError::Setup {
         problem: format!("cannot generate a random password: {error}"),
     })?;

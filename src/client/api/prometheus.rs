@@ -26,7 +26,7 @@ struct PrometheusData {
 }
 
 /// Returns the number of series that `query` currently yields. Errors are human-readable.
-pub async fn count_series(server: &Url, query: &str) -> Result<usize, String> {
+pub async fn count_matching_series(server: &Url, query: &str) -> Result<usize, String> {
     let tls = trust::TlsClient::new(&ClientTls::default()).map_err(|error| error.to_string())?;
     let http = crate::client::http::builder(&tls, server.scheme() == "https").timeout(QUERY_TIMEOUT);
     let http = http.build().map_err(|error| error.to_string())?;

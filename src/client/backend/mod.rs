@@ -21,7 +21,7 @@ pub(super) type BackendFuture<'a, T> = BoxFuture<'a, Result<T, ClientError>>;
 
 /// Whether a read must report each key's remaining TTL. With the v3 API, that costs one extra request per lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RemainingTtls {
+pub(super) enum TtlRequirement {
     Needed,
     Unused,
 }
@@ -32,7 +32,7 @@ pub(super) trait Backend: Send + Sync {
         &'a self,
         key: &'a str,
         options: &'a GetOptions,
-        ttls: RemainingTtls,
+        ttls: TtlRequirement,
     ) -> BackendFuture<'a, KeyResponse>;
 
     fn write<'a>(&'a self, key: &'a str, options: &'a PutOptions) -> BackendFuture<'a, KeyResponse>;
@@ -59,5 +59,5 @@ pub(super) trait BackendWatch: Send {
 
     fn next_event(&mut self) -> BackendFuture<'_, WatchEvent>;
 
-    fn reported_index(&self) -> Option<u64>;
+    fn last_delivered_index(&self) -> Option<u64>;
 }

@@ -4,7 +4,7 @@ use futures_util::future::BoxFuture;
 use reqwest::Method;
 use url::Url;
 
-use super::{Backend, BackendFuture, BackendWatch, RemainingTtls};
+use super::{Backend, BackendFuture, BackendWatch, TtlRequirement};
 use crate::client::options::{DeleteOptions, GetOptions, PutOptions, encode_form};
 use crate::client::request::EndpointRequest;
 use crate::client::response::{KeyResponse, MemberInfo, MembersResponse, WatchEvent};
@@ -16,7 +16,7 @@ impl Backend for Client {
         &'a self,
         key: &'a str,
         options: &'a GetOptions,
-        _: RemainingTtls,
+        _: TtlRequirement,
     ) -> BackendFuture<'a, KeyResponse> {
         let request = EndpointRequest::for_key(Method::GET, key, options.query_string(), None);
         Box::pin(self.send_key_request(request, true))
@@ -96,7 +96,7 @@ impl BackendWatch for LongPollWatch {
         Box::pin(self.next())
     }
 
-    fn reported_index(&self) -> Option<u64> {
+    fn last_delivered_index(&self) -> Option<u64> {
         self.index()
     }
 }

@@ -23,10 +23,10 @@ pub struct SrvTarget {
 impl SrvTarget {
     /// Returns `scheme://host:port` without a trailing slash.
     pub fn url(&self, scheme: &str) -> String {
-        format!("{scheme}://{}:{}", self.host_in_url(), self.port)
+        format!("{scheme}://{}:{}", self.bracketed_host(), self.port)
     }
 
-    fn host_in_url(&self) -> Cow<'_, str> {
+    fn bracketed_host(&self) -> Cow<'_, str> {
         if self.host.contains(':') { format!("[{}]", self.host).into() } else { (&self.host).into() }
     }
 }
@@ -77,7 +77,7 @@ fn parse_targets(name: &str, records: &[Record]) -> Result<Vec<SrvTarget>, SrvEr
     }
     found.sort();
     found.dedup();
-    let validate = |(_, _, target): (u16, u16, SrvTarget)| match Host::parse(&target.host_in_url()) {
+    let validate = |(_, _, target): (u16, u16, SrvTarget)| match Host::parse(&target.bracketed_host()) {
         Ok(_) => Ok(target),
         Err(_) => Err(SrvError::Host { name: name.trim_end_matches('.').into(), host: target.host }),
     };

@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
-use super::transport::{Call, CallKind, RawStream};
+use super::transport::{CallKind, GrpcCall, RawResponseStream};
 use super::{V3Client, V3ClientError};
 use crate::proto::V3Error;
 
@@ -17,7 +17,10 @@ const HEDGED_REQUEST_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl V3Client {
-    pub(super) async fn send_with_failover(&self, call: &Call) -> Result<RawStream, V3ClientError> {
+    pub(super) async fn send_with_failover(
+        &self,
+        call: &GrpcCall,
+    ) -> Result<RawResponseStream, V3ClientError> {
         let deadline = Instant::now() + self.timeout;
         let no_leader = V3Error::NoLeader.to_string();
         loop {
@@ -31,7 +34,11 @@ impl V3Client {
         }
     }
 
-    async fn try_each_endpoint(&self, call: &Call, deadline: Instant) -> Result<RawStream, V3ClientError> {
+    async fn try_each_endpoint(
+        &self,
+        call: &GrpcCall,
+        deadline: Instant,
+    ) -> Result<RawResponseStream, V3ClientError> {
         let is_write = call.kind == CallKind::Write;
         // Require a leader: on a partitioned member, a watch would get no events and a write would time out.
         let requires_leader = call.kind == CallKind::Bidirectional || (is_write && self.endpoints.len() > 1);

@@ -28,7 +28,7 @@ use crate::proto::{
     AuthenticateRequest, AuthenticateResponse, Bytes, LeaderRequest, Message, OBSERVE_PATH, Rpc, V3Error,
 };
 use crate::trust;
-use transport::{Call, CallKind, RawStream};
+use transport::{CallKind, GrpcCall, RawResponseStream};
 
 /// Practically infinite timeout, for calls that block until another client acts, such as acquiring a lock.
 pub const NO_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -173,33 +173,35 @@ impl V3Client {
     pub async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, V3ClientError> {
         let is_idempotent = R::PATH.rsplit('/').next().is_some_and(|name| IDEMPOTENT_METHODS.contains(&name));
         let kind = if is_idempotent { CallKind::Read } else { CallKind::Write };
-        self.send_with_auth(Call::new(R::PATH, &request, kind)).await?.decode_first()
+        self.send_with_auth(GrpcCall::new(R::PATH, &request, kind)).await?.decode_first_message()
     }
 
     /// Sends a request that is safe to repeat, such as a transaction that only reads. Never returns `UnknownOutcome`.
     pub async fn call_idempotent<R: Rpc>(&self, request: R) -> Result<R::Response, V3ClientError> {
-        self.send_with_auth(Call::new(R::PATH, &request, CallKind::Read)).await?.decode_first()
+        self.send_with_auth(GrpcCall::new(R::PATH, &request, CallKind::Read)).await?.decode_first_message()
     }
 
     /// Opens a bidirectional stream (`WatchRequest`, `LeaseKeepAliveRequest`) and waits for its first response.
     pub async fn open_stream<R: Rpc>(&self, first: R) -> Result<V3Stream<R>, V3ClientError> {
-        Ok(V3Stream::new(self.send_with_auth(Call::new(R::PATH, &first, CallKind::Bidirectional)).await?))
+        Ok(V3Stream::new(self.send_with_auth(GrpcCall::new(R::PATH, &first, CallKind::Bidirectional)).await?))
     }
 
     /// Sends a request with many responses (`SnapshotRequest`) and waits for the first.
     pub async fn open_server_stream<R: Rpc>(&self, request: R) -> Result<V3Stream<R>, V3ClientError> {
-        Ok(V3Stream::new(self.send_with_auth(Call::new(R::PATH, &request, CallKind::ServerStream)).await?))
+        Ok(V3Stream::new(
+            self.send_with_auth(GrpcCall::new(R::PATH, &request, CallKind::ServerStream)).await?,
+        ))
     }
 
     /// Streams the leader changes of a v3 election. Waits without a timeout until there is a leader.
     pub async fn observe(&self, request: LeaderRequest) -> Result<V3Stream<LeaderRequest>, V3ClientError> {
-        let call = Call::new(OBSERVE_PATH, &request, CallKind::ServerStream);
+        let call = GrpcCall::new(OBSERVE_PATH, &request, CallKind::ServerStream);
         Ok(V3Stream::new(self.with_timeout(NO_TIMEOUT).send_with_auth(call).await?))
     }
 
     /// Sends `call` with the auth token, and retries with a new token if the server rejects the old one. This is safe
     /// for writes, because the server checks the token before it applies anything.
-    async fn send_with_auth(&self, mut call: Call) -> Result<RawStream, V3ClientError> {
+    async fn send_with_auth(&self, mut call: GrpcCall) -> Result<RawResponseStream, V3ClientError> {
         use V3Error::{AuthOldRevision, InvalidAuthToken, UserEmpty};
         call.token = self.token().await?;
         match Box::pin(self.send_with_failover(&call)).await {
@@ -236,12 +238,12 @@ impl V3Client {
             name: credentials.username.clone(),
             password: credentials.password.clone(),
         };
-        let call = Call::new(AuthenticateRequest::PATH, &request, CallKind::Read);
+        let call = GrpcCall::new(AuthenticateRequest::PATH, &request, CallKind::Read);
         let mut stream = match self.send_with_failover(&call).await {
             Err(V3ClientError::Server(V3Error::AuthNotEnabled)) => return Ok(AuthTokenState::NotNeeded),
             outcome => outcome?,
         };
-        let response: AuthenticateResponse = stream.decode_first()?;
+        let response: AuthenticateResponse = stream.decode_first_message()?;
         let mut value =
             HeaderValue::from_str(&response.token).map_err(|error| stream.malformed_error(&error))?;
         value.set_sensitive(true);
@@ -252,12 +254,12 @@ impl V3Client {
 /// An open stream to one endpoint. Dropping it cancels the call.
 #[derive(Debug)]
 pub struct V3Stream<R> {
-    raw: RawStream,
+    raw: RawResponseStream,
     request: PhantomData<fn(R)>,
 }
 
 impl<R: Rpc> V3Stream<R> {
-    fn new(raw: RawStream) -> Self {
+    fn new(raw: RawResponseStream) -> Self {
         Self { raw, request: PhantomData }
     }
 

@@ -29,7 +29,7 @@ pub(super) enum CallKind {
     Bidirectional,
 }
 
-pub(super) struct Call {
+pub(super) struct GrpcCall {
     path: &'static str,
     frame: Bytes,
     pub kind: CallKind,
@@ -75,7 +75,7 @@ impl CallFailure {
     }
 }
 
-impl Call {
+impl GrpcCall {
     pub fn new(path: &'static str, request: &impl Message, kind: CallKind) -> Self {
         Self { path, frame: encode_frame(&request.encode_to_vec()), kind, token: None }
     }
@@ -88,9 +88,9 @@ impl Call {
         endpoint: &Url,
         requires_leader: bool,
         timeout: Duration,
-    ) -> Result<RawStream, CallFailure> {
+    ) -> Result<RawResponseStream, CallFailure> {
         let unsent = Arc::new(Mutex::new(Some(self.frame.clone())));
-        let exchange = self.send_and_read_first(http, endpoint, requires_leader, unsent.clone());
+        let exchange = self.send_and_read_first_message(http, endpoint, requires_leader, unsent.clone());
         let timed_out = |_| Err(CallFailure::Transport(RequestFailure::timed_out(timeout)));
         let mut outcome = tokio::time::timeout(timeout, exchange).await.unwrap_or_else(timed_out);
         if let Err(CallFailure::Transport(failure)) = &mut outcome {
@@ -100,13 +100,13 @@ impl Call {
         outcome
     }
 
-    async fn send_and_read_first(
+    async fn send_and_read_first_message(
         &self,
         http: &reqwest::Client,
         endpoint: &Url,
         requires_leader: bool,
         first: Arc<Mutex<Option<Bytes>>>,
-    ) -> Result<RawStream, CallFailure> {
+    ) -> Result<RawResponseStream, CallFailure> {
         let is_bidirectional = self.kind == CallKind::Bidirectional;
         let (requests, more) = is_bidirectional.then(|| mpsc::channel(MAX_QUEUED_REQUESTS)).unzip();
         let mut url = endpoint.clone();
@@ -128,7 +128,7 @@ impl Call {
         }
         let (endpoint, buffer) = (endpoint.clone(), BytesMut::new());
         let mut stream =
-            RawStream { endpoint, body: response.into(), buffer, first: None, has_ended, requests };
+            RawResponseStream { endpoint, body: response.into(), buffer, first: None, has_ended, requests };
         let first =
             stream.next().await?.ok_or_else(|| CallFailure::protocol_error("the response is empty"))?;
         if matches!(self.kind, CallKind::Read | CallKind::Write) && stream.next().await?.is_some() {
@@ -193,22 +193,22 @@ impl Body for RequestBody {
 
 /// The encoded responses of one call.
 #[derive(Debug)]
-pub(super) struct RawStream {
+pub(super) struct RawResponseStream {
     endpoint: Url,
     body: reqwest::Body,
     buffer: BytesMut,
-    /// First response message, which [`Call::send`] has already received; `None` once it has been consumed.
+    /// First response message, which [`GrpcCall::send`] has already received; `None` once it has been consumed.
     first: Option<Bytes>,
     has_ended: bool,
     requests: Option<mpsc::Sender<Bytes>>,
 }
 
-impl RawStream {
+impl RawResponseStream {
     pub fn endpoint(&self) -> &Url {
         &self.endpoint
     }
 
-    pub fn decode_first<M: Message + Default>(&mut self) -> Result<M, V3ClientError> {
+    pub fn decode_first_message<M: Message + Default>(&mut self) -> Result<M, V3ClientError> {
         M::decode(self.first.take().unwrap_or_default()).map_err(|error| self.malformed_error(&error))
     }
 
@@ -231,7 +231,7 @@ impl RawStream {
             return Ok(Some(first));
         }
         loop {
-            if let Some(message) = split_message(&mut self.buffer)? {
+            if let Some(message) = take_complete_message(&mut self.buffer)? {
                 return Ok(Some(message));
             }
             if self.has_ended && self.buffer.is_empty() {
@@ -250,7 +250,7 @@ impl RawStream {
 }
 
 /// Removes the first message from `buffer` if it is complete.
-fn split_message(buffer: &mut BytesMut) -> Result<Option<Bytes>, CallFailure> {
+fn take_complete_message(buffer: &mut BytesMut) -> Result<Option<Bytes>, CallFailure> {
     let Some([is_compressed, length @ ..]) = buffer.first_chunk::<FRAME_HEADER_BYTES>().copied() else {
         return Ok(None);
     };
@@ -274,10 +274,10 @@ mod tests {
         let (mut buffer, mut messages) = (BytesMut::new(), Vec::new());
         for byte in [encode_frame(b"one"), encode_frame(b""), encode_frame(b"three")].concat() {
             buffer.extend_from_slice(&[byte]);
-            messages.extend(split_message(&mut buffer).ok().unwrap());
+            messages.extend(take_complete_message(&mut buffer).ok().unwrap());
         }
         assert_eq!(messages, ["one", "", "three"]);
-        assert!(split_message(&mut BytesMut::from("<html>")).is_err());
+        assert!(take_complete_message(&mut BytesMut::from("<html>")).is_err());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::backend::RemainingTtls;
+use crate::client::backend::TtlRequirement;
 use crate::client::endpoints::backoff::Backoff;
 use crate::client::{Client, ClientError, GetOptions, KeyNode, KeyResponse, WatchEvent};
 use crate::model::tree::{DirectoryTree, KeyChange, KeyState, VersionedValue};
@@ -48,9 +48,9 @@ impl ChangeFeed {
 }
 
 /// Lock guard that keeps a mirror's contents from changing.
-pub struct MirrorGuard<'a>(MutexGuard<'a, Option<DirectoryTree>>);
+pub struct MirrorLockGuard<'a>(MutexGuard<'a, Option<DirectoryTree>>);
 
-impl MirrorGuard<'_> {
+impl MirrorLockGuard<'_> {
     /// Returns the local copy of the directory, or `None` if it has not been loaded from the store yet.
     pub fn tree(&self) -> Option<&DirectoryTree> {
         self.0.as_ref()
@@ -148,8 +148,8 @@ impl Mirror {
     }
 
     /// Locks the local copy of the directory. Hold the guard only briefly, because it blocks updates to the copy.
-    pub fn lock(&self) -> MirrorGuard<'_> {
-        MirrorGuard(self.shared.tree())
+    pub fn lock(&self) -> MirrorLockGuard<'_> {
+        MirrorLockGuard(self.shared.tree())
     }
 
     /// Returns a feed that collects the keys that change in the mirrored directory. A change reaches the feed before
@@ -192,7 +192,7 @@ async fn mirror_directory(client: Client, shared: Arc<MirrorState>) {
 
 async fn read_directory(client: &Client, dir: &str) -> Result<DirectoryTree, ClientError> {
     let options = GetOptions { recursive: true, ..GetOptions::linearizable() };
-    match client.backend().read(dir, &options, RemainingTtls::Unused).await {
+    match client.backend().read(dir, &options, TtlRequirement::Unused).await {
         Ok(response) => Ok(tree_from_response(&response)),
         Err(error) if error.is_not_found() => {
             let index = error.etcd_error().map_or(0, |api| api.index);

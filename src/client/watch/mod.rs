@@ -35,6 +35,6 @@ impl KeyWatch {
 
     /// Returns the index up to which all events have been reported, or `None` if the watch has no start index yet.
     pub fn index(&self) -> Option<u64> {
-        self.0.reported_index()
+        self.0.last_delivered_index()
     }
 }

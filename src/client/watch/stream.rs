@@ -42,7 +42,7 @@ pub(in crate::client) struct LongPollWatch {
     spec: WatchSpec,
     position: WatchPosition,
     /// Long-poll request that [`LongPollWatch::start`] opened and whose response body has not been read yet.
-    accepted_poll: Option<OpenLongPoll>,
+    accepted_poll: Option<AcceptedLongPoll>,
     /// Poll in progress, stored here to make [`LongPollWatch::next`] cancel-safe.
     pending_poll: Option<BoxFuture<'static, PollResult>>,
     /// Events received but not yet returned to the caller.
@@ -172,7 +172,7 @@ impl From<ClientError> for PollError {
 async fn next_events(
     spec: WatchSpec,
     mut watch_position: WatchPosition,
-    mut accepted_poll: Option<OpenLongPoll>,
+    mut accepted_poll: Option<AcceptedLongPoll>,
 ) -> PollResult {
     let endpoints = &spec.client.endpoints;
     let mut backoff = Backoff::default();
@@ -206,7 +206,7 @@ async fn next_events(
 }
 
 /// A watch request whose response headers have arrived. The events will follow in the response body.
-struct OpenLongPoll {
+struct AcceptedLongPoll {
     response: Response,
     /// Index, in the client's endpoint list, of the server that handles this request.
     endpoint_index: usize,
@@ -221,7 +221,7 @@ impl WatchSpec {
         &self,
         watch_position: &mut WatchPosition,
         position: usize,
-        accepted_poll: Option<OpenLongPoll>,
+        accepted_poll: Option<AcceptedLongPoll>,
     ) -> Result<VecDeque<WatchEvent>, PollError> {
         let endpoint = self.client.endpoints.url(position);
         let mut failures = self.client.endpoints.subscribe_to_failures(position);
@@ -283,7 +283,7 @@ impl WatchSpec {
         after: Option<u64>,
         cluster: &mut Option<String>,
         position: usize,
-    ) -> Result<OpenLongPoll, PollError> {
+    ) -> Result<AcceptedLongPoll, PollError> {
         let endpoint = self.client.endpoints.url(position);
         let wait_index = after.map_or(0, |after| after.saturating_add(1));
         // The `burst` parameter asks Muster to return all available events in one response. etcd ignores both `burst`
@@ -329,7 +329,7 @@ impl WatchSpec {
                 accepted_at,
             ));
         }
-        Ok(OpenLongPoll { response, endpoint_index: position, accepted_at_index: accepted_at })
+        Ok(AcceptedLongPoll { response, endpoint_index: position, accepted_at_index: accepted_at })
     }
 }
 

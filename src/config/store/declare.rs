@@ -12,13 +12,13 @@ pub struct SettingDeclaration {
     /// Default value as a user would type it. Empty if there is no constant default.
     pub default: &'static str,
     /// Syntax of etcd's flag of the same name, or `None` if etcd has no such flag.
-    pub etcd_syntax: Option<EtcdSyntax>,
+    pub etcd_syntax: Option<EtcdFlagValueKind>,
     pub help: &'static str,
 }
 
 /// The values that etcd accepts for a flag.
 #[derive(Clone, Copy, Debug)]
-pub enum EtcdSyntax {
+pub enum EtcdFlagValueKind {
     Switch,
     Text,
     Number,

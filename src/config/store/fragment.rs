@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use super::declare::EtcdSyntax::{Choice, Number, Switch, Text, Urls};
+use super::declare::EtcdFlagValueKind::{Choice, Number, Switch, Text, Urls};
 use super::declare::{SettingDeclaration, declare_store_settings};
-use super::retention::Retention;
+use super::retention::RawCompactionRetention;
 use super::{AuditScope, AuthorityFragment};
 use crate::config::lists::deserialize_string_list;
 use crate::config::{ClientCertAuth, ConfigSection, ListenerTlsFragment, MillisDuration, parse_bool};
@@ -145,7 +145,7 @@ declare_store_settings! {
             "Unit of --auto-compaction-retention: \"periodic\" (time) or \"revision\"", etcd: Choice(&["periodic", "revision"]);
 
         #[arg(value_name = "AMOUNT")]
-        auto_compaction_retention: Retention = "0",
+        auto_compaction_retention: RawCompactionRetention = "0",
             "v3 history to keep: hours, a duration such as 30m, or revisions; 0 compacts only by size", etcd: Text;
 
         #[arg(value_name = "KIND")]
@@ -254,9 +254,9 @@ impl ConfigSection for StoreFragment {
     const NAME: &'static str = "store";
     const ALIASES: &'static [(&'static str, &'static str)] =
         &[("ETCD_CA_FILE", "tls.trusted_ca_file"), ("ETCD_PEER_CA_FILE", "peer_tls.trusted_ca_file")];
-    const TABLES: &'static [&'static str] = &["authority", "peer_tls", "tls"];
+    const NESTED_TABLES: &'static [&'static str] = &["authority", "peer_tls", "tls"];
 
-    fn derived_aliases() -> impl Iterator<Item = (String, &'static str)> {
+    fn computed_aliases() -> impl Iterator<Item = (String, &'static str)> {
         let etcd_settings = STORE_SETTINGS.iter().filter(|setting| setting.etcd_syntax.is_some());
         etcd_settings.flat_map(|setting| {
             setting.keys.iter().map(|key| (format!("ETCD_{}", setting.name.to_uppercase()), *key))

@@ -19,7 +19,7 @@ const LEGACY_PEER_PORT: u16 = 7001;
 ///
 /// # Errors
 /// An address is invalid or contradicts a current setting.
-pub(super) fn translate_settings(mut f: StoreFragment) -> Result<StoreFragment, ConfigError> {
+pub(super) fn translate_legacy_settings(mut f: StoreFragment) -> Result<StoreFragment, ConfigError> {
     let has_tls =
         |tls: &Option<ListenerTlsFragment>| tls.as_ref().is_some_and(ListenerTlsFragment::has_certificate);
     let scheme = |tls| if has_tls(tls) && f.insecure != Some(true) { "https" } else { "http" };
@@ -175,7 +175,7 @@ mod tests {
     fn translated(change: impl FnOnce(&mut StoreFragment)) -> Result<StoreFragment, String> {
         let mut fragment = StoreFragment::default();
         change(&mut fragment);
-        translate_settings(fragment).map_err(|e| e.to_string())
+        translate_legacy_settings(fragment).map_err(|e| e.to_string())
     }
 
     #[test]

@@ -18,7 +18,7 @@ pub use audit::AuditScope;
 pub use auth_token::{AuthTokenSettings, JwtSettings};
 pub use authority::{AuthorityFiles, AuthorityFragment};
 pub use bootstrap::{BootstrapMethod, DiscoveryFallback, SrvDiscovery, UrlDiscovery};
-pub use declare::{EtcdSyntax, SettingDeclaration};
+pub use declare::{EtcdFlagValueKind, SettingDeclaration};
 pub use fragment::{STORE_SETTINGS, StoreFragment, StoreTlsFlags};
 pub use journal::JournalLimits;
 pub use settings::StoreSettings;

@@ -76,7 +76,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
     type Error = ConfigError;
 
     fn try_from(f: StoreFragment) -> Result<Self, ConfigError> {
-        let f = legacy::translate_settings(f)?;
+        let f = legacy::translate_legacy_settings(f)?;
         let bootstrap = bootstrap::parse_bootstrap_method(&f)?;
         let v3 = V3Settings::parse(&f)?;
         let journal = parse_journal_limits(&f)?;
@@ -93,7 +93,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
         }
         let advertise_peer =
             format_urls(&urls("initial_advertise_peer_urls", f.initial_advertise_peer_urls)?);
-        let is_new_cluster = parse_is_new_cluster(f.initial_cluster_state.as_deref())?;
+        let is_new_cluster = parse_initial_cluster_state(f.initial_cluster_state.as_deref())?;
         let initial_cluster = match f.initial_cluster {
             Some(text) => parse_initial_cluster(&text, !is_new_cluster)?,
             None => BTreeMap::from([(name.clone(), advertise_peer.clone())]),
@@ -214,7 +214,7 @@ fn listener_tls(
 
 /// Parses the `initial_cluster_state` setting. Returns `true` for `new`, which is the default, and `false` for
 /// `existing`.
-fn parse_is_new_cluster(state: Option<&str>) -> Result<bool, ConfigError> {
+fn parse_initial_cluster_state(state: Option<&str>) -> Result<bool, ConfigError> {
     match state {
         None | Some("new") => Ok(true),
         Some("existing") => Ok(false),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::StoreFragment;
 use super::fragment::setting_default;
-use super::retention::Retention;
+use super::retention::RawCompactionRetention;
 use super::urls::setting_error;
 use crate::config::{ConfigError, MillisDuration};
 
@@ -15,8 +15,8 @@ const MAX_V3_REQUEST_BYTES: u64 = 10 << 20;
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 /// Lower bound of `watch_progress_interval`, as in etcd. A smaller value is raised to it.
-const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-const MAX_PROGRESS_INTERVAL: Duration = Duration::from_hours(24);
+const MIN_WATCH_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_WATCH_PROGRESS_INTERVAL: Duration = Duration::from_hours(24);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct V3Settings {
@@ -54,7 +54,8 @@ impl V3Settings {
             quota_bytes: nonzero(fragment.quota_backend_bytes).unwrap_or(DEFAULT_QUOTA_BYTES),
             max_request_bytes: max_request_bytes.min(MAX_V3_REQUEST_BYTES) as usize,
             max_txn_ops: limit("max_txn_ops", fragment.max_txn_ops).try_into().unwrap_or(usize::MAX),
-            watch_progress_interval: progress_interval.clamp(MIN_PROGRESS_INTERVAL, MAX_PROGRESS_INTERVAL),
+            watch_progress_interval: progress_interval
+                .clamp(MIN_WATCH_PROGRESS_INTERVAL, MAX_WATCH_PROGRESS_INTERVAL),
             auto_compaction: parse_auto_compaction(fragment)?,
         })
     }
@@ -62,9 +63,9 @@ impl V3Settings {
 
 fn parse_auto_compaction(fragment: &StoreFragment) -> Result<Option<AutoCompaction>, ConfigError> {
     let retention = match &fragment.auto_compaction_retention {
-        Some(Retention::Number(number)) => number.to_string(),
-        Some(Retention::Text(text)) if !text.is_empty() => text.clone(),
-        Some(Retention::Text(_)) | None => "0".into(),
+        Some(RawCompactionRetention::Number(number)) => number.to_string(),
+        Some(RawCompactionRetention::Text(text)) if !text.is_empty() => text.clone(),
+        Some(RawCompactionRetention::Text(_)) | None => "0".into(),
     };
     let invalid =
         |expected| setting_error("auto_compaction_retention", format!("\"{retention}\" is not {expected}"));

@@ -12,7 +12,10 @@ fn is_muster_key(key: &str) -> bool {
 }
 
 /// Checks that the user may write `key`, and returns its current state.
-async fn read_key_for_write(context: ActionContext<'_>, key: &str) -> Result<Option<KeyNode>, ApiError> {
+async fn authorize_write_and_read_key(
+    context: ActionContext<'_>,
+    key: &str,
+) -> Result<Option<KeyNode>, ApiError> {
     // The store would normalize `..` and empty segments, and so change a key that the dry run did not show.
     if !key.strip_prefix('/').is_some_and(|path| path.split('/').all(|part| !matches!(part, "" | "." | "..")))
     {
@@ -33,7 +36,7 @@ pub async fn prepare_set(
     key: String,
     value: String,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    let node = read_key_for_write(context, &key).await?;
+    let node = authorize_write_and_read_key(context, &key).await?;
     let line = match &node {
         None => format!("create {key} with {} bytes", value.len()),
         Some(node) if node.dir => return Err(ApiError::conflict(format!("{key} is a directory"))),
@@ -65,7 +68,7 @@ pub async fn prepare_set(
 }
 
 pub async fn prepare_delete(context: ActionContext<'_>, key: String) -> Result<PreparedChange<'_>, ApiError> {
-    let node = read_key_for_write(context, &key)
+    let node = authorize_write_and_read_key(context, &key)
         .await?
         .ok_or_else(|| ApiError::not_found(format!("key {key} not found")))?;
     if !node.nodes.is_empty() {

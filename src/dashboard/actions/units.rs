@@ -9,7 +9,7 @@ use crate::model::options::MAX_REPLICAS;
 use crate::model::unit::{DesiredUnitState, UnitJobType, UnitRecord};
 use crate::model::{lint, replicas, unit_record_key};
 use crate::overview::ClusterView;
-use crate::overview::preview::{apply_records, apply_scale, surplus_replicas};
+use crate::overview::preview::{apply_scale, apply_unit_records, surplus_replicas};
 use crate::overview::update_status::rollback_revision;
 use crate::registry::{self, ParsedUnit};
 use crate::schedule::{ClusterState, budget};
@@ -33,7 +33,10 @@ impl UnitCommand {
     }
 }
 
-async fn read_record_for_write(context: ActionContext<'_>, unit: &UnitName) -> Result<UnitRecord, ApiError> {
+async fn authorize_write_and_read_record(
+    context: ActionContext<'_>,
+    unit: &UnitName,
+) -> Result<UnitRecord, ApiError> {
     context.account.require_write_access(&unit_record_key(unit)).await?;
     Ok(registry::require_record(context.client, unit).await?)
 }
@@ -71,18 +74,18 @@ fn simulate_record_change(
         for replica in &derived {
             cluster.units.remove(replica);
         }
-        apply_records(cluster, [(unit, next)]);
+        apply_unit_records(cluster, [(unit, next)]);
     }
 }
 
 async fn reserve_slots(client: &Client, units: &[UnitName], reason: &str) -> Result<(), ApiError> {
-    let slots = budget::stop_slots(units, reason);
+    let slots = budget::budget_slots_for_stop(units, reason);
     Ok(budget::reserve_slots(client, &slots).await?)
 }
 
 /// Fails if a disruption budget would not allow stopping `units` now.
 async fn check_budgets(client: &Client, units: &[UnitName]) -> Result<(), ApiError> {
-    let slots = budget::stop_slots(units, "dry run");
+    let slots = budget::budget_slots_for_stop(units, "dry run");
     Ok(budget::check_slots(client, &slots).await?)
 }
 
@@ -91,7 +94,7 @@ pub async fn prepare_state_change(
     unit: UnitName,
     request: UnitCommand,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    let (client, mut record) = (context.client, read_record_for_write(context, &unit).await?);
+    let (client, mut record) = (context.client, authorize_write_and_read_record(context, &unit).await?);
     let view = ClusterView::load_units(client).await?;
     if request != UnitCommand::Stop {
         if unit.is_template() && replicas::count(&unit, &record).is_none() {
@@ -134,7 +137,7 @@ pub async fn prepare_scale(
     if count > MAX_REPLICAS {
         return Err(ApiError::bad_request(format!("a template can have at most {MAX_REPLICAS} replicas")));
     }
-    let (client, record) = (context.client, read_record_for_write(context, &template).await?);
+    let (client, record) = (context.client, authorize_write_and_read_record(context, &template).await?);
     let before = replicas::count(&template, &record).ok_or_else(|| {
         ApiError::conflict(format!("{template} is not a template with Replicas= in [X-Muster]"))
     })?;
@@ -161,7 +164,7 @@ pub async fn prepare_update(
     unit: UnitName,
     text: String,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    let record = read_record_for_write(context, &unit).await?;
+    let record = authorize_write_and_read_record(context, &unit).await?;
     lint::check_unit_file(&text).map_err(|error| ApiError::bad_request(format!("{unit}: {error}")))?;
     let text = registry::parse_unit(&unit, text).map_err(ApiError::bad_request)?;
     prepare_file_replacement(context, unit, record, text, "the new text".into()).await
@@ -172,7 +175,7 @@ pub async fn prepare_rollback(
     unit: UnitName,
     to: Option<u64>,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    let record = read_record_for_write(context, &unit).await?;
+    let record = authorize_write_and_read_record(context, &unit).await?;
     let number = match to {
         Some(number) => number,
         None => {
@@ -231,7 +234,7 @@ async fn prepare_file_replacement(
         if loses_replicas {
             reserve_slots(client, &units, "Replicas= was removed from its template").await?;
         }
-        registry::replace_unit_file_as(client, &name, &text, author, |_| {}).await?;
+        registry::replace_unit_file_with_author(client, &name, &text, author, |_| {}).await?;
         Ok(Vec::new())
     });
     let restarts_all = running.len() > 1 && !is_stepwise && !loses_replicas;

@@ -47,7 +47,7 @@ impl CaRotation {
             let skips_more = !skipped.is_empty();
             change.skipped_names.append(&mut skipped);
             skipped.clone_from(&change.skipped_names);
-            if change.stage != RotationStage::Trust || self.try_fetch_new_key(&status).await? {
+            if change.stage != RotationStage::Trust || self.try_fetch_new_ca_key(&status).await? {
                 let record = AuthorityRecord { rotation: Some(change), ..status.ca_record.clone() };
                 return if skips_more { self.write_ca_record(&status, &record).await } else { Ok(()) };
             }
@@ -61,10 +61,10 @@ impl CaRotation {
         let new = CertificateAuthority::create(now)?;
         // Continue even if the old CA's key cannot be loaded. A rotation needs only valid certificates from the old CA,
         // not its key.
-        let mut keys = self.directory.authority_keys().unwrap_or_default();
+        let mut keys = self.directory.load_ca_keys().unwrap_or_default();
         keys.retain(|key| key_matches_certificate(key, &old));
         keys.push(PrivateKey::from_pem(&new.key_pem())?);
-        self.directory.save_authority_keys(&keys)?;
+        self.directory.save_ca_keys(&keys)?;
         let change = certificate::RotationRecord {
             stage: RotationStage::Trust,
             new_ca_created_at: Some(RecordTime::new(now)),
@@ -128,7 +128,7 @@ impl CaRotation {
     }
 
     /// Tries to fetch the new CA's key from the members. Returns whether this machine now has it.
-    async fn try_fetch_new_key(&self, status: &RotationStatus) -> Result<bool, EnrollmentError> {
+    async fn try_fetch_new_ca_key(&self, status: &RotationStatus) -> Result<bool, EnrollmentError> {
         let members = self.client.members().await?;
         let (held_keys, _) = fetch_ca_keys(&self.directory, &status.ca_record.certificates, &members).await?;
         Ok(held_keys.iter().any(|authority| status.ca_fingerprints.get(1) == Some(&authority.to_string())))

@@ -67,7 +67,7 @@ impl RotationStatus {
             revoked.into_iter().filter_map(|(key, file)| Some((key, parse_json(&file.value)?))).collect();
         let admitted = client.read_tree(ADMISSIONS_DIR).await?.files;
         let is_revoked = |key: &str| {
-            certificate::revocation_key_for(key)
+            certificate::admission_to_revocation_key(key)
                 .is_some_and(|revocation_key| revoked.contains_key(&revocation_key))
         };
         let valid = admitted.iter().filter(|(key, _)| !is_revoked(key));

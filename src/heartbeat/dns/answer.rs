@@ -8,7 +8,7 @@ use hickory_server::proto::op::ResponseCode;
 use hickory_server::proto::rr::rdata::{A, AAAA, NS, SOA, SRV, TXT};
 use hickory_server::proto::rr::{Name, RData, Record, RecordType};
 
-use super::zone::{ServiceTarget, Zone, ZoneLookup, address_to_dns_label};
+use super::zone::{ServiceTarget, Zone, ZoneLookupResult, address_to_dns_label};
 
 /// Seconds for which resolvers may cache a negative answer.
 const NEGATIVE_TTL_SECONDS: u32 = 1;
@@ -38,20 +38,20 @@ pub fn build_reply(
     let record = |data: RData| Record::from_rdata(name.clone(), ttl, data);
     let is_wanted = |own: RecordType| query_type == own || query_type == RecordType::ANY;
     match zone.lookup(path) {
-        ZoneLookup::NxDomain => reply.code = ResponseCode::NXDomain,
-        ZoneLookup::Machine(addresses) => {
+        ZoneLookupResult::NxDomain => reply.code = ResponseCode::NXDomain,
+        ZoneLookupResult::Machine(addresses) => {
             reply.answers = address_rdata(addresses, query_type).map(record).collect();
         }
-        ZoneLookup::Address(address) => {
+        ZoneLookupResult::Address(address) => {
             reply.answers = address_rdata(&[address], query_type).map(record).collect();
         }
-        ZoneLookup::EmptyNonTerminal if path.is_empty() => {
+        ZoneLookupResult::EmptyNonTerminal if path.is_empty() => {
             let own = [(RecordType::SOA, soa_rdata(domain)), (RecordType::NS, RData::NS(NS(domain.clone())))];
             reply.answers =
                 own.into_iter().filter(|(own, _)| is_wanted(*own)).map(|(_, data)| record(data)).collect();
         }
-        ZoneLookup::EmptyNonTerminal => {}
-        ZoneLookup::Service(mut targets) => {
+        ZoneLookupResult::EmptyNonTerminal => {}
+        ZoneLookupResult::Service(mut targets) => {
             let first = rotation % targets.len();
             targets.rotate_left(first);
             let addresses = targets.iter().flat_map(|target| address_rdata(&target.addresses, query_type));

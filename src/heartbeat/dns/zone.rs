@@ -37,7 +37,7 @@ pub struct Zone {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ZoneLookup<'a> {
+pub enum ZoneLookupResult<'a> {
     Service(Vec<&'a ServiceTarget>),
     Machine(&'a [IpAddr]),
     /// The queried name has the form `HEX.addr`, where `HEX` is this IP address in hexadecimal.
@@ -108,20 +108,20 @@ impl Zone {
 
     /// Looks up a lower-case name relative to the zone, such as `web.service`, `primary.web.service`,
     /// `_web._tcp.service` or `m1.machine`.
-    pub fn lookup(&self, path: &str) -> ZoneLookup<'_> {
+    pub fn lookup(&self, path: &str) -> ZoneLookupResult<'_> {
         if ["", "service", "machine", "addr"].contains(&path) {
-            return ZoneLookup::EmptyNonTerminal;
+            return ZoneLookupResult::EmptyNonTerminal;
         }
         if let Some(name) = path.strip_suffix(".machine") {
-            let found = self.machines.get(name).map(|addresses| ZoneLookup::Machine(addresses));
+            let found = self.machines.get(name).map(|addresses| ZoneLookupResult::Machine(addresses));
             return found.unwrap_or_else(|| classify_missing_name(self.machines.keys(), name));
         }
         if let Some(digits) = path.strip_suffix(".addr") {
-            return parse_address_label(digits).map_or(ZoneLookup::NxDomain, ZoneLookup::Address);
+            return parse_address_label(digits).map_or(ZoneLookupResult::NxDomain, ZoneLookupResult::Address);
         }
-        let Some(name) = path.strip_suffix(".service") else { return ZoneLookup::NxDomain };
+        let Some(name) = path.strip_suffix(".service") else { return ZoneLookupResult::NxDomain };
         if let Some(targets) = self.services.get(name) {
-            return ZoneLookup::Service(targets.iter().collect());
+            return ZoneLookupResult::Service(targets.iter().collect());
         }
         // Try the RFC 2782 form and `TAG.SERVICE`. Tags and service names may contain dots.
         let untagged = name.strip_suffix("._tcp").or_else(|| name.strip_suffix("._udp"));
@@ -135,19 +135,22 @@ impl Zone {
         let targets: Vec<&ServiceTarget> = untagged.into_iter().flatten().chain(tagged).collect();
         match targets.is_empty() {
             true if ["_tcp", "_udp"].contains(&name) && !self.services.is_empty() => {
-                ZoneLookup::EmptyNonTerminal
+                ZoneLookupResult::EmptyNonTerminal
             }
             true => classify_missing_name(self.services.keys(), name),
-            false => ZoneLookup::Service(targets),
+            false => ZoneLookupResult::Service(targets),
         }
     }
 }
 
 /// Returns the result for a name without records: an empty non-terminal if other names exist below it, otherwise
 /// NXDOMAIN (RFC 8020).
-fn classify_missing_name<'a>(mut names: impl Iterator<Item = &'a String>, name: &str) -> ZoneLookup<'a> {
+fn classify_missing_name<'a>(
+    mut names: impl Iterator<Item = &'a String>,
+    name: &str,
+) -> ZoneLookupResult<'a> {
     let is_below = |known: &String| known.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'));
-    if names.any(is_below) { ZoneLookup::EmptyNonTerminal } else { ZoneLookup::NxDomain }
+    if names.any(is_below) { ZoneLookupResult::EmptyNonTerminal } else { ZoneLookupResult::NxDomain }
 }
 
 /// Encodes an IP address as a hexadecimal DNS label, for use in the `addr` subdomain.
@@ -213,11 +216,13 @@ pub(super) mod tests {
     /// Returns the machines or addresses that a name resolves to.
     fn resolve_name(path: &str) -> Vec<String> {
         match zone().lookup(path) {
-            ZoneLookup::Service(targets) => targets.iter().map(|target| target.machine.clone()).collect(),
-            ZoneLookup::Machine(addresses) => addresses.iter().map(ToString::to_string).collect(),
-            ZoneLookup::Address(address) => vec![address.to_string()],
-            ZoneLookup::EmptyNonTerminal => vec!["folder".into()],
-            ZoneLookup::NxDomain => Vec::new(),
+            ZoneLookupResult::Service(targets) => {
+                targets.iter().map(|target| target.machine.clone()).collect()
+            }
+            ZoneLookupResult::Machine(addresses) => addresses.iter().map(ToString::to_string).collect(),
+            ZoneLookupResult::Address(address) => vec![address.to_string()],
+            ZoneLookupResult::EmptyNonTerminal => vec!["folder".into()],
+            ZoneLookupResult::NxDomain => Vec::new(),
         }
     }
 
@@ -234,7 +239,7 @@ pub(super) mod tests {
             (vec!["m2.example.org".to_string()], vec!["m2.example.org".to_string()])
         );
         assert!(
-            matches!(zone().lookup("backup.service"), ZoneLookup::Service(all) if all[0].addresses == ["10.9.9.9".parse::<IpAddr>().unwrap()])
+            matches!(zone().lookup("backup.service"), ZoneLookupResult::Service(all) if all[0].addresses == ["10.9.9.9".parse::<IpAddr>().unwrap()])
         );
         for unknown in ["we.service", "secondary.web.service", "web", "web.machine", "_x._tcp.service"] {
             assert_eq!(resolve_name(unknown), Vec::<String>::new(), "{unknown}");

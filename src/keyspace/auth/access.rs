@@ -69,21 +69,24 @@ fn pattern_matches(pattern: &str, KeyAccess { path, recursive, write }: KeyAcces
         Some(prefix) => {
             let allows_directory_itself =
                 !write || !prefix.ends_with('/') || !prefix.starts_with(MUSTER_KEY_PREFIX);
-            strip_pattern(prefix, path).is_some_and(|rest| allows_directory_itself || has_component(rest))
+            strip_matching_prefix(prefix, path)
+                .is_some_and(|rest| allows_directory_itself || has_normal_path_component(rest))
         }
         None => {
-            !recursive && !pattern.is_empty() && strip_pattern(pattern, path).is_some_and(<[u8]>::is_empty)
+            !recursive
+                && !pattern.is_empty()
+                && strip_matching_prefix(pattern, path).is_some_and(<[u8]>::is_empty)
         }
     }
 }
 
 /// Whether the path suffix `rest` has a component other than `.` and `..`.
-fn has_component(rest: &[u8]) -> bool {
+fn has_normal_path_component(rest: &[u8]) -> bool {
     rest.split(|byte| *byte == b'/').any(|name| !matches!(name, b"" | b"." | b".."))
 }
 
 /// Returns the rest of `path` after the prefix that matches `pattern`, or `None` if no prefix matches.
-fn strip_pattern<'a>(mut pattern: &str, mut path: &'a [u8]) -> Option<&'a [u8]> {
+fn strip_matching_prefix<'a>(mut pattern: &str, mut path: &'a [u8]) -> Option<&'a [u8]> {
     let is_muster_pattern = pattern.starts_with(MUSTER_KEY_PREFIX);
     while let Some(slash) = pattern.find("/*/").filter(|_| is_muster_pattern) {
         path = path.strip_prefix(&pattern.as_bytes()[..=slash])?;

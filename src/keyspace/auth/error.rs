@@ -37,7 +37,7 @@ pub enum AuthError {
     WriteGranted { pattern: String },
     #[error("the update does not change the role")]
     RoleUnchanged,
-    #[error("users and roles exceed the size limit of {} MiB", super::MAX_AUTH_BYTES >> 20)]
+    #[error("users and roles exceed the size limit of {} MiB", super::MAX_AUTH_STATE_BYTES >> 20)]
     TooLarge,
     /// Auth cannot be enabled without a root user, which is needed to disable it again.
     #[error("user root does not exist")]

@@ -30,7 +30,7 @@ pub const ROOT: &str = "root";
 pub const GUEST_ROLE: &str = "guest";
 
 /// Name prefixes of the users and roles that Muster creates for machines and store nodes.
-const MACHINE_NAME_PREFIXES: [&str; 2] = ["machine:", "store:"];
+const MACHINE_ACCOUNT_PREFIXES: [&str; 2] = ["machine:", "store:"];
 
 /// Amount by which the store index advances when the auth state is first initialized. It matches etcd, which creates
 /// four internal keys at that point.
@@ -38,7 +38,7 @@ const AUTH_INIT_INDEX_INCREMENT: u64 = 4;
 
 /// Maximum total size of all users and roles. The limit exists because they are stored as a single snapshot record and
 /// are copied on every change.
-pub const MAX_AUTH_BYTES: usize = 10 << 20;
+pub const MAX_AUTH_STATE_BYTES: usize = 10 << 20;
 
 /// Upper bound on the encoded size of one user or role record, not counting the strings that it contains.
 const RECORD_OVERHEAD_BYTES: usize = 64;
@@ -136,7 +136,7 @@ impl AuthState {
     /// Entries from the backup are added or overwrite live entries, but the users and roles of machines stay as they
     /// are. If auth is currently enabled, it stays enabled and keeps the current guest role.
     pub(super) fn merged_into(&self, current: &Self) -> Self {
-        let is_machine = |name: &str| MACHINE_NAME_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+        let is_machine = |name: &str| MACHINE_ACCOUNT_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
         let mut merged = current.clone();
         let users = self.users.iter().filter(|(name, _)| !is_machine(name));
         merged.users.extend(users.map(|(name, user)| (name.clone(), user.clone())));
@@ -206,9 +206,9 @@ impl AuthExecutor<'_> {
         }
     }
 
-    /// Fails if growing a user or role from `before` to `after` bytes would exceed [`MAX_AUTH_BYTES`].
+    /// Fails if growing a user or role from `before` to `after` bytes would exceed [`MAX_AUTH_STATE_BYTES`].
     fn check_size_limit(&self, before: usize, after: usize) -> Result<(), AuthError> {
-        if after > before && self.auth.approx_bytes() - before + after > MAX_AUTH_BYTES {
+        if after > before && self.auth.approx_bytes() - before + after > MAX_AUTH_STATE_BYTES {
             return Err(AuthError::TooLarge);
         }
         Ok(())

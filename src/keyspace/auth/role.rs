@@ -42,7 +42,7 @@ impl Permissions {
     }
 
     /// Returns a copy with the patterns of `granted` added. Fails on a duplicate.
-    fn with_granted(&self, granted: &Self) -> Result<Self, AuthError> {
+    fn with_patterns_added(&self, granted: &Self) -> Result<Self, AuthError> {
         let read =
             add_patterns(&self.read, &granted.read).map_err(|pattern| AuthError::ReadGranted { pattern })?;
         let write = add_patterns(&self.write, &granted.write)
@@ -51,7 +51,7 @@ impl Permissions {
     }
 
     /// Returns a copy without the patterns of `revoked`. Ignores patterns that are not present.
-    fn without_revoked(&self, revoked: &Self) -> Self {
+    fn with_patterns_removed(&self, revoked: &Self) -> Self {
         Self {
             read: Some(remove_patterns(&self.read, &revoked.read)),
             write: Some(remove_patterns(&self.write, &revoked.write)),
@@ -121,10 +121,10 @@ impl AuthExecutor<'_> {
         let old = old.ok_or_else(|| AuthError::NoRole { name: name.into() })?;
         let mut permissions = old.permissions.clone();
         if let Some(grant) = grant {
-            permissions = permissions.with_granted(grant)?;
+            permissions = permissions.with_patterns_added(grant)?;
         }
         if let Some(revoke) = revoke {
-            permissions = permissions.without_revoked(revoke);
+            permissions = permissions.with_patterns_removed(revoke);
         }
         let role = StoredRole { permissions, grant: None, revoke: None };
         if role == *old {

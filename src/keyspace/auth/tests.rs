@@ -1,5 +1,5 @@
 use super::*;
-use crate::clock::LogTimestamp;
+use crate::clock::LogEntryTimestamp;
 use crate::keyspace::{AppliedCommand, Command, Keyspace, OperationCount};
 
 fn hash(text: &str) -> Option<PasswordHash> {
@@ -51,7 +51,7 @@ impl Fixture {
     fn apply(&mut self, command: AuthCommand) -> Result<AuthChange, AuthError> {
         let command = Command::Auth(Box::new(command));
         let AppliedCommand { event, index, auth, .. } =
-            self.0.apply(&command, LogTimestamp::default(), &mut Vec::new()).unwrap();
+            self.0.apply(&command, LogEntryTimestamp::default(), &mut Vec::new()).unwrap();
         assert_eq!((event, index), (None, self.0.index()));
         *auth.expect("an answer")
     }
@@ -301,12 +301,12 @@ fn record_size_limit_rejects_growth_but_allows_shrinking() {
     };
     fixture.apply_all([create_role("large", &[], &[]), create_user("one", &["a"])]);
     let granted = (0..).take_while(|round| fixture.apply(grant(round * 1000)).is_ok()).count();
-    assert_eq!(granted, MAX_AUTH_BYTES / 1_013_000);
+    assert_eq!(granted, MAX_AUTH_STATE_BYTES / 1_013_000);
     // The size estimate is an upper bound on the encoded size.
     let auth = fixture.0.auth().clone();
     let encoded = crate::format::encode(&*auth).unwrap().len();
     assert!(
-        encoded <= auth.approx_bytes() && auth.approx_bytes() <= MAX_AUTH_BYTES,
+        encoded <= auth.approx_bytes() && auth.approx_bytes() <= MAX_AUTH_STATE_BYTES,
         "{encoded}, {}",
         auth.approx_bytes()
     );

@@ -142,12 +142,16 @@ mod more_tests;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::LogTimestamp;
+    use crate::clock::LogEntryTimestamp;
     use crate::keyspace::MemberAttributeMap;
     use std::sync::Arc;
 
     fn head(index: u64) -> KeyspaceRecord {
-        KeyspaceRecord::Head { index, now: LogTimestamp::default(), members: MemberAttributeMap::default() }
+        KeyspaceRecord::Head {
+            index,
+            now: LogEntryTimestamp::default(),
+            members: MemberAttributeMap::default(),
+        }
     }
 
     fn node(path: &str, kind: NodeKind, modified: u64) -> KeyspaceRecord {

@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
+use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
 use crate::keyspace::{Command, Keyspace, Ttl, WriteContent};
 
 fn keyspace() -> impl Strategy<Value = Keyspace> {
@@ -16,7 +16,8 @@ fn keyspace() -> impl Strategy<Value = Keyspace> {
             let key = Key::parse(path.join("/").as_bytes()).expect("a key");
             let content = WriteContent { value: "v".into(), ttl: ttl.map(Ttl::from_secs), refresh: false };
             // Commands whose parent is a file fail; the others build the tree.
-            let at = LogTimestamp { clock: 5 * NANOS_PER_SECOND, wall: 1_790_000_000 * NANOS_PER_SECOND };
+            let at =
+                LogEntryTimestamp { clock: 5 * NANOS_PER_SECOND, wall: 1_790_000_000 * NANOS_PER_SECOND };
             let _ = keyspace.apply(&Command::Create { key, dir, content }, at, &mut Vec::new());
         }
         keyspace

@@ -34,7 +34,7 @@ impl DeferredDrops {
     }
 
     /// Queues the data of an aborted backup restore, to be freed on another thread.
-    pub(in crate::keyspace) fn staged(&mut self, staging: Option<StagedRestore>) {
+    pub(in crate::keyspace) fn push_aborted_restore(&mut self, staging: Option<StagedRestore>) {
         self.aborted_restores.extend(staging);
     }
 

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::clock::LogTimestamp;
-use crate::format::{Version, record, write_nested};
+use crate::clock::LogEntryTimestamp;
+use crate::format::{Version, record, serialize_length_prefixed};
 use crate::keyspace::{Blob, Deadline, NodeKind};
 
 pub const FORMAT_1_HEADER_LINE: &[u8] = b"muster backup 1\n";
@@ -32,7 +32,7 @@ struct WithLengthPrefix<T>(T);
 
 impl<T: Serialize> Serialize for WithLengthPrefix<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        write_nested(&self.0, serializer)
+        serialize_length_prefixed(&self.0, serializer)
     }
 }
 
@@ -40,7 +40,7 @@ impl<T: Serialize> Serialize for WithLengthPrefix<T> {
 enum Format1Record {
     Head {
         index: u64,
-        now: LogTimestamp,
+        now: LogEntryTimestamp,
         members: BTreeMap<u64, WithLengthPrefix<Format1Member>>,
     },
     Node(WithLengthPrefix<Format1Node>),

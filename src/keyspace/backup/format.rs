@@ -78,7 +78,7 @@ pub struct BackupSummary {
     /// The SHA-256 of the whole file, as `sha256sum` prints it.
     pub sha256: Digest,
     pub chunks: u64,
-    /// Combined checksum of all record chunks in the backup, computed with [`chain_checksum`].
+    /// Combined checksum of all record chunks in the backup, computed with [`extend_checksum`].
     pub chunks_checksum: Digest,
 }
 
@@ -119,7 +119,7 @@ impl BackupError {
 
 /// Extends a running checksum by one chunk of a backup: returns the SHA-256 of the previous checksum `before`, followed
 /// by `chunk`.
-pub fn chain_checksum(before: &Digest, chunk: &[u8]) -> Digest {
+pub fn extend_checksum(before: &Digest, chunk: &[u8]) -> Digest {
     Sha256::new().chain_update(before).chain_update(chunk).finalize().into()
 }
 
@@ -364,7 +364,7 @@ impl BackupReader {
             self.validator.validate_record(&record).map_err(BackupError::from)
         })?;
         self.chunks += 1;
-        self.chunks_checksum = chain_checksum(&self.chunks_checksum, &frame);
+        self.chunks_checksum = extend_checksum(&self.chunks_checksum, &frame);
         Ok(frame)
     }
 
@@ -396,7 +396,7 @@ impl BackupReader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
+    use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
     use crate::format::CURRENT_VERSION;
     use crate::keyspace::{Command, Key, Keyspace, Ttl, WriteContent};
 
@@ -406,7 +406,7 @@ mod tests {
         {
             let content = WriteContent { value: path.into(), ttl, refresh: false };
             let key = Key::parse(path.as_bytes()).unwrap();
-            let at = LogTimestamp { clock: NANOS_PER_SECOND, wall: 1_700_000_000 * NANOS_PER_SECOND };
+            let at = LogEntryTimestamp { clock: NANOS_PER_SECOND, wall: 1_700_000_000 * NANOS_PER_SECOND };
             keyspace.apply(&Command::Set { key, dir: false, content }, at, &mut Vec::new()).unwrap();
         }
         write(&keyspace)
@@ -466,7 +466,7 @@ mod tests {
             let content = WriteContent { value: vec![n; 200_000].into(), ..WriteContent::default() };
             let key = Key::parse(format!("/{n}").as_bytes()).unwrap();
             let set = Command::Set { key, dir: false, content };
-            keyspace.apply(&set, LogTimestamp::default(), &mut Vec::new()).unwrap();
+            keyspace.apply(&set, LogEntryTimestamp::default(), &mut Vec::new()).unwrap();
         }
         let summary = read(&write(&keyspace), 100_000).unwrap();
         assert_eq!(summary.counts.keys, 30);

@@ -23,7 +23,7 @@ impl Keyspace {
     /// Keeps a restore from rolling back access control, if the cluster has its own CA. Copies the live certificate
     /// records into `restored`, merges in the live users and roles, and removes the backup's join tokens.
     /// `backup_clock` is the cluster time at which the backup was taken.
-    pub(super) fn preserve_access_state(&self, restored: &mut Self, backup_clock: i64) {
+    pub(super) fn preserve_access_control(&self, restored: &mut Self, backup_clock: i64) {
         if self.tree.get(CA_RECORD_KEY).is_none() {
             return;
         }

@@ -7,7 +7,7 @@ use std::mem;
 use std::sync::Arc;
 
 use super::check::{BackupValidator, KeyCounts};
-use super::format::{BackupError, chain_checksum, for_each_record};
+use super::format::{BackupError, extend_checksum, for_each_record};
 use super::step::{
     CompletedRestore, Digest, MAX_RESTORE_BYTES, RestoreError, RestoreStep, StagedRestoreHeader,
 };
@@ -54,7 +54,7 @@ impl StagedRestore {
         }
         for_each_record(chunk, |record| self.add_record(record))?;
         self.header.chunks += 1;
-        self.header.chunks_checksum = chain_checksum(&self.header.chunks_checksum, chunk);
+        self.header.chunks_checksum = extend_checksum(&self.header.chunks_checksum, chunk);
         self.header.last_chunk_at = now;
         Ok(())
     }
@@ -119,7 +119,7 @@ impl Keyspace {
             RestoreStep::Commit { id, chunks, chain } => self.commit_restore(*id, *chunks, chain)?,
             RestoreStep::Abort { id } => {
                 let aborted = self.staged_restore.take_if(|staging| staging.header.id == *id);
-                self.deferred_drops.staged(aborted);
+                self.deferred_drops.push_aborted_restore(aborted);
             }
         }
         Ok(self.command_result(None))
@@ -141,7 +141,7 @@ impl Keyspace {
                 last_chunk_at: touched,
             };
             let earlier = self.staged_restore.replace(StagedRestore::new(head));
-            self.deferred_drops.staged(earlier);
+            self.deferred_drops.push_aborted_restore(earlier);
         }
     }
 
@@ -160,7 +160,7 @@ impl Keyspace {
         }
         let result = staging.add_chunk(chunk, now);
         if result.is_err() {
-            self.deferred_drops.staged(self.staged_restore.take());
+            self.deferred_drops.push_aborted_restore(self.staged_restore.take());
         }
         result
     }
@@ -174,14 +174,14 @@ impl Keyspace {
         let damaged = |what: &str| RestoreError::Damaged { what: what.into() };
         let is_complete = staging.header.chunks == chunks && staging.header.chunks_checksum == *chain;
         let Some(backup_clock) = staging.validator.clock().filter(|_| is_complete) else {
-            self.deferred_drops.staged(Some(staging));
+            self.deferred_drops.push_aborted_restore(Some(staging));
             return Err(damaged(if is_complete {
                 "it contains no records"
             } else {
                 "the overall checksum does not match"
             }));
         };
-        self.preserve_access_state(&mut staging.keyspace, backup_clock);
+        self.preserve_access_control(&mut staging.keyspace, backup_clock);
         self.replace_keys_and_auth(*staging.keyspace);
         self.last_restore = Some(CompletedRestore { id, index: self.index });
         self.resume_ttls_after_restore(backup_clock);
@@ -229,7 +229,7 @@ impl Keyspace {
         }
         let now = self.now.clock;
         let abandoned = self.staged_restore.take_if(|staging| staging.deadline() <= now);
-        self.deferred_drops.staged(abandoned);
+        self.deferred_drops.push_aborted_restore(abandoned);
     }
 }
 

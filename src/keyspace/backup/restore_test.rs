@@ -1,5 +1,5 @@
 use super::*;
-use crate::clock::LogTimestamp;
+use crate::clock::LogEntryTimestamp;
 use crate::format::{self, MIN_VERSION};
 use crate::keyspace::auth::{AuthCommand, PasswordHash};
 use crate::keyspace::backup::{BackupEncoder, BackupInfo, BackupReader};
@@ -12,8 +12,11 @@ fn key(path: &str) -> Key {
     Key::parse(path.as_bytes()).unwrap()
 }
 
-fn at(seconds: i64) -> LogTimestamp {
-    LogTimestamp { clock: seconds * NANOS_PER_SECOND, wall: (1_700_000_000 + seconds) * NANOS_PER_SECOND }
+fn at(seconds: i64) -> LogEntryTimestamp {
+    LogEntryTimestamp {
+        clock: seconds * NANOS_PER_SECOND,
+        wall: (1_700_000_000 + seconds) * NANOS_PER_SECOND,
+    }
 }
 
 fn set(path: &str, value: &str, ttl: Option<i64>) -> Command {
@@ -300,7 +303,7 @@ fn cluster_created_from_a_backup_keeps_keys_and_remaining_ttls() {
     let mut bootstrapped = copy_via_snapshot(&bootstrapped);
     assert_eq!((bootstrapped.index(), bootstrapped.history().last_dropped_index()), (3, 3));
     // The new cluster clock continues from the backup's; the wall clock is unrelated.
-    let first = LogTimestamp { clock: 11 * NANOS_PER_SECOND, wall: 1_800_000_000 * NANOS_PER_SECOND };
+    let first = LogEntryTimestamp { clock: 11 * NANOS_PER_SECOND, wall: 1_800_000_000 * NANOS_PER_SECOND };
     bootstrapped.apply(&Command::Expire, first, &mut Vec::new()).unwrap();
     let deadline = bootstrapped.find(&key("/a")).unwrap().deadline.as_deref().copied().unwrap();
     assert_eq!(deadline, Deadline { clock: 31 * NANOS_PER_SECOND, wall: 1_800_000_020 * NANOS_PER_SECOND });

@@ -33,7 +33,7 @@ pub enum RestoreStep {
     Commit {
         id: u64,
         chunks: u64,
-        /// Expected [`chain_checksum`](super::format::chain_checksum) of all chunks.
+        /// Expected [`extend_checksum`](super::format::extend_checksum) of all chunks.
         chain: Digest,
     },
     /// Cancels the restore and discards the records uploaded so far.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
+use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
 use crate::keyspace::{Blob, Key, Ttl};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ const MIN_EXPIRY_UNIX_NANOS: i64 = 946_684_800 * NANOS_PER_SECOND;
 
 impl Deadline {
     /// Returns the deadline of a TTL that starts at `at`; `None` if it never expires.
-    pub fn new(ttl: Option<Ttl>, at: LogTimestamp) -> Option<Self> {
+    pub fn new(ttl: Option<Ttl>, at: LogEntryTimestamp) -> Option<Self> {
         let ttl = ttl?;
         let wall = at.wall.wrapping_add(ttl.nanos);
         (wall >= MIN_EXPIRY_UNIX_NANOS).then(|| Self { clock: at.clock.saturating_add(ttl.nanos), wall })

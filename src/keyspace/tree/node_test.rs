@@ -6,8 +6,8 @@ use super::*;
 
 const WALL_NANOS: i64 = 1_790_000_000 * NANOS_PER_SECOND;
 
-fn at(clock: i64) -> LogTimestamp {
-    LogTimestamp { clock, wall: WALL_NANOS }
+fn at(clock: i64) -> LogEntryTimestamp {
+    LogEntryTimestamp { clock, wall: WALL_NANOS }
 }
 
 proptest! {

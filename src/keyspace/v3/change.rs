@@ -2,7 +2,7 @@
 
 use super::entry::KeyEntry;
 use super::key_range::KeyRange;
-use super::list::{ListItem, SharedList, Totals};
+use super::list::{ListItem, ListTotals, SharedList};
 use crate::proto::{Event, EventType, KeyValue};
 
 /// Fixed cost of a put when the size of the history is computed. The replaced value is counted in addition. The new
@@ -72,7 +72,7 @@ impl Change {
 }
 
 impl ListItem for Change {
-    fn totals(&self) -> Totals {
+    fn totals(&self) -> ListTotals {
         let bytes = match self {
             Self::Put { previous, .. } => {
                 PUT_OVERHEAD_BYTES + previous.as_ref().map_or(0, KeyEntry::size_bytes)
@@ -80,7 +80,7 @@ impl ListItem for Change {
             Self::Delete { previous, .. } => previous.size_bytes(),
             Self::DeleteMany { previous, .. } => previous.totals().bytes,
         };
-        Totals { items: 1, bytes, leased: 0 }
+        ListTotals { items: 1, bytes, leased: 0 }
     }
 }
 

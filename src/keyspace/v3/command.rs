@@ -47,10 +47,12 @@ impl V3Request {
     }
 
     /// Whether the request can add data. Such requests are refused while the NOSPACE alarm is raised.
-    pub fn needs_space(&self) -> bool {
+    pub fn can_add_data(&self) -> bool {
         match self {
             Self::Put(_) | Self::LeaseGrant(_) => true,
-            Self::Txn(txn) => any_operation(txn, &|operation| matches!(operation, TxnOperation::Put(_))),
+            Self::Txn(txn) => {
+                any_operation_matches(txn, &|operation| matches!(operation, TxnOperation::Put(_)))
+            }
             _ => false,
         }
     }
@@ -58,13 +60,15 @@ impl V3Request {
 
 /// Whether no branch of `txn` writes, so that [`V3View::txn`](super::V3View::txn) can run it without the Raft log.
 pub fn is_read_only(txn: &TxnRequest) -> bool {
-    !any_operation(txn, &|operation| matches!(operation, TxnOperation::Put(_) | TxnOperation::DeleteRange(_)))
+    !any_operation_matches(txn, &|operation| {
+        matches!(operation, TxnOperation::Put(_) | TxnOperation::DeleteRange(_))
+    })
 }
 
-fn any_operation(txn: &TxnRequest, matches: &impl Fn(&TxnOperation) -> bool) -> bool {
+fn any_operation_matches(txn: &TxnRequest, matches: &impl Fn(&TxnOperation) -> bool) -> bool {
     txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()).any(|operation| {
         match operation {
-            TxnOperation::Txn(nested) => any_operation(nested, matches),
+            TxnOperation::Txn(nested) => any_operation_matches(nested, matches),
             other => matches(other),
         }
     })

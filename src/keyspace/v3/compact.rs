@@ -35,8 +35,9 @@ impl V3State {
     pub(super) fn trim_history(&mut self) {
         let (history, limit) = (&self.current.history, self.max_history_bytes);
         let Some(excess) = history.totals().bytes.checked_sub(limit) else { return };
-        let oldest_kept =
-            history.item_at_byte(excess + limit / COMPACTION_HEADROOM_DIVISOR).map_or(0, Change::revision);
+        let oldest_kept = history
+            .item_at_byte_offset(excess + limit / COMPACTION_HEADROOM_DIVISOR)
+            .map_or(0, Change::revision);
         if oldest_kept - 1 > self.compact_revision() {
             self.drop_history_before(oldest_kept - 1);
         }

@@ -10,13 +10,13 @@ pub(super) fn choose_branch<'a>(
     keys: &SharedList<KeyEntry>,
     txn: &'a TxnRequest,
 ) -> (bool, impl Iterator<Item = &'a TxnOperation> + use<'a>) {
-    let succeeded = txn.compare.iter().all(|compare| holds(keys, compare));
+    let succeeded = txn.compare.iter().all(|compare| condition_holds(keys, compare));
     let branch = if succeeded { &txn.success } else { &txn.failure };
     (succeeded, branch.iter().filter_map(|operation| operation.request.as_ref()))
 }
 
 /// Returns how many keys the conditions of `txn` examine. Conditions of nested transactions are not counted.
-pub(super) fn compared_keys(keys: &SharedList<KeyEntry>, txn: &TxnRequest) -> usize {
+pub(super) fn count_compared_keys(keys: &SharedList<KeyEntry>, txn: &TxnRequest) -> usize {
     let count = |compare: &Compare| match compare.range_end.is_empty() {
         true => 1,
         false => KeyRange::new(&compare.key, &compare.range_end).positions(keys).len(),
@@ -26,18 +26,18 @@ pub(super) fn compared_keys(keys: &SharedList<KeyEntry>, txn: &TxnRequest) -> us
 
 /// Whether `compare` holds for every key in its range. For a missing key, the version, revisions and lease count as 0,
 /// and any comparison of the value is false.
-fn holds(keys: &SharedList<KeyEntry>, compare: &Compare) -> bool {
+fn condition_holds(keys: &SharedList<KeyEntry>, compare: &Compare) -> bool {
     let positions = KeyRange::new(&compare.key, &compare.range_end).positions(keys);
     if positions.is_empty() {
         return compare.target != i32::from(CompareTarget::Value)
-            && holds_for(compare, EntryMetadata::default(), &[]);
+            && condition_holds_for_key(compare, EntryMetadata::default(), &[]);
     }
-    keys.range(positions).all(|entry| holds_for(compare, entry.metadata(), entry.value()))
+    keys.range(positions).all(|entry| condition_holds_for_key(compare, entry.metadata(), entry.value()))
 }
 
 /// Evaluates `compare` for one key. As in etcd, an operand of the wrong type counts as zero, an unknown target compares
 /// equal, and an unknown operator yields true.
-fn holds_for(compare: &Compare, metadata: EntryMetadata, value: &[u8]) -> bool {
+fn condition_holds_for_key(compare: &Compare, metadata: EntryMetadata, value: &[u8]) -> bool {
     use {CompareOperand as Operand, CompareTarget as Target};
     let order = match (Target::try_from(compare.target), &compare.target_union) {
         (Ok(Target::Value), Some(Operand::Value(operand))) => value.cmp(operand),

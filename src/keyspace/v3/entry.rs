@@ -5,10 +5,10 @@ use std::sync::Arc;
 use prost::encoding::{decode_varint, encode_varint};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::list::{ListItem, Totals};
+use super::list::{ListItem, ListTotals};
 use crate::proto::{Bytes, KeyValue};
 
-const KEY_LENGTH_BYTES: usize = 4;
+const KEY_LENGTH_PREFIX_BYTES: usize = 4;
 
 /// Memory that an entry needs besides its own bytes: reference counts, rounding and a slot in a list. All members must
 /// use the same value, because the history is compacted when its computed size reaches a limit.
@@ -29,7 +29,7 @@ pub(super) struct EntryMetadata {
 
 impl KeyEntry {
     pub(super) fn new(key: &[u8], metadata: EntryMetadata, value: &[u8]) -> Self {
-        let mut bytes = Vec::with_capacity(KEY_LENGTH_BYTES + key.len() + 40 + value.len());
+        let mut bytes = Vec::with_capacity(KEY_LENGTH_PREFIX_BYTES + key.len() + 40 + value.len());
         // Requests and records are far smaller than 4 GiB.
         bytes.extend_from_slice(&(key.len() as u32).to_le_bytes());
         bytes.extend_from_slice(key);
@@ -41,11 +41,12 @@ impl KeyEntry {
     }
 
     fn key_end(&self) -> usize {
-        KEY_LENGTH_BYTES + self.0.first_chunk().map_or(0, |length| u32::from_le_bytes(*length) as usize)
+        KEY_LENGTH_PREFIX_BYTES
+            + self.0.first_chunk().map_or(0, |length| u32::from_le_bytes(*length) as usize)
     }
 
     pub(super) fn key(&self) -> &[u8] {
-        &self.0[KEY_LENGTH_BYTES..self.key_end()]
+        &self.0[KEY_LENGTH_PREFIX_BYTES..self.key_end()]
     }
 
     fn parse(&self) -> Option<(EntryMetadata, &[u8])> {
@@ -83,14 +84,14 @@ impl KeyEntry {
         let mut key = Bytes::from_owner(self.0.clone());
         let value = key.slice(self.0.len() - value.len()..);
         key.truncate(self.key_end());
-        prost::bytes::Buf::advance(&mut key, KEY_LENGTH_BYTES);
+        prost::bytes::Buf::advance(&mut key, KEY_LENGTH_PREFIX_BYTES);
         KeyValue { key, create_revision, mod_revision, version, value, lease }
     }
 }
 
 impl ListItem for KeyEntry {
-    fn totals(&self) -> Totals {
-        Totals { items: 1, bytes: self.size_bytes(), leased: usize::from(self.metadata().lease != 0) }
+    fn totals(&self) -> ListTotals {
+        ListTotals { items: 1, bytes: self.size_bytes(), leased: usize::from(self.metadata().lease != 0) }
     }
 }
 

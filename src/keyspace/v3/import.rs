@@ -8,14 +8,14 @@ use super::change::Change;
 use super::entry::{EntryMetadata, KeyEntry};
 use super::key_range::KeyRange;
 use super::lease::{Lease, MAX_LEASE_TTL_SECONDS, MIN_LEASE_TTL_SECONDS};
-use crate::clock::LogTimestamp;
+use crate::clock::LogEntryTimestamp;
 use crate::keyspace::auth::PasswordHash;
 use crate::keyspace::{KeyspaceRecord, MemberAttributeMap};
 use crate::proto::{KeyValue, Permission, PermissionType, V3Error};
 
 /// Collects keys, leases, roles and users in memory. Roles must be added before the users that have them.
 #[derive(Debug)]
-pub struct V3Import {
+pub struct V3Importer {
     state: V3State,
     last_revision: i64,
 }
@@ -28,7 +28,7 @@ pub enum V3ImportError {
     Auth(#[from] V3Error),
 }
 
-impl V3Import {
+impl V3Importer {
     /// Starts importing an etcd store. `compact_revision` is that store's compact revision, or 0 or -1 if it has none.
     pub fn new(compact_revision: i64) -> Self {
         let mut state = V3State::default();
@@ -113,7 +113,7 @@ impl V3Import {
     pub fn backup_records(&self) -> impl Iterator<Item = KeyspaceRecord> {
         let head = KeyspaceRecord::Head {
             index: 0,
-            now: LogTimestamp::default(),
+            now: LogEntryTimestamp::default(),
             members: MemberAttributeMap::default(),
         };
         std::iter::once(head).chain(self.state.records(true).map(KeyspaceRecord::V3))

@@ -63,18 +63,18 @@ impl LeaseTable {
 
     /// Returns the keys that are attached to lease `id`, in order.
     pub fn keys(&self, id: i64) -> impl Iterator<Item = &[u8]> {
-        self.attached.range(self.attached_positions(id)).map(KeyEntry::key)
+        self.attached.range(self.attached_key_positions(id)).map(KeyEntry::key)
     }
 
     /// Returns the first key of lease `id` that sorts at or after `start`.
     pub(super) fn first_key_from(&self, id: i64, start: &[u8]) -> Option<&[u8]> {
         let first =
             self.attached.partition_point(|entry| (entry.metadata().lease, entry.key()) < (id, start));
-        self.attached.range(first..self.attached_positions(id).end).next().map(KeyEntry::key)
+        self.attached.range(first..self.attached_key_positions(id).end).next().map(KeyEntry::key)
     }
 
     /// Returns the deadline and id of the lease that expires first.
-    pub(super) fn earliest(&self) -> Option<(i64, i64)> {
+    pub(super) fn next_to_expire(&self) -> Option<(i64, i64)> {
         self.by_deadline.get_min().copied()
     }
 
@@ -90,7 +90,7 @@ impl LeaseTable {
     pub(super) fn remove(&mut self, id: i64) -> Option<SharedList<KeyEntry>> {
         let lease = self.by_id.remove(&id)?;
         self.by_deadline.remove(&(lease.deadline, id));
-        let positions = self.attached_positions(id);
+        let positions = self.attached_key_positions(id);
         let entries = self.attached.range(positions.clone()).cloned().collect();
         self.attached.remove(positions);
         Some(entries)
@@ -103,7 +103,7 @@ impl LeaseTable {
         }
     }
 
-    fn attached_positions(&self, id: i64) -> Range<usize> {
+    fn attached_key_positions(&self, id: i64) -> Range<usize> {
         let start = self.attached.partition_point(|entry| entry.metadata().lease < id);
         start..self.attached.partition_point(|entry| entry.metadata().lease <= id)
     }

@@ -10,14 +10,14 @@ const MAX_ENTRIES_PER_NODE: usize = 32;
 
 /// Item count, size and leased-key count of a list, or of a part of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Totals {
+pub(super) struct ListTotals {
     pub items: usize,
     pub bytes: u64,
     /// Number of keys that are attached to a lease.
     pub leased: usize,
 }
 
-impl Add for Totals {
+impl Add for ListTotals {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
@@ -29,7 +29,7 @@ impl Add for Totals {
     }
 }
 
-impl Sub for Totals {
+impl Sub for ListTotals {
     type Output = Self;
 
     fn sub(self, other: Self) -> Self {
@@ -42,8 +42,8 @@ impl Sub for Totals {
 }
 
 pub(super) trait ListItem: Clone {
-    /// Returns the size and leased-key count of this one item. The list sums them. `Totals::items` must be 1.
-    fn totals(&self) -> Totals;
+    /// Returns the size and leased-key count of this one item. The list sums them. `ListTotals::items` must be 1.
+    fn totals(&self) -> ListTotals;
 }
 
 /// A list whose clones share all unchanged nodes. An empty list allocates nothing.
@@ -54,7 +54,7 @@ pub(super) struct SharedList<T>(Option<Subtree<T>>);
 #[derive(Clone, Debug)]
 struct Subtree<T> {
     first: T,
-    totals: Totals,
+    totals: ListTotals,
     node: Arc<Node<T>>,
 }
 
@@ -71,8 +71,8 @@ impl<T> Default for SharedList<T> {
 }
 
 impl<T: ListItem> SharedList<T> {
-    pub fn totals(&self) -> Totals {
-        self.0.as_ref().map_or_else(Totals::default, |root| root.totals)
+    pub fn totals(&self) -> ListTotals {
+        self.0.as_ref().map_or_else(ListTotals::default, |root| root.totals)
     }
 
     pub fn len(&self) -> usize {
@@ -84,7 +84,7 @@ impl<T: ListItem> SharedList<T> {
     }
 
     pub fn get(&self, position: usize) -> Option<&T> {
-        self.leaf_from(position).first()
+        self.leaf_items_from(position).first()
     }
 
     /// Returns the position of the first item for which `is_before` is false, like `slice::partition_point`.
@@ -104,8 +104,8 @@ impl<T: ListItem> SharedList<T> {
     }
 
     /// Returns the first item at which the cumulative size of the items exceeds `offset` bytes.
-    pub fn item_at_byte(&self, mut offset: u64) -> Option<&T> {
-        let mut holds_offset = |totals: Totals| {
+    pub fn item_at_byte_offset(&self, mut offset: u64) -> Option<&T> {
+        let mut holds_offset = |totals: ListTotals| {
             let is_inside = offset < totals.bytes;
             offset -= if is_inside { 0 } else { totals.bytes };
             is_inside
@@ -128,7 +128,7 @@ impl<T: ListItem> SharedList<T> {
     pub fn range(&self, positions: Range<usize>) -> impl Iterator<Item = &T> {
         let mut next = positions.start;
         let leaves = std::iter::from_fn(move || {
-            let leaf = self.leaf_from(next);
+            let leaf = self.leaf_items_from(next);
             next += leaf.len();
             (!leaf.is_empty()).then_some(leaf)
         });
@@ -136,14 +136,14 @@ impl<T: ListItem> SharedList<T> {
     }
 
     /// Finds the tree leaf that holds `position`, and returns the leaf's items from that position on.
-    fn leaf_from(&self, mut position: usize) -> &[T] {
+    fn leaf_items_from(&self, mut position: usize) -> &[T] {
         let Some(mut subtree) = self.0.as_ref().filter(|root| position < root.totals.items) else {
             return &[];
         };
         loop {
             match &*subtree.node {
                 Node::Leaf(items) => return &items[position..],
-                Node::Branch(children) => subtree = &children[locate(children, &mut position)],
+                Node::Branch(children) => subtree = &children[locate_child(children, &mut position)],
             }
         }
     }
@@ -203,7 +203,7 @@ impl<T: ListItem> FromIterator<T> for SharedList<T> {
 
 /// Returns the index of the child that holds the item at `position`. Changes `position` to count from the start of that
 /// child. For a position past the end, returns the last child.
-fn locate<T>(children: &[Subtree<T>], position: &mut usize) -> usize {
+fn locate_child<T>(children: &[Subtree<T>], position: &mut usize) -> usize {
     let mut index = 0;
     while index + 1 < children.len() && *position >= children[index].totals.items {
         *position -= children[index].totals.items;
@@ -254,9 +254,9 @@ impl<T: ListItem> Node<T> {
 impl<T: ListItem> Subtree<T> {
     fn new(node: Node<T>) -> Self {
         let totals = match &node {
-            Node::Leaf(items) => items.iter().map(T::totals).fold(Totals::default(), Add::add),
+            Node::Leaf(items) => items.iter().map(T::totals).fold(ListTotals::default(), Add::add),
             Node::Branch(children) => {
-                children.iter().map(|child| child.totals).fold(Totals::default(), Add::add)
+                children.iter().map(|child| child.totals).fold(ListTotals::default(), Add::add)
             }
         };
         Self { first: node.first().clone(), totals, node: Arc::new(node) }
@@ -272,7 +272,7 @@ impl<T: ListItem> Subtree<T> {
             Node::Leaf(items) => Node::Leaf(insert_or_split(items, position, item, is_append)?),
             Node::Branch(children) => {
                 let mut position = position;
-                let index = locate(children, &mut position);
+                let index = locate_child(children, &mut position);
                 let sibling = children[index].insert(position, item, is_append)?;
                 Node::Branch(insert_or_split(children, index + 1, sibling, is_append)?)
             }
@@ -289,7 +289,7 @@ impl<T: ListItem> Subtree<T> {
         let old = match Arc::make_mut(&mut self.node) {
             Node::Leaf(items) => std::mem::replace(&mut items[position], item),
             Node::Branch(children) => {
-                let index = locate(children, &mut position);
+                let index = locate_child(children, &mut position);
                 children[index].replace(position, item)
             }
         };
@@ -298,10 +298,10 @@ impl<T: ListItem> Subtree<T> {
     }
 
     /// Removes the items at `positions` and returns their totals. At least one item must remain in this subtree.
-    fn remove(&mut self, positions: Range<usize>) -> Totals {
+    fn remove(&mut self, positions: Range<usize>) -> ListTotals {
         let removed = match Arc::make_mut(&mut self.node) {
             Node::Leaf(items) => {
-                items.drain(positions.clone()).map(|item| item.totals()).fold(Totals::default(), Add::add)
+                items.drain(positions.clone()).map(|item| item.totals()).fold(ListTotals::default(), Add::add)
             }
             Node::Branch(children) => Self::remove_from_children(children, &positions),
         };
@@ -312,10 +312,10 @@ impl<T: ListItem> Subtree<T> {
         removed
     }
 
-    fn remove_from_children(children: &mut Vec<Self>, positions: &Range<usize>) -> Totals {
+    fn remove_from_children(children: &mut Vec<Self>, positions: &Range<usize>) -> ListTotals {
         let mut start = positions.start;
-        let first_changed = locate(children, &mut start);
-        let (mut index, mut left, mut removed) = (first_changed, positions.len(), Totals::default());
+        let first_changed = locate_child(children, &mut start);
+        let (mut index, mut left, mut removed) = (first_changed, positions.len(), ListTotals::default());
         while left > 0 {
             let len = children[index].totals.items;
             let count = left.min(len - start);

@@ -28,19 +28,19 @@ mod write;
 pub use command::{V3Command, V3Request, is_read_only};
 pub use compact::MAX_HISTORY_BYTES;
 pub use entry::KeyEntry;
-pub use import::{V3Import, V3ImportError};
+pub use import::{V3ImportError, V3Importer};
 pub use key_range::KeyRange;
 pub use lease::{Lease, LeaseTable, MAX_LEASE_TTL_SECONDS, MIN_LEASE_TTL_SECONDS};
 pub use record::{V3Counts, V3Record, V3RecordValidator};
 pub use response::{UnfinishedResponse, V3Response};
 pub use selection::RangeSelection;
 pub use validate::{validate_range, validate_request, validate_txn};
-pub use view::{EventPage, EventsCompacted, V3View};
+pub use view::{EventPage, EventsCompactedError, V3View};
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::clock::LogTimestamp;
+use crate::clock::LogEntryTimestamp;
 use crate::proto::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, AlarmType, Code, CompactionResponse,
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseRevokeResponse, V3Error,
@@ -111,7 +111,7 @@ impl V3State {
     }
 
     /// Borrows the current keys and history. The caller holds the state lock, so use this only for [small
-    /// reads](V3View::is_small_range).
+    /// reads](V3View::is_cheap_range).
     pub fn current(&self) -> &V3View {
         &self.current
     }
@@ -159,7 +159,7 @@ impl V3State {
 
     /// Returns the time at which the next lease expires, in nanoseconds on the cluster clock.
     pub(super) fn next_expiry(&self) -> Option<i64> {
-        self.leases.earliest().map(|(deadline, _)| deadline)
+        self.leases.next_to_expire().map(|(deadline, _)| deadline)
     }
 
     /// Revokes the leases that have expired at cluster time `clock`. Stops after removing about `max_work` leases and
@@ -167,7 +167,7 @@ impl V3State {
     pub(super) fn expire_leases(&mut self, clock: i64, max_work: usize) {
         let mut work = 0;
         while work < max_work
-            && let Some((_, id)) = self.leases.earliest().filter(|(deadline, _)| *deadline <= clock)
+            && let Some((_, id)) = self.leases.next_to_expire().filter(|(deadline, _)| *deadline <= clock)
         {
             work += 1 + self.revoke_lease(id).unwrap_or(0);
             self.trim_history();
@@ -183,7 +183,7 @@ impl V3State {
 
     /// Applies a committed command. `now` is the timestamp of its log entry. The command must have passed
     /// [`Self::check_command`].
-    pub(super) fn apply(&mut self, command: &V3Command, now: LogTimestamp) -> V3Result {
+    pub(super) fn apply(&mut self, command: &V3Command, now: LogEntryTimestamp) -> V3Result {
         let response = match &command.request {
             V3Request::Put(put) => self.apply_put(put)?,
             V3Request::DeleteRange(delete) => self.apply_delete(delete),
@@ -225,7 +225,7 @@ impl V3State {
         if changes_data && self.has_alarm(AlarmType::Corrupt) {
             return Err(V3Error::Corrupt);
         }
-        if self.has_alarm(AlarmType::NoSpace) && request.needs_space() {
+        if self.has_alarm(AlarmType::NoSpace) && request.can_add_data() {
             return Err(V3Error::NoSpace);
         }
         Ok(())
@@ -234,7 +234,7 @@ impl V3State {
     fn grant_lease(
         &mut self,
         request: &LeaseGrantRequest,
-        now: LogTimestamp,
+        now: LogEntryTimestamp,
     ) -> Result<LeaseGrantResponse, V3Error> {
         if request.ttl > MAX_LEASE_TTL_SECONDS {
             return Err(V3Error::LeaseTtlTooLarge);

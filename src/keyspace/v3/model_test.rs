@@ -368,7 +368,7 @@ proptest! {
             let expected = model.apply(&request, now);
             for keyspace in [&mut steady, &mut reloaded] {
                 if let V3Request::Txn(txn) = &request && is_read_only(txn) {
-                    let at = LogTimestamp { clock: now * NANOS_PER_SECOND, wall: 0 };
+                    let at = LogEntryTimestamp { clock: now * NANOS_PER_SECOND, wall: 0 };
                     keyspace.apply(&Command::Expire, at, &mut Vec::new()).unwrap();
                     prop_assert_eq!(keyspace.v3().current().txn(txn).map(V3Response::Txn), expected.clone());
                 }

@@ -30,19 +30,19 @@ pub enum V3Response {
 
 /// A response without its large key lists, plus the data from which those lists are built later.
 #[derive(Clone, Debug)]
-pub struct UnfinishedResponse(Arc<(V3Response, Vec<MissingPart>)>);
+pub struct UnfinishedResponse(Arc<(V3Response, Vec<DeferredKeyList>)>);
 
 /// A key list that was left out of a response because it is too large to build on Raft's thread.
 #[derive(Debug)]
-pub(super) struct MissingPart {
+pub(super) struct DeferredKeyList {
     /// Position of the operation that returns these keys, as one index per level of transaction nesting. Empty if the
     /// request is not a transaction.
     pub path: Vec<usize>,
-    pub source: PartSource,
+    pub source: KeyListSource,
 }
 
 #[derive(Debug)]
-pub(super) enum PartSource {
+pub(super) enum KeyListSource {
     Range(Box<V3View>, RangeRequest),
     Deleted(SharedList<KeyEntry>),
 }
@@ -56,7 +56,7 @@ impl PartialEq for UnfinishedResponse {
 impl Eq for UnfinishedResponse {}
 
 impl V3Response {
-    pub(super) fn with_missing_parts(self, parts: Vec<MissingPart>) -> Self {
+    pub(super) fn with_deferred_key_lists(self, parts: Vec<DeferredKeyList>) -> Self {
         if parts.is_empty() { self } else { Self::Unfinished(UnfinishedResponse(Arc::new((self, parts)))) }
     }
 
@@ -66,9 +66,9 @@ impl V3Response {
         let Self::Unfinished(unfinished) = self else { return Ok(()) };
         let (_, parts) = &*unfinished.0;
         let keys = parts.iter().map(|part| match &part.source {
-            PartSource::Range(view, request) => view.select_checked(request).len(),
+            KeyListSource::Range(view, request) => view.select_unchecked(request).len(),
             // Deleted keys need no limit: each occurs once, so they cannot outnumber the keyspace.
-            PartSource::Deleted(_) => 0,
+            KeyListSource::Deleted(_) => 0,
         });
         check_txn_result_keys(keys.sum())
     }
@@ -87,10 +87,10 @@ impl UnfinishedResponse {
     fn finish(&self) -> V3Response {
         let (response, parts) = &*self.0;
         let mut response = response.clone();
-        for MissingPart { path, source } in parts {
+        for DeferredKeyList { path, source } in parts {
             let (range, delete) = match &mut response {
                 V3Response::DeleteRange(delete) => (None, Some(delete)),
-                V3Response::Txn(txn) => match result_at(txn, path) {
+                V3Response::Txn(txn) => match txn_result_at_path(txn, path) {
                     Some(TxnResult::Range(range)) => (Some(range), None),
                     Some(TxnResult::DeleteRange(delete)) => (None, Some(delete)),
                     _ => (None, None),
@@ -98,10 +98,10 @@ impl UnfinishedResponse {
                 _ => (None, None),
             };
             match (source, range, delete) {
-                (PartSource::Range(view, request), Some(range), _) => {
-                    *range = view.select_checked(request).to_response();
+                (KeyListSource::Range(view, request), Some(range), _) => {
+                    *range = view.select_unchecked(request).to_response();
                 }
-                (PartSource::Deleted(entries), _, Some(delete)) => {
+                (KeyListSource::Deleted(entries), _, Some(delete)) => {
                     delete.prev_kvs = entries.iter().map(KeyEntry::to_key_value).collect();
                 }
                 _ => unreachable!("a missing part has the path of its operation"),
@@ -111,10 +111,10 @@ impl UnfinishedResponse {
     }
 }
 
-fn result_at<'a>(txn: &'a mut TxnResponse, path: &[usize]) -> Option<&'a mut TxnResult> {
+fn txn_result_at_path<'a>(txn: &'a mut TxnResponse, path: &[usize]) -> Option<&'a mut TxnResult> {
     let (index, rest) = path.split_first()?;
     match txn.responses.get_mut(*index)?.response.as_mut()? {
-        TxnResult::Txn(nested) => result_at(nested, rest),
+        TxnResult::Txn(nested) => txn_result_at_path(nested, rest),
         result => Some(result),
     }
 }

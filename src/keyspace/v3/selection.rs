@@ -37,7 +37,7 @@ impl RangeSelection {
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         if request.count_only {
             positions = 0..0;
-        } else if count > 0 && !is_in_key_order_without_filter(request) {
+        } else if count > 0 && !is_unfiltered_ascending_scan(request) {
             // With a sort target but no order and no filter, etcd applies the limit before it sorts.
             let is_cut_first = request.sort_order() == SortOrder::None && !has_filter(request);
             let candidates =
@@ -87,7 +87,7 @@ impl RangeSelection {
     }
 
     /// Returns the keys in pieces. A piece ends once its size reaches `piece_bytes`.
-    pub fn into_pieces(mut self, piece_bytes: usize) -> impl Iterator<Item = Vec<KeyValue>> + Send + 'static {
+    pub fn into_chunks(mut self, piece_bytes: usize) -> impl Iterator<Item = Vec<KeyValue>> + Send + 'static {
         std::iter::from_fn(move || {
             let (mut piece, mut bytes) = (Vec::new(), 0);
             for key_value in self.key_values() {
@@ -104,7 +104,7 @@ impl RangeSelection {
 }
 
 /// Whether `request` asks for ascending key order and has no filter, so that its keys need no sorting or filtering.
-pub(super) fn is_in_key_order_without_filter(request: &RangeRequest) -> bool {
+pub(super) fn is_unfiltered_ascending_scan(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Key
         && request.sort_order() != SortOrder::Descend
         && !has_filter(request)

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::auth::V3Principal;
-use super::list::{ListItem, SharedList, Totals};
+use super::list::{ListItem, ListTotals, SharedList};
 use super::view::ALL_KEYS;
 use super::*;
 use crate::clock::NANOS_PER_SECOND;
@@ -9,8 +9,8 @@ use crate::format::{self, VERSION_0_2, record};
 use crate::keyspace::{BackupValidator, Command, Keyspace, KeyspaceRecord, batch};
 use crate::proto::*;
 
-fn timestamp_at(seconds: i64) -> LogTimestamp {
-    LogTimestamp { clock: seconds * NANOS_PER_SECOND, wall: 0 }
+fn timestamp_at(seconds: i64) -> LogEntryTimestamp {
+    LogEntryTimestamp { clock: seconds * NANOS_PER_SECOND, wall: 0 }
 }
 
 /// Encodes `request` as for the Raft log, decodes it and applies it. A large response is returned as `Unfinished`.
@@ -79,8 +79,8 @@ fn keyspace_with_keys(count: usize) -> Keyspace {
 }
 
 impl ListItem for u64 {
-    fn totals(&self) -> Totals {
-        Totals { items: 1, bytes: *self, leased: 0 }
+    fn totals(&self) -> ListTotals {
+        ListTotals { items: 1, bytes: *self, leased: 0 }
     }
 }
 
@@ -111,7 +111,7 @@ proptest! {
             }
             prop_assert!(list.iter().eq(&vector) && frozen.iter().eq(&frozen_vector));
             prop_assert_eq!((list.len(), list.totals().bytes, list.first()), (vector.len(), vector.iter().sum(), vector.first()));
-            prop_assert_eq!(list.item_at_byte(vector.iter().take(start).sum()), vector.get(start));
+            prop_assert_eq!(list.item_at_byte_offset(vector.iter().take(start).sum()), vector.get(start));
         }
     }
 }
@@ -179,7 +179,7 @@ fn transaction_whose_ranges_return_too_many_keys_gets_no_result() {
 #[test]
 fn pieces_of_a_range_add_up_to_the_range() {
     let view = keyspace_with_keys(500).v3().view();
-    let pieces: Vec<_> = view.select(&all_keys()).unwrap().into_pieces(4096).collect();
+    let pieces: Vec<_> = view.select(&all_keys()).unwrap().into_chunks(4096).collect();
     assert!(pieces.len() > 10);
     assert_eq!(pieces.concat(), view.range(&all_keys()).unwrap().kvs);
 }
@@ -208,7 +208,7 @@ fn compaction_frees_deleted_keys_and_reports_dropped_events() {
         let events = state.current().events(ALL_KEYS, revision, 1).map(|page| page.events.len());
         assert_eq!(
             events,
-            if has_events { Ok(count) } else { Err(EventsCompacted { compact_revision: revision + 1 }) }
+            if has_events { Ok(count) } else { Err(EventsCompactedError { compact_revision: revision + 1 }) }
         );
     }
 }
@@ -327,7 +327,7 @@ fn restore_over_existing_keys_raises_the_revision_and_ends_watches() {
     let (mut live, backup) = (keyspace_with_keys(5).v3, keyspace_with_keys(2).v3);
     live.replace_with_restored(backup);
     assert_eq!((live.revision(), live.current().key_count()), (7, 2));
-    assert_eq!(live.current().events(ALL_KEYS, 7, 1), Err(EventsCompacted { compact_revision: 8 }));
+    assert_eq!(live.current().events(ALL_KEYS, 7, 1), Err(EventsCompactedError { compact_revision: 8 }));
 }
 
 #[test]
@@ -345,7 +345,7 @@ fn damaged_records_are_rejected() {
 
 #[test]
 fn import_keeps_the_history_after_the_compact_revision() {
-    let mut import = V3Import::new(4);
+    let mut import = V3Importer::new(4);
     let key_value = |key: &'static str, mod_revision, version| KeyValue {
         key: key.into(),
         mod_revision,

@@ -6,18 +6,18 @@
 use std::collections::BTreeMap;
 
 use super::change::{Change, KeyChange};
-use super::compare::{choose_branch, compared_keys};
+use super::compare::{choose_branch, count_compared_keys};
 use super::entry::KeyEntry;
 use super::key_range::KeyRange;
 use super::list::SharedList;
-use super::selection::{RangeSelection, header, is_in_key_order_without_filter};
+use super::selection::{RangeSelection, header, is_unfiltered_ascending_scan};
 use crate::proto::{
     Code, Event, EventType, KeyValue, RangeRequest, RangeResponse, ResponseOp, TxnOperation, TxnRequest,
     TxnResponse, TxnResult, V3Error,
 };
 
 /// Maximum number of keys that a read may visit while it holds the state lock.
-pub(super) const MAX_SMALL_READ_KEYS: usize = 256;
+pub(super) const MAX_KEYS_READ_UNDER_LOCK: usize = 256;
 
 /// Number of history items after which [`V3View::events`] returns, even if none of them matched.
 const MAX_SCANNED_CHANGES_PER_PAGE: usize = 16_384;
@@ -71,7 +71,7 @@ impl EventPage {
 
 /// The events that a watcher asked for are no longer in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EventsCompacted {
+pub struct EventsCompactedError {
     /// Oldest revision from which a watch can start.
     pub compact_revision: i64,
 }
@@ -121,23 +121,23 @@ impl V3View {
     }
 
     /// Whether `request` is cheap enough for [`Self::range`] to run under the state machine's lock.
-    pub fn is_small_range(&self, request: &RangeRequest) -> bool {
-        let is_limited = (1..=MAX_SMALL_READ_KEYS as i64).contains(&request.limit);
+    pub fn is_cheap_range(&self, request: &RangeRequest) -> bool {
+        let is_limited = (1..=MAX_KEYS_READ_UNDER_LOCK as i64).contains(&request.limit);
         (request.revision <= 0 || request.revision >= self.revision)
             && (request.range_end.is_empty()
                 || request.count_only
-                || (is_limited && is_in_key_order_without_filter(request))
+                || (is_limited && is_unfiltered_ascending_scan(request))
                 || KeyRange::new(&request.key, &request.range_end).positions(&self.keys).len()
-                    <= MAX_SMALL_READ_KEYS)
+                    <= MAX_KEYS_READ_UNDER_LOCK)
     }
 
     /// Whether [`Self::txn`] answers `request` fast enough to run under the state lock.
-    pub fn is_small_txn(&self, request: &TxnRequest) -> bool {
+    pub fn is_cheap_txn(&self, request: &TxnRequest) -> bool {
         let mut operations = request.success.iter().chain(&request.failure);
         request.success.len().max(request.failure.len()) <= 8
-            && compared_keys(&self.keys, request) <= MAX_SMALL_READ_KEYS
+            && count_compared_keys(&self.keys, request) <= MAX_KEYS_READ_UNDER_LOCK
             && operations.all(
-                |op| matches!(&op.request, Some(TxnOperation::Range(range)) if self.is_small_range(range)),
+                |op| matches!(&op.request, Some(TxnOperation::Range(range)) if self.is_cheap_range(range)),
             )
     }
 
@@ -152,11 +152,11 @@ impl V3View {
     /// Selects the keys of a range request without building the response, so that a large result can be sent in pieces.
     pub fn select(&self, request: &RangeRequest) -> Result<RangeSelection, V3Error> {
         self.check_revision(request.revision)?;
-        Ok(self.select_checked(request))
+        Ok(self.select_unchecked(request))
     }
 
     /// Selects the keys of a range request. The caller must have checked its revision with [`Self::check_revision`].
-    pub(super) fn select_checked(&self, request: &RangeRequest) -> RangeSelection {
+    pub(super) fn select_unchecked(&self, request: &RangeRequest) -> RangeSelection {
         let range = KeyRange::new(&request.key, &request.range_end);
         let keys = self.keys_at(range, request.revision);
         let positions = range.positions(&keys);
@@ -232,7 +232,7 @@ impl V3View {
             let result = match operation {
                 TxnOperation::Range(range) => {
                     self.check_revision_in_txn(range.revision)?;
-                    let selection = self.select_checked(range);
+                    let selection = self.select_unchecked(range);
                     *returned_keys += selection.len();
                     check_txn_result_keys(*returned_keys)?;
                     TxnResult::Range(selection.to_response())
@@ -259,13 +259,13 @@ impl V3View {
         range: KeyRange<'_>,
         from: i64,
         max_bytes: usize,
-    ) -> Result<EventPage, EventsCompacted> {
+    ) -> Result<EventPage, EventsCompactedError> {
         // Revision 1 has no events, so none can be missing.
         let is_complete =
             self.compact_revision <= 1 || self.first_history_revision() <= self.compact_revision;
         let oldest = self.compact_revision + i64::from(!is_complete);
         if from < oldest {
-            return Err(EventsCompacted { compact_revision: oldest });
+            return Err(EventsCompactedError { compact_revision: oldest });
         }
         let (mut events, mut bytes, mut last_revision) = (Vec::new(), 0, 0);
         for (scanned, change) in self.changes_from(from).enumerate() {

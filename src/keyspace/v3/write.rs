@@ -3,13 +3,13 @@
 
 use super::V3State;
 use super::change::Change;
-use super::compare::{choose_branch, compared_keys};
+use super::compare::{choose_branch, count_compared_keys};
 use super::entry::{EntryMetadata, KeyEntry};
 use super::key_range::KeyRange;
 use super::list::SharedList;
-use super::response::{MissingPart, PartSource, V3Response};
+use super::response::{DeferredKeyList, KeyListSource, V3Response};
 use super::selection::header;
-use super::view::MAX_SMALL_READ_KEYS;
+use super::view::MAX_KEYS_READ_UNDER_LOCK;
 use crate::proto::{
     Code, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeResponse, ResponseOp,
     TxnOperation, TxnRequest, TxnResponse, TxnResult, V3Error,
@@ -20,7 +20,7 @@ use crate::proto::{
 pub(super) const MAX_COMPARED_KEYS: usize = 1_000_000;
 
 /// Minimum number of keys for which a delete is stored in the history as one `DeleteMany` item.
-const MIN_KEYS_FOR_DELETE_MANY: usize = 32;
+const DELETE_MANY_THRESHOLD: usize = 32;
 
 /// The operations that a transaction will run, chosen by evaluating all its conditions before the first write. As in
 /// etcd, the conditions of nested transactions do not see earlier writes of the same request.
@@ -48,18 +48,18 @@ struct WriteContext {
     /// Revision that all changes of the request get.
     revision: i64,
     path: Vec<usize>,
-    missing_parts: Vec<MissingPart>,
+    deferred_key_lists: Vec<DeferredKeyList>,
 }
 
 impl WriteContext {
-    fn defer_key_list(&mut self, source: PartSource) {
-        self.missing_parts.push(MissingPart { path: self.path.clone(), source });
+    fn defer_key_list(&mut self, source: KeyListSource) {
+        self.deferred_key_lists.push(DeferredKeyList { path: self.path.clone(), source });
     }
 }
 
 impl V3State {
     fn begin_write(&self) -> WriteContext {
-        WriteContext { revision: self.revision() + 1, path: Vec::new(), missing_parts: Vec::new() }
+        WriteContext { revision: self.revision() + 1, path: Vec::new(), deferred_key_lists: Vec::new() }
     }
 
     pub(super) fn apply_put(&mut self, request: &PutRequest) -> Result<V3Response, V3Error> {
@@ -70,7 +70,8 @@ impl V3State {
 
     pub(super) fn apply_delete(&mut self, request: &DeleteRangeRequest) -> V3Response {
         let mut context = self.begin_write();
-        V3Response::DeleteRange(self.delete(request, &mut context)).with_missing_parts(context.missing_parts)
+        V3Response::DeleteRange(self.delete(request, &mut context))
+            .with_deferred_key_lists(context.deferred_key_lists)
     }
 
     pub(super) fn apply_txn(&mut self, request: &TxnRequest) -> Result<V3Response, V3Error> {
@@ -86,7 +87,7 @@ impl V3State {
         let mut context = self.begin_write();
         let response = self.run_txn(&plan, &mut context);
         let response = TxnResponse { header: header(self.revision()), ..response };
-        Ok(V3Response::Txn(response).with_missing_parts(context.missing_parts))
+        Ok(V3Response::Txn(response).with_deferred_key_lists(context.deferred_key_lists))
     }
 
     fn check_lease(&self, put: &PutRequest) -> Result<(), V3Error> {
@@ -103,7 +104,7 @@ impl V3State {
     }
 
     fn plan_txn<'a>(&self, request: &'a TxnRequest, compared: &mut usize) -> Result<TxnPlan<'a>, V3Error> {
-        *compared += compared_keys(&self.current.keys, request);
+        *compared += count_compared_keys(&self.current.keys, request);
         if *compared > MAX_COMPARED_KEYS {
             let text = format!(
                 "the conditions of a transaction that writes cover more than {MAX_COMPARED_KEYS} keys"
@@ -128,11 +129,11 @@ impl V3State {
                 TxnStep::Operation(TxnOperation::DeleteRange(delete)) => {
                     TxnResult::DeleteRange(self.delete(delete, context))
                 }
-                TxnStep::Operation(TxnOperation::Range(range)) if self.current.is_small_range(range) => {
-                    TxnResult::Range(self.current.select_checked(range).to_response())
+                TxnStep::Operation(TxnOperation::Range(range)) if self.current.is_cheap_range(range) => {
+                    TxnResult::Range(self.current.select_unchecked(range).to_response())
                 }
                 TxnStep::Operation(TxnOperation::Range(range)) => {
-                    context.defer_key_list(PartSource::Range(Box::new(self.view()), range.clone()));
+                    context.defer_key_list(KeyListSource::Range(Box::new(self.view()), range.clone()));
                     TxnResult::Range(RangeResponse::default())
                 }
                 TxnStep::Operation(TxnOperation::Txn(_)) => {
@@ -184,10 +185,10 @@ impl V3State {
     fn delete(&mut self, request: &DeleteRangeRequest, context: &mut WriteContext) -> DeleteRangeResponse {
         let deleted = self.delete_range(KeyRange::new(&request.key, &request.range_end), context.revision);
         let (count, mut prev_kvs) = (deleted.len(), Vec::new());
-        if request.prev_kv && count <= MAX_SMALL_READ_KEYS {
+        if request.prev_kv && count <= MAX_KEYS_READ_UNDER_LOCK {
             prev_kvs = deleted.iter().map(KeyEntry::to_key_value).collect();
         } else if request.prev_kv {
-            context.defer_key_list(PartSource::Deleted(deleted));
+            context.defer_key_list(KeyListSource::Deleted(deleted));
         }
         DeleteRangeResponse { header: header(self.revision()), deleted: count as i64, prev_kvs }
     }
@@ -196,7 +197,7 @@ impl V3State {
     pub(super) fn delete_range(&mut self, range: KeyRange<'_>, revision: i64) -> SharedList<KeyEntry> {
         let keys = &mut self.current.keys;
         let positions = range.positions(keys);
-        let deleted = if positions.len() < MIN_KEYS_FOR_DELETE_MANY {
+        let deleted = if positions.len() < DELETE_MANY_THRESHOLD {
             keys.range(positions.clone()).cloned().collect()
         } else {
             keys.slice(positions.clone())
@@ -223,7 +224,7 @@ impl V3State {
         let history = &mut self.current.history;
         match deleted.len() {
             0 => return,
-            1..MIN_KEYS_FOR_DELETE_MANY => {
+            1..DELETE_MANY_THRESHOLD => {
                 deleted
                     .iter()
                     .for_each(|entry| history.push(Change::Delete { revision, previous: entry.clone() }));

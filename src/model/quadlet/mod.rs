@@ -13,7 +13,9 @@ mod service;
 
 pub use bundle::{QuadletFiles, bundle, is_companion_file, to_systemd_analyze_input};
 pub use check::check;
-pub use service::{ContainerService, GENERATED_STOP_COMMAND_COUNT, OLD_VERSION_KEPT_SUFFIX, PULL_TIMEOUT};
+pub use service::{
+    ContainerService, GENERATED_STOP_COMMAND_COUNT, PULL_TIMEOUT, UPDATE_FAILED_MESSAGE_SUFFIX,
+};
 
 use super::unitfile::UnitFileEntry;
 use crate::ids::UnitName;

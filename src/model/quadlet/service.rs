@@ -19,7 +19,7 @@ pub const GENERATED_STOP_COMMAND_COUNT: usize = 2;
 pub const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Suffix of the error message that is reported if a running container's new version cannot be converted or pulled.
-pub const OLD_VERSION_KEPT_SUFFIX: &str = "; the previous version keeps running";
+pub const UPDATE_FAILED_MESSAGE_SUFFIX: &str = "; the previous version keeps running";
 
 /// `[Unit]` keys that are copied from a container's `.volume`, `.network` and `.image` files to its service.
 pub(super) const DEPENDENCY_KEYS: [&str; 4] = ["After", "Requires", "RequiresMountsFor", "Wants"];
@@ -61,7 +61,7 @@ pub struct ContainerService {
 impl ContainerService {
     /// Returns a oneshot service that pulls the images with the container's credentials. It writes podman's output to
     /// the file `output_path`.
-    pub fn pull_service_unit_file(&self, unit: &UnitName, output_path: &str) -> String {
+    pub fn render_image_pull_service(&self, unit: &UnitName, output_path: &str) -> String {
         format!(
             "[Unit]\nDescription=Muster image pull for {unit}\nCollectMode=inactive-or-failed\n\
              [Service]\nType=oneshot\nTimeoutStartSec={}\nTimeoutStopSec=5\nStandardOutput=truncate:{output_path}\n{}",
@@ -278,7 +278,7 @@ mod tests {
         assert_eq!(service.text, expected);
         assert_eq!(service.images, ["r/a:1"]);
         let directives = format!("LoadCredential=a:/a\nExecStart={}\n", pull.replace("%i", "1"));
-        assert!(service.pull_service_unit_file(&unit(), "/out").ends_with(&directives));
+        assert!(service.render_image_pull_service(&unit(), "/out").ends_with(&directives));
         assert!(assemble(source, &generated[1..]).unwrap_err().ends_with("did not write d-volume.service"));
     }
 

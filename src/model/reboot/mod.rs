@@ -2,7 +2,7 @@
 
 mod rebootd_info;
 
-pub use rebootd_info::{RebootSchedule, RebootWindowRecord, RebootdInfo, RequiredReboot};
+pub use rebootd_info::{PendingManualReboot, RebootSchedule, RebootWindowRecord, RebootdInfo};
 
 use std::fmt;
 use std::str::FromStr;

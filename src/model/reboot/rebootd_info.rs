@@ -42,12 +42,12 @@ pub struct RebootdInfo {
     /// Reboot that the machine needs but that rebootd does not start, because `strategy` is `off`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "required")]
-    pub required_reboot: Option<RequiredReboot>,
+    pub required_reboot: Option<PendingManualReboot>,
 }
 
 /// A reboot that a machine needs and that only an operator can start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RequiredReboot {
+pub struct PendingManualReboot {
     /// Time at which rebootd first noticed that the machine needs a reboot.
     pub since: RecordTime,
     /// Human-readable reason why the machine needs a reboot.

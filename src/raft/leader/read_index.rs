@@ -20,7 +20,7 @@ use crate::raft::types::{RaftMembership, RaftVote, TypeConfig};
 
 /// Number of unanswered requests at which a voter counts as overloaded. ReadIndex skips overloaded voters if the other
 /// voters form a quorum.
-const MAX_VOTER_BACKLOG_REQUESTS: usize = 128;
+const VOTER_OVERLOAD_THRESHOLD: usize = 128;
 
 /// A leader's read index that no quorum has confirmed yet.
 pub struct UnconfirmedRead {
@@ -70,9 +70,8 @@ impl UnconfirmedRead {
         };
         let mut voters: Vec<_> =
             membership.voter_ids().filter(|id| *id != me).filter_map(connected).collect();
-        let responsive = voters
-            .iter()
-            .filter(|(_, connection)| connection.unanswered_count() < MAX_VOTER_BACKLOG_REQUESTS);
+        let responsive =
+            voters.iter().filter(|(_, connection)| connection.unanswered_count() < VOTER_OVERLOAD_THRESHOLD);
         let responsive: BTreeSet<u64> = responsive.map(|(id, _)| *id).chain([me]).collect();
         if is_quorum(&responsive) {
             voters.retain(|(id, _)| responsive.contains(id));

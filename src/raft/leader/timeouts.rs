@@ -17,7 +17,7 @@ pub struct RaftTimeouts {
 impl RaftTimeouts {
     /// Extends the timeout `base` by four network round trips. Two round trips allow for forwarding a request through
     /// the leader. The other two allow for retransmitting a lost packet.
-    pub fn add_latency(self, base: Duration) -> Duration {
+    pub fn add_latency_allowance(self, base: Duration) -> Duration {
         base + self.round_trip * 4
     }
 
@@ -37,23 +37,23 @@ impl RaftTimeouts {
         let range = self.jitter_range() * (1 << failed_elections.min(MAX_BACKOFF_DOUBLINGS));
         self.election_timeout * 2 / 5
             + self.round_trip * 3
-            + range.min(self.add_latency(self.election_timeout * 2)).mul_f64(jitter)
+            + range.min(self.add_latency_allowance(self.election_timeout * 2)).mul_f64(jitter)
     }
 
     /// Returns how long the leader may go without an acknowledgement from a quorum before it pauses the clock that
     /// expires TTLs.
-    pub fn ttl_clock_pause_delay(self) -> Duration {
-        self.add_latency(self.election_timeout / 2)
+    pub fn ttl_clock_pause_threshold(self) -> Duration {
+        self.add_latency_allowance(self.election_timeout / 2)
     }
 
     /// Returns how long the leader waits for a quorum's acknowledgement before it refuses writes.
     pub fn quorum_loss_timeout(self) -> Duration {
-        self.add_latency(self.election_timeout)
+        self.add_latency_allowance(self.election_timeout)
     }
 
     /// Time without a message after which a member counts as unreachable.
     pub fn member_loss_timeout(self) -> Duration {
-        self.add_latency(self.election_timeout * 2)
+        self.add_latency_allowance(self.election_timeout * 2)
     }
 
     /// Returns the range of the random delay added to election timeouts. The range grows with the round trip, because

@@ -15,7 +15,7 @@ use crate::raft::state::machine::{Raft, StateMachine};
 use crate::raft::state::snapshot::SnapshotSizes;
 
 /// Poll interval while the log is nearly full.
-const NEARLY_FULL_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const LOW_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const MIN_ENTRIES_PER_PURGE: u64 = 256;
 
@@ -37,7 +37,7 @@ pub async fn run(
             () = log.wait_for_growth() => {}
             () = wait_for_snapshot(&raft, snapshot_index) => {}
             () = timer.tick() => {}
-            () = tokio::time::sleep(NEARLY_FULL_POLL_INTERVAL), if is_urgent => {}
+            () = tokio::time::sleep(LOW_SPACE_POLL_INTERVAL), if is_urgent => {}
         }
         snapshot_index = raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
         let purge_limit = max_purgeable_index(&raft, &holds, snapshot_index);
@@ -144,7 +144,7 @@ async fn execute_plan(
     if cancel_old_transfers {
         state.snapshot_dir().cancel_outdated_transfers();
     }
-    if let Some(upto) = keep.and_then(|keep| log.purge_index_for_size(purge_limit, keep)) {
+    if let Some(upto) = keep.and_then(|keep| log.purge_index_to_fit(purge_limit, keep)) {
         tracing::debug!(up_to_index = upto, "purging log entries to stay within the disk budget");
         log.announce_purge(upto);
         raft.trigger().purge_log(upto).await.map_err(|_| ())?;

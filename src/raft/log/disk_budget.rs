@@ -16,7 +16,7 @@ const MIN_ENTRIES_BETWEEN_SNAPSHOTS: u64 = 10_000;
 
 /// A new snapshot is taken once the log has grown by this multiple of the snapshot size. A higher ratio causes fewer
 /// disk writes, but leaves more log to replay after a restart.
-const LOG_TO_SNAPSHOT_RATIO: u64 = 2;
+const MAX_LOG_TO_SNAPSHOT_RATIO: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskBudget {
@@ -58,7 +58,7 @@ impl DiskUsage {
         // previous snapshot if that is larger.
         let snapshot_bytes = self.live_data.max(self.newest_snapshot);
         entries >= MIN_ENTRIES_BETWEEN_SNAPSHOTS
-            && self.unsnapshotted_log >= LOG_TO_SNAPSHOT_RATIO * snapshot_bytes
+            && self.unsnapshotted_log >= MAX_LOG_TO_SNAPSHOT_RATIO * snapshot_bytes
     }
 }
 

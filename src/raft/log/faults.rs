@@ -35,7 +35,7 @@ pub fn stall_flushes() {
 
 /// Lets a test crash a task. Panics as soon as the file named by `MUSTER_TEST_PANIC_FILE` contains the name `task`, and
 /// stays pending until then.
-pub async fn panic_when_test_requests(task: &str) {
+pub async fn panic_on_test_request(task: &str) {
     if cfg!(debug_assertions)
         && let Some(file) = std::env::var_os("MUSTER_TEST_PANIC_FILE")
     {

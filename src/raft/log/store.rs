@@ -20,7 +20,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use super::disk_limit::LogDiskLimit;
 use super::entry_cache::{EntryCache, approximate_bytes};
 use super::filesystem::OsFilesystem;
-use super::wal::{DurableCallback, RecoveredState, SEGMENT_SIZES, Wal};
+use super::wal::{DurableCallback, RecoveredRaftState, SEGMENT_SIZES, Wal};
 use crate::format::{self, MIN_VERSION};
 use crate::keyspace::batch;
 use crate::raft::data_version;
@@ -65,7 +65,7 @@ impl LogStore {
     pub fn open(data_dir: &Path, must_exist: bool, metrics: Arc<RaftLayerMetrics>) -> io::Result<Self> {
         let fs = Arc::new(OsFilesystem::new(data_dir));
         let (wal, opened) = Wal::open(fs, SEGMENT_SIZES, must_exist, metrics.clone())?;
-        let RecoveredState { last_purged_id: purged, vote, committed } = opened;
+        let RecoveredRaftState { last_purged_id: purged, vote, committed } = opened;
         let vote: Option<RaftVote> = vote.map(|bytes| decode(&bytes, "vote")).transpose()?;
         let purged: Option<RaftLogId> = purged.map(|bytes| decode(&bytes, "purge point")).transpose()?;
         let (first, _) = wal.index_range();
@@ -134,8 +134,8 @@ impl LogStore {
 
     /// Finds where to purge the log so that the entries up to index `upto` take at most `keep` bytes. Returns the index
     /// of the last entry to purge, or `None` if no purge is needed.
-    pub fn purge_index_for_size(&self, upto: u64, keep: u64) -> Option<u64> {
-        self.0.wal.purge_index_for_size(upto, keep)
+    pub fn purge_index_to_fit(&self, upto: u64, keep: u64) -> Option<u64> {
+        self.0.wal.purge_index_to_fit(upto, keep)
     }
 
     pub async fn wait_for_growth(&self) {
@@ -450,7 +450,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::LogTimestamp;
+    use crate::clock::LogEntryTimestamp;
     use crate::raft::types::{BatchId, CommittedLeader, Proposal};
 
     #[test]
@@ -471,7 +471,7 @@ mod tests {
         let entry = |index| {
             let ticket = BatchId { node: 1, start_epoch: 1, seq: index };
             let commands = vec![0; READ_BATCH_BYTES / 2 + 1].into();
-            let proposal = Proposal { proposed_at: LogTimestamp::default(), batch_id: ticket, commands };
+            let proposal = Proposal { proposed_at: LogEntryTimestamp::default(), batch_id: ticket, commands };
             let log_id = RaftLogId::new(CommittedLeader::new(1), index);
             RaftEntry { log_id, payload: EntryPayload::Normal(proposal) }
         };
@@ -524,7 +524,7 @@ mod tests {
         {
             let ticket = BatchId { node: 1, start_epoch: 1, seq: 1 };
             let proposal = Proposal {
-                proposed_at: LogTimestamp::default(),
+                proposed_at: LogEntryTimestamp::default(),
                 batch_id: ticket,
                 commands: commands.into(),
             };

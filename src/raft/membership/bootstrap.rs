@@ -40,7 +40,7 @@ const SINGLE_NODE_BOOTSTRAP_DELAY: Duration = Duration::from_millis(1500);
 /// Time that a node with a non-loopback peer URL waits before it bootstraps a single-member cluster. Members of an
 /// existing cluster can connect during this time. It is long enough for a TLS handshake over a slow link, with one lost
 /// packet.
-const NETWORKED_SINGLE_NODE_BOOTSTRAP_DELAY: Duration = Duration::from_secs(3);
+const NON_LOOPBACK_BOOTSTRAP_DELAY: Duration = Duration::from_secs(3);
 
 /// Time that a joining node waits for its id to appear in the cluster's member list. The wait is needed because the
 /// contacted peer may have an outdated list.
@@ -291,7 +291,7 @@ impl BootstrapDriver {
             .filter_map(|url| PeerAddress::from_url(url))
             .all(|at| at.is_loopback());
         let single_node_delay =
-            if is_local { SINGLE_NODE_BOOTSTRAP_DELAY } else { NETWORKED_SINGLE_NODE_BOOTSTRAP_DELAY };
+            if is_local { SINGLE_NODE_BOOTSTRAP_DELAY } else { NON_LOOPBACK_BOOTSTRAP_DELAY };
         let grace = match listed.len() {
             1 => single_node_delay
                 .max(self.config.heartbeat_interval * 3)
@@ -364,33 +364,34 @@ impl BootstrapDriver {
         for (id, result) in probes {
             let PeerProbeResult::Responded(BootstrapState::Founded { .. }) = result else { continue };
             let Some(peer) = self.config.members.get(id) else { continue };
-            let failure =
-                match peer_query::send_write_request(&self.config.dialer, &peer.peer_urls, &request).await {
-                    Ok(PeerResponse::Entered(info)) => {
-                        tracing::info!(
-                            member = format!("{member:x}"),
-                            "the cluster has registered the id of this member's data directory; starting as a member"
-                        );
-                        let (bootstrap_id, data_dir_ids) = (info.incarnation, info.folders);
-                        let initial_members = BTreeMap::new();
-                        return Ok(Some(JoinRecord {
-                            identity,
-                            bootstrap_id,
-                            data_dir_ids,
-                            took_part_in_bootstrap: false,
-                            initial_members,
-                        }));
-                    }
-                    // Not fatal: the node may have been re-added under a new id, which the next probe reveals.
-                    Ok(PeerResponse::NotEntered(DataDirStatus::Removed)) => "this member was removed".into(),
-                    Ok(PeerResponse::NotEntered(status)) => return Err(join_refused_error(status, member)),
-                    Err(PeerQueryError::VersionTooOld(reason)) => {
-                        return Err(RaftBootstrapError::VersionTooOld(reason));
-                    }
-                    Ok(PeerResponse::Failed(reason)) => reason,
-                    Ok(other) => format!("unexpected response {other:?}"),
-                    Err(error) => error.to_string(),
-                };
+            let failure = match peer_query::send_write_request(&self.config.dialer, &peer.peer_urls, &request)
+                .await
+            {
+                Ok(PeerResponse::Entered(info)) => {
+                    tracing::info!(
+                        member = format!("{member:x}"),
+                        "the cluster has registered the id of this member's data directory; starting as a member"
+                    );
+                    let (bootstrap_id, data_dir_ids) = (info.incarnation, info.folders);
+                    let initial_members = BTreeMap::new();
+                    return Ok(Some(JoinRecord {
+                        identity,
+                        bootstrap_id,
+                        data_dir_ids,
+                        took_part_in_bootstrap: false,
+                        initial_members,
+                    }));
+                }
+                // Not fatal: the node may have been re-added under a new id, which the next probe reveals.
+                Ok(PeerResponse::NotEntered(DataDirStatus::Removed)) => "this member was removed".into(),
+                Ok(PeerResponse::NotEntered(status)) => return Err(join_refused_error(status, member)),
+                Err(PeerQueryError::VersionTooOld(reason)) => {
+                    return Err(RaftBootstrapError::VersionTooOld(reason));
+                }
+                Ok(PeerResponse::Failed(reason)) => reason,
+                Ok(other) => format!("unexpected response {other:?}"),
+                Err(error) => error.to_string(),
+            };
             self.log_throttled(format!("waiting for the cluster to accept this member: {failure}"));
         }
         Ok(None)

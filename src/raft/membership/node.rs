@@ -12,7 +12,7 @@ use crate::raft::node::{NodeError, RaftNode};
 use crate::raft::peer::identity::RejectionReason;
 use crate::raft::peer::network::TrafficClass;
 use crate::raft::peer::wire::{ClusterInfo, PeerRequest, PeerResponse};
-use crate::raft::storage::REJECTION_KEY;
+use crate::raft::storage::REJECTION_REASON_KEY;
 use crate::raft::types::Peer;
 
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -186,7 +186,7 @@ impl RaftNode {
             return Ok(refusal);
         }
         let metadata = self.metadata.clone();
-        tokio::task::spawn_blocking(move || metadata.write(REJECTION_KEY, &Some(refusal)))
+        tokio::task::spawn_blocking(move || metadata.write(REJECTION_REASON_KEY, &Some(refusal)))
             .await
             .map_err(io::Error::other)??;
         Ok(refusal)

@@ -101,7 +101,7 @@ pub fn has_quorum(voters: &BTreeSet<u64>, running: &BTreeSet<u64>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::LogTimestamp;
+    use crate::clock::LogEntryTimestamp;
     use crate::keyspace::{Command, Keyspace};
 
     fn peer(id: u64) -> Peer {
@@ -128,7 +128,9 @@ mod tests {
         }
 
         fn apply(&mut self, command: Command) {
-            self.keyspace.apply(&command, LogTimestamp::default(), &mut Vec::new()).expect("it is accepted");
+            self.keyspace
+                .apply(&command, LogEntryTimestamp::default(), &mut Vec::new())
+                .expect("it is accepted");
         }
 
         fn add(&mut self, id: u64, replica: bool) {

@@ -51,7 +51,7 @@ pub async fn run(node: Arc<RaftNode>) {
             // Only success needs handling here. The channel itself records a rejection, and other errors say nothing
             // about membership.
             if channel
-                .call(&PeerRequest::Belong, node.timeouts().add_latency(HOUSEKEEPING_INTERVAL))
+                .call(&PeerRequest::Belong, node.timeouts().add_latency_allowance(HOUSEKEEPING_INTERVAL))
                 .await
                 .is_ok()
             {
@@ -62,7 +62,7 @@ pub async fn run(node: Arc<RaftNode>) {
         if let Some(refusal) =
             confirmed_rejection_reason(me, &ids, &registry.recent_rejections(), is_long_isolated)
         {
-            registry.set_rejected(refusal);
+            registry.signal_own_rejection(refusal);
             return;
         }
     }

@@ -5,12 +5,12 @@ use std::io;
 
 use openraft::{EntryPayload, LogId, Membership};
 
-use crate::clock::{LogTimestamp, wall_nanos};
+use crate::clock::{LogEntryTimestamp, wall_nanos};
 use crate::keyspace::{Command, batch};
 use crate::raft::membership::join_record::JoinRecord;
 use crate::raft::peer::identity::RejectionReason;
 use crate::raft::state::snapshot;
-use crate::raft::storage::{REJECTION_KEY, Storage};
+use crate::raft::storage::{REJECTION_REASON_KEY, Storage};
 use crate::raft::types::{BatchId, Peer, Proposal, RaftEntry, RaftLogId, RaftMembership};
 
 impl Storage {
@@ -43,7 +43,7 @@ impl Storage {
         let bootstrap = Command::Found { incarnation, folders: data_dir_ids.clone() };
         let commands = batch::encode(&[alone, bootstrap], self.version).map_err(io::Error::other)?.into();
         // The cluster clock never moves backward, so a timestamp of `i64::MIN` leaves it unchanged.
-        let at = LogTimestamp { clock: i64::MIN, wall: wall_nanos() };
+        let at = LogEntryTimestamp { clock: i64::MIN, wall: wall_nanos() };
         // Use the current start epoch for this batch only. Later batches get a higher epoch, so they are not mistaken
         // for duplicates.
         let start_epoch = self.start_epoch;
@@ -68,7 +68,7 @@ impl Storage {
             took_part_in_bootstrap: true,
             initial_members,
         })?;
-        self.metadata.write(REJECTION_KEY, &None::<RejectionReason>)?;
+        self.metadata.write(REJECTION_REASON_KEY, &None::<RejectionReason>)?;
         self.rejection = None;
         self.log.append_durably(last, &entries)?;
         Ok(())

@@ -18,9 +18,9 @@ use crate::raft::types::TypeConfig;
 
 /// Maximum time that an AppendEntries request waits while this follower's log is full. It is shorter than the leader's
 /// [`APPEND_TIMEOUT`], so that the leader gets a "log is full" error instead of a timeout.
-const LOG_SPACE_TIMEOUT: Duration = Duration::from_secs(4);
+const FULL_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
 
-const _: () = assert!(LOG_SPACE_TIMEOUT.as_millis() < APPEND_TIMEOUT.as_millis());
+const _: () = assert!(FULL_LOG_WAIT_TIMEOUT.as_millis() < APPEND_TIMEOUT.as_millis());
 
 /// FIFO lock that keeps the AppendEntries of one connection in order.
 #[derive(Clone, Debug, Default)]
@@ -47,7 +47,7 @@ pub async fn handle_append_entries(
         }
         guard
     };
-    let Ok(guard) = tokio::time::timeout(LOG_SPACE_TIMEOUT, guard).await else {
+    let Ok(guard) = tokio::time::timeout(FULL_LOG_WAIT_TIMEOUT, guard).await else {
         return PeerResponse::Failed("the member's log is full until a snapshot completes".into());
     };
     let term = entries.vote.leader_id.term;

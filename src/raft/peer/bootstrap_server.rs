@@ -9,7 +9,7 @@ use futures_util::{SinkExt, StreamExt};
 use tokio::task::JoinSet;
 use tokio_util::codec::{FramedRead, FramedWrite};
 
-use super::connection_limits::PeerConnections;
+use super::connection_limits::PeerServerState;
 use super::handshake;
 use super::handshake::{HandshakeRequest, HandshakeResponse};
 use super::identity::{PeerIdentity, PeerRejection, RejectionReason};
@@ -37,7 +37,7 @@ pub struct BootstrapServer {
     /// Recent connection attempts, keyed by the connecting member's id. Each value holds the member id that the caller
     /// was trying to reach, and the time of the attempt.
     recent_peers: Mutex<BTreeMap<u64, (u64, Instant)>>,
-    connections: PeerConnections,
+    connections: PeerServerState,
 }
 
 impl BootstrapServer {
@@ -46,7 +46,7 @@ impl BootstrapServer {
             identity,
             state: Mutex::new(state),
             recent_peers: Mutex::default(),
-            connections: PeerConnections::default(),
+            connections: PeerServerState::default(),
         }
     }
 

@@ -147,12 +147,12 @@ impl PeerChannel {
             );
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
         }
-        self.attempt().await.map_err(|error| io::Error::new(error.kind(), error.to_string()))
+        self.get_or_start_attempt().await.map_err(|error| io::Error::new(error.kind(), error.to_string()))
     }
 
     /// Starts connecting, unless a connection is open.
     pub fn connect_in_background(&self) {
-        drop(self.attempt());
+        drop(self.get_or_start_attempt());
     }
 
     /// Returns the current connection if it is open. Does not connect.
@@ -168,7 +168,7 @@ impl PeerChannel {
 
     /// Returns the latest connection attempt if it is still running or its connection is still open. Otherwise starts a
     /// new attempt.
-    fn attempt(&self) -> ConnectAttempt {
+    fn get_or_start_attempt(&self) -> ConnectAttempt {
         let mut latest = self.0.connect_attempt.lock().expect("peer connection lock poisoned");
         let usable = |attempt: &&ConnectAttempt| match ConnectAttempt::clone(attempt).now_or_never() {
             None => true,

@@ -49,7 +49,7 @@ impl FollowerReadTracker {
 
 /// Filters the stream of AppendEntries requests for `target`. An empty request that only updates the commit index is
 /// dropped if another request follows shortly.
-pub fn coalesce_commits<S>(
+pub fn coalesce_commit_updates<S>(
     requests: S,
     target: u64,
     follower_reads: FollowerReadTracker,
@@ -140,7 +140,7 @@ mod tests {
     use tokio_util::bytes::Bytes;
 
     use super::*;
-    use crate::clock::LogTimestamp;
+    use crate::clock::LogEntryTimestamp;
     use crate::raft::types::{BatchId, CommittedLeader, Proposal, RaftLogId, RaftVote};
 
     const TARGET: u64 = 2;
@@ -158,7 +158,7 @@ mod tests {
         let entry = |node| {
             let batch_id = BatchId { node, start_epoch: 1, seq: last };
             let proposal = Proposal {
-                proposed_at: LogTimestamp { clock: 0, wall: 0 },
+                proposed_at: LogEntryTimestamp { clock: 0, wall: 0 },
                 batch_id,
                 commands: Bytes::new(),
             };

@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
-use super::snapshot_receiver::IncomingTransfers;
+use super::snapshot_receiver::IncomingSnapshots;
 use crate::repeats::LogThrottle;
 
 /// Limit on connections from one IP address that have not identified as a member.
@@ -33,9 +33,9 @@ pub enum PeerLimitError {
 
 /// State shared by all incoming peer connections of a node.
 #[derive(Clone, Debug, Default)]
-pub struct PeerConnections {
+pub struct PeerServerState {
     counts: Arc<Mutex<PeerConnectionCounts>>,
-    pub snapshot_transfers: IncomingTransfers,
+    pub snapshot_transfers: IncomingSnapshots,
     refusal_log_throttle: Arc<LogThrottle<(IpAddr, String)>>,
     /// Throttles the logging of accept errors, by errno.
     pub accept_errors: Arc<LogThrottle<Option<i32>>>,
@@ -62,7 +62,7 @@ enum PermitOwner {
     Member(u64),
 }
 
-impl PeerConnections {
+impl PeerServerState {
     /// Counts a new connection against the limit for peers that have not identified themselves yet. On error, the caller
     /// must close the connection.
     pub fn acquire(&self, from: IpAddr) -> Result<PeerPermit, PeerLimitError> {
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn anonymous_connections_are_limited_per_address() {
-        let callers = PeerConnections::default();
+        let callers = PeerServerState::default();
         let mut permits: Vec<PeerPermit> =
             (0..MAX_ANONYMOUS_CONNECTIONS_PER_IP).map(|_| callers.acquire(address(1)).unwrap()).collect();
         assert_eq!(callers.acquire(address(1)).unwrap_err(), PeerLimitError::Address);
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn anonymous_and_member_connections_have_separate_limits() {
-        let callers = PeerConnections::default();
+        let callers = PeerServerState::default();
         let permit = |number: usize| callers.acquire(address(u8::try_from(number % 9).unwrap()));
         let permits: Vec<PeerPermit> =
             (0..MAX_ANONYMOUS_CONNECTIONS).map(|number| permit(number).unwrap()).collect();

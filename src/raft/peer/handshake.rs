@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::identity::{PeerIdentity, PeerRejection};
 use crate::format::{MIN_VERSION, Version, max_supported_version};
 use crate::raft::cluster_version::ClusterVersion;
-use crate::trust::TLS_HANDSHAKE_RECORD;
+use crate::trust::TLS_HANDSHAKE_CONTENT_TYPE;
 
 /// Bytes that start every peer connection, followed by the protocol version. No HTTP request starts with them.
 const PREFACE_PREFIX: &[u8; 12] = b"MUSTER-PEER/";
@@ -34,7 +34,7 @@ pub fn check_preface(preface: &[u8; PREFACE.len()]) -> io::Result<()> {
                 "the peer runs {relative_age} with protocol {number}, but this node uses protocol {own_version}"
             )
         }
-        _ if preface[0] == TLS_HANDSHAKE_RECORD => "the peer uses TLS, but this port does not".into(),
+        _ if preface[0] == TLS_HANDSHAKE_CONTENT_TYPE => "the peer uses TLS, but this port does not".into(),
         _ => "the client does not use Muster's peer protocol".into(),
     };
     Err(io::Error::new(io::ErrorKind::InvalidData, message))

@@ -18,7 +18,7 @@ use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use tokio::sync::watch;
 
 use super::channel::{PeerChannel, PeerConnection, transfer_time};
-use super::commit_notify::{FollowerReadTracker, coalesce_commits};
+use super::commit_notify::{FollowerReadTracker, coalesce_commit_updates};
 use super::dial::{Dialer, PeerAddress};
 use super::pipeline::pipeline_requests;
 use super::registry::PeerRegistry;
@@ -261,7 +261,7 @@ fn to_rpc_error(error: &io::Error) -> RpcError {
 
 /// Term and log range of an AppendEntries.
 #[derive(Default)]
-struct AppendPosition {
+struct AppendRange {
     term: u64,
     /// Log index that precedes the request's first entry (Raft's `prevLogIndex`).
     prev: Option<u64>,
@@ -269,11 +269,11 @@ struct AppendPosition {
     last: Option<u64>,
 }
 
-fn append_position(request: &PeerRequest) -> AppendPosition {
-    let PeerRequest::Append { entries, .. } = request else { return AppendPosition::default() };
+fn append_range(request: &PeerRequest) -> AppendRange {
+    let PeerRequest::Append { entries, .. } = request else { return AppendRange::default() };
     let prev = entries.prev_log_id.map(|id| id.index);
     let last = entries.entries.last().map(|entry| entry.log_id.index).or(prev);
-    AppendPosition { term: entries.vote.leader_id.term, prev, last }
+    AppendRange { term: entries.vote.leader_id.term, prev, last }
 }
 
 impl PeerClient {
@@ -307,7 +307,7 @@ impl PeerClient {
     {
         let heartbeat = (self.class == TrafficClass::Control).then(|| entries.clone());
         let request = self.build_append_request(entries);
-        let AppendPosition { term, prev, last } = append_position(&request);
+        let AppendRange { term, prev, last } = append_range(&request);
         let was_acknowledged =
             prev.is_some_and(|prev| self.peers.registry().has_acknowledged(self.target, term, prev));
         let (started_at, sent) = (Instant::now(), connection.send(&request));
@@ -316,7 +316,7 @@ impl PeerClient {
             let (_, reply) = sent
                 .inspect_err(|_| self.append_statistics.record_send_failure())
                 .map_err(|e| to_rpc_error(&e))?;
-            self.append_statistics.statistics.sent(bytes);
+            self.append_statistics.statistics.record_append_sent(bytes);
             let interrupted = async {
                 match heartbeat {
                     Some(heartbeat) => self.repeat_heartbeat(&connection, heartbeat).await,
@@ -418,7 +418,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
             let client = &*self;
             let connection = client.connection().await?;
-            let input = coalesce_commits(
+            let input = coalesce_commit_updates(
                 stream::iter([first]).chain(input),
                 client.target,
                 client.peers.follower_reads().clone(),

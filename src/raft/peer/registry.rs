@@ -109,7 +109,7 @@ impl PeerRegistry {
     pub fn record_rejection(&self, rejection: PeerRejection) {
         lock(&self.recent_rejections).insert(rejection.by, (rejection, Instant::now()));
         if rejection.refusal == RejectionReason::Removed {
-            self.set_rejected(RejectionReason::Removed);
+            self.signal_own_rejection(RejectionReason::Removed);
         }
         let message = match rejection.refusal {
             RejectionReason::Blank => "a peer has not joined Raft yet",
@@ -142,7 +142,7 @@ impl PeerRegistry {
     }
 
     /// Signals that the cluster has rejected this member, which must stop.
-    pub fn set_rejected(&self, refusal: RejectionReason) {
+    pub fn signal_own_rejection(&self, refusal: RejectionReason) {
         self.rejection.send_replace(Some(refusal));
     }
 

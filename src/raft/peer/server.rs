@@ -217,7 +217,7 @@ async fn serve_requests(
                     continue;
                 }
                 if matches!(request, PeerRequest::Append { .. }) {
-                    node.statistics().received(bytes);
+                    node.statistics().record_append_received(bytes);
                 }
                 match request {
                     PeerRequest::Chunk { id, offset, data } => {
@@ -325,7 +325,7 @@ async fn check_peer_identity(node: &RaftNode, hello: &HandshakeRequest) -> Resul
 async fn is_member_running_twice(node: &RaftNode, caller: &PeerIdentity) -> bool {
     let Some(peer) = node.members().remove(&caller.member) else { return false };
     let responder = tokio::time::timeout(
-        node.timeouts().add_latency(DUPLICATE_MEMBER_CHECK_TIMEOUT).min(CONNECT_TIMEOUT / 2),
+        node.timeouts().add_latency_allowance(DUPLICATE_MEMBER_CHECK_TIMEOUT).min(CONNECT_TIMEOUT / 2),
         peer_query::fetch_peer_identity(node.peers.dialer(), &peer.peer_urls),
     )
     .await;

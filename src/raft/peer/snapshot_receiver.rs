@@ -21,16 +21,16 @@ const MAX_SNAPSHOT_BYTES: u64 = 64 << 30;
 
 /// Snapshots being received, at most one per sender. Clones share the state.
 #[derive(Clone, Debug, Default)]
-pub struct IncomingTransfers(Arc<Mutex<OpenTransfers>>);
+pub struct IncomingSnapshots(Arc<Mutex<IncomingSnapshotsInner>>);
 
 #[derive(Debug, Default)]
-struct OpenTransfers {
+struct IncomingSnapshotsInner {
     started_count: u64,
     /// Snapshot transfers in progress. Maps the sender's member id to the transfer's number and its temporary file.
     by_sender: BTreeMap<u64, (u64, PathBuf)>,
 }
 
-impl IncomingTransfers {
+impl IncomingSnapshots {
     /// Starts a transfer from `member` into `path`, aborting that member's previous transfer.
     fn begin(&self, member: u64, path: &Path) -> io::Result<PartialSnapshot> {
         let mut open = self.0.lock().expect("transfers lock poisoned");
@@ -68,7 +68,7 @@ impl IncomingTransfers {
 /// Temporary file of an incoming snapshot. Deleted on drop unless it has been renamed.
 #[derive(Debug)]
 pub struct PartialSnapshot {
-    transfers: IncomingTransfers,
+    transfers: IncomingSnapshots,
     member: u64,
     number: u64,
     path: PathBuf,
@@ -103,7 +103,7 @@ fn remove_in_background(path: PathBuf) {
 
 /// Receives the snapshots of one connection, one at a time.
 pub struct SnapshotReceiver {
-    transfers: IncomingTransfers,
+    transfers: IncomingSnapshots,
     member: u64,
     snapshot_dir: SnapshotDir,
     current: Option<CurrentTransfer>,
@@ -118,7 +118,7 @@ struct CurrentTransfer {
 }
 
 impl SnapshotReceiver {
-    pub fn new(transfers: IncomingTransfers, member: u64, snapshot_dir: SnapshotDir) -> Self {
+    pub fn new(transfers: IncomingSnapshots, member: u64, snapshot_dir: SnapshotDir) -> Self {
         Self { transfers, member, snapshot_dir, current: None }
     }
 
@@ -199,7 +199,7 @@ mod tests {
         }
     }
 
-    fn receiver(transfers: &IncomingTransfers, member: u64, directory: &Path) -> SnapshotReceiver {
+    fn receiver(transfers: &IncomingSnapshots, member: u64, directory: &Path) -> SnapshotReceiver {
         SnapshotReceiver::new(
             transfers.clone(),
             member,
@@ -210,7 +210,7 @@ mod tests {
     #[tokio::test]
     async fn abandoned_transfer_files_are_deleted() {
         let root = tempfile::tempdir().unwrap();
-        let transfers = IncomingTransfers::default();
+        let transfers = IncomingSnapshots::default();
         let mut first = receiver(&transfers, 1, root.path());
         let snapshot_dir = root.path().join("1");
         first.receive_chunk(5, 0, b"abc").await.unwrap();
@@ -248,7 +248,7 @@ mod tests {
     #[tokio::test]
     async fn chunks_must_be_sequential_and_transfers_are_limited() {
         let root = tempfile::tempdir().unwrap();
-        let transfers = IncomingTransfers::default();
+        let transfers = IncomingSnapshots::default();
         let mut one = receiver(&transfers, 0, root.path());
         assert!(one.receive_chunk(1, 7, b"x").await.is_err(), "it never began");
         one.receive_chunk(1, 0, b"ab").await.unwrap();

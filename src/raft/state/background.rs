@@ -11,7 +11,7 @@ use rustix::thread::gettid;
 use tokio::sync::oneshot;
 
 /// The lowest priority in setpriority(2).
-const LOW_PRIORITY_NICE: i32 = 19;
+const LOWEST_PRIORITY_NICE_VALUE: i32 = 19;
 
 /// Runs `work` on a new thread and returns its result. A panic becomes an error.
 pub async fn run_on_thread<T: Send + 'static>(
@@ -69,7 +69,7 @@ pub fn run_at_low_priority(
 ) -> io::Result<()> {
     let low_priority_work = || {
         // This thread cannot raise its priority again without privileges, so it exits if the work becomes urgent.
-        lower_thread_priority(LOW_PRIORITY_NICE);
+        lower_thread_priority(LOWEST_PRIORITY_NICE_VALUE);
         while !is_urgent.load(Ordering::Acquire) {
             if !step()? {
                 return Ok(false);
@@ -111,7 +111,7 @@ mod tests {
             Ok(seen.len() < 4)
         };
         run_at_low_priority(&is_urgent, &mut step).unwrap();
-        assert_eq!(seen, [LOW_PRIORITY_NICE, LOW_PRIORITY_NICE, before, before]);
+        assert_eq!(seen, [LOWEST_PRIORITY_NICE_VALUE, LOWEST_PRIORITY_NICE_VALUE, before, before]);
         assert_eq!(priority(), before);
         let mut failing = || Err(io::Error::other("on purpose"));
         assert_eq!(run_at_low_priority(&is_urgent, &mut failing).unwrap_err().to_string(), "on purpose");

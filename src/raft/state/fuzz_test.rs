@@ -1,6 +1,6 @@
 //! Fuzz target for snapshots, which also arrive from peers; see [`crate::fuzzing`].
 
-use crate::clock::{LogTimestamp, NANOS_PER_SECOND};
+use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
 use crate::format::{self, FileHeader, MIN_VERSION};
 use crate::fuzzing::split_into_chunks;
 use crate::keyspace::backup::frame::FrameHeader;
@@ -30,7 +30,7 @@ pub fn snapshot(input: &[u8]) {
     assert_eq!(records(&again), records(&keyspace));
     // A loaded keyspace must be able to apply further commands.
     let clock = keyspace.now().clock.saturating_add(60 * NANOS_PER_SECOND);
-    let _ = keyspace.apply(&Command::Expire, LogTimestamp { clock, wall: 0 }, &mut Vec::new());
+    let _ = keyspace.apply(&Command::Expire, LogEntryTimestamp { clock, wall: 0 }, &mut Vec::new());
 }
 
 fn build_snapshot<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {

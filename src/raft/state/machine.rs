@@ -17,7 +17,7 @@ use super::batch_dedup::BatchDeduplicator;
 use super::signals::StateChangeNotifier;
 use super::snapshot;
 use super::snapshot::{SnapshotDir, SnapshotHeader};
-use crate::clock::{ClusterClock, LogTimestamp};
+use crate::clock::{ClusterClock, LogEntryTimestamp};
 use crate::keyspace::auth::AuthState;
 use crate::keyspace::v3::V3Announcement;
 use crate::keyspace::{
@@ -50,7 +50,7 @@ pub struct ReplicatedState {
 pub struct AppliedBatch {
     pub batch_id: BatchId,
     /// Time at which the leader proposed the batch.
-    pub proposed_at: LogTimestamp,
+    pub proposed_at: LogEntryTimestamp,
     pub log_id: RaftLogId,
     pub commands: Vec<Command>,
     /// One result per command, in order. Empty if the batch was a duplicate or came from a removed member.
@@ -492,7 +492,7 @@ mod tests {
             let log_id = RaftLogId::new(CommittedLeader::new(1), 1);
             let batch_id = BatchId { node: 1, start_epoch: 1, seq: 1 };
             let proposal =
-                Proposal { proposed_at: LogTimestamp::default(), batch_id, commands: commands.into() };
+                Proposal { proposed_at: LogEntryTimestamp::default(), batch_id, commands: commands.into() };
             let entry = crate::raft::types::RaftEntry { log_id, payload: EntryPayload::Normal(proposal) };
             let applied = state.apply(futures_util::stream::iter([Ok((entry, None))])).await;
             let error = applied.unwrap_err().to_string();
@@ -553,7 +553,7 @@ mod tests {
         let commands = batch::encode(&[Command::Expire], CURRENT_VERSION).unwrap().into();
         let batch_id = BatchId { node: 1, start_epoch: 1, seq: 1 };
         let payload =
-            EntryPayload::Normal(Proposal { proposed_at: LogTimestamp::default(), batch_id, commands });
+            EntryPayload::Normal(Proposal { proposed_at: LogEntryTimestamp::default(), batch_id, commands });
         let entry = crate::raft::types::RaftEntry { log_id, payload };
         state.apply(futures_util::stream::iter([Ok((entry, None))])).await.unwrap();
 

@@ -82,7 +82,7 @@ fn affects_ca_or_revocations(key: &Key) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::LogTimestamp;
+    use crate::clock::LogEntryTimestamp;
     use crate::keyspace::{Keyspace, WriteContent};
 
     #[test]
@@ -90,7 +90,7 @@ mod tests {
         let (signals, mut keyspace) = (StateChangeNotifier::new(None), Keyspace::new(10));
         let mut wakes = |command: Command| {
             let (cluster, mut changes) = (signals.watch_cluster_changes(), Vec::new());
-            keyspace.apply(&command, LogTimestamp::default(), &mut changes).unwrap();
+            keyspace.apply(&command, LogEntryTimestamp::default(), &mut changes).unwrap();
             signals.notify_applied(&[command], &changes);
             cluster.has_changed().unwrap()
         };

@@ -211,7 +211,7 @@ fn corruption_error(reason: impl std::fmt::Display) -> io::Error {
 /// The directory that holds the snapshot files. Only the newest snapshot is kept, plus any that are being written or
 /// transferred. Clones share the list of outgoing transfers.
 #[derive(Clone, Debug)]
-pub struct SnapshotDir(PathBuf, Arc<Mutex<Vec<ActiveTransfer>>>);
+pub struct SnapshotDir(PathBuf, Arc<Mutex<Vec<OutgoingSnapshotTransfer>>>);
 
 /// Disk usage of snapshots, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -224,7 +224,7 @@ pub struct SnapshotSizes {
 
 /// A snapshot that is being sent.
 #[derive(Debug)]
-struct ActiveTransfer {
+struct OutgoingSnapshotTransfer {
     path: PathBuf,
     number: u64,
     stop: CancellationToken,
@@ -232,20 +232,20 @@ struct ActiveTransfer {
 
 /// Protects a snapshot file from deletion while it is being sent.
 #[derive(Debug)]
-pub struct TransferGuard {
+pub struct SnapshotTransferGuard {
     snapshot_dir: SnapshotDir,
     number: u64,
     stop: CancellationToken,
 }
 
-impl TransferGuard {
+impl SnapshotTransferGuard {
     /// Waits until the transfer is cancelled to free disk space.
     pub async fn wait_until_cancelled(&self) {
         self.stop.cancelled().await;
     }
 }
 
-impl Drop for TransferGuard {
+impl Drop for SnapshotTransferGuard {
     fn drop(&mut self) {
         self.snapshot_dir.transfers().retain(|sent| sent.number != self.number);
         let directory = self.snapshot_dir.clone();
@@ -311,16 +311,16 @@ impl SnapshotDir {
         Ok(None)
     }
 
-    fn transfers(&self) -> MutexGuard<'_, Vec<ActiveTransfer>> {
+    fn transfers(&self) -> MutexGuard<'_, Vec<OutgoingSnapshotTransfer>> {
         self.1.lock().expect("list of sent snapshots lock poisoned")
     }
 
-    pub fn begin_transfer(&self, path: &Path) -> TransferGuard {
+    pub fn begin_transfer(&self, path: &Path) -> SnapshotTransferGuard {
         let mut sent = self.transfers();
         let number = sent.last().map_or(0, |last| last.number + 1);
         let stop = CancellationToken::new();
-        sent.push(ActiveTransfer { path: path.to_path_buf(), number, stop: stop.clone() });
-        TransferGuard { snapshot_dir: self.clone(), number, stop }
+        sent.push(OutgoingSnapshotTransfer { path: path.to_path_buf(), number, stop: stop.clone() });
+        SnapshotTransferGuard { snapshot_dir: self.clone(), number, stop }
     }
 
     /// Cancels outgoing transfers of outdated snapshots, so that their files can be deleted. The affected members get
@@ -384,7 +384,7 @@ impl SnapshotDir {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::LogTimestamp;
+    use crate::clock::LogEntryTimestamp;
     use crate::keyspace::{Command, Key, WriteContent};
     use crate::raft::types::Peer;
 
@@ -394,7 +394,11 @@ mod tests {
             let key = Key::parse(format!("/d/{n}").as_bytes()).unwrap();
             let content = WriteContent { value: vec![n; 100_000].into(), ..WriteContent::default() };
             keyspace
-                .apply(&Command::Set { key, dir: false, content }, LogTimestamp::default(), &mut Vec::new())
+                .apply(
+                    &Command::Set { key, dir: false, content },
+                    LogEntryTimestamp::default(),
+                    &mut Vec::new(),
+                )
                 .unwrap();
         }
         let header = SnapshotHeader {

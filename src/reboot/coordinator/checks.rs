@@ -17,7 +17,7 @@ use crate::reboot::host::RebootHost;
 use crate::reboot::lifecycle::RebootEvent;
 use crate::reboot::records::WithStoreIndex;
 use crate::reboot::semaphore::RebootSemaphore;
-use crate::systemd::transient::TransientOutcome;
+use crate::systemd::transient::TransientUnitOutcome;
 
 /// Delay before the reboot windows are checked again, if the next opening time is unknown.
 const WINDOW_RECHECK_DELAY: Duration = Duration::from_secs(60 * 60);
@@ -25,7 +25,7 @@ const WINDOW_RECHECK_DELAY: Duration = Duration::from_secs(60 * 60);
 /// Selects which reboot records to read when looking for a stuck machine. A stuck machine has stayed unhealthy after
 /// its reboot, and blocks all other reboots in its group.
 #[derive(Clone, Copy)]
-pub(super) enum RebootRecordScope {
+pub(super) enum StuckMachineSearchScope {
     /// Read the reboot records of all machines in the group. Unlike `Holders`, this finds a stuck machine that no
     /// longer holds the reboot lock. The full read is done before a drain and before a shutdown.
     AllMachines,
@@ -71,7 +71,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     pub(super) async fn check_configured_blockers(&self, reason: &str) -> Result<(), String> {
         if let Some((server, query)) = &self.settings.prometheus {
             // Fail closed: an unreachable Prometheus blocks the reboot.
-            match prometheus::count_series(server, query).await {
+            match prometheus::count_matching_series(server, query).await {
                 Ok(0) => {}
                 Ok(count) => return Err(format!("{query} returns {count} series")),
                 Err(error) => return Err(format!("cannot query {server}: {error}")),
@@ -95,7 +95,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     pub(super) async fn check_for_abort(
         &self,
         reboot: &mut ActiveReboot,
-        record_scope: RebootRecordScope,
+        record_scope: StuckMachineSearchScope,
     ) -> Result<Option<RebootEvent>, RebootError> {
         if self.needs_lock() && !self.lock.read().await?.semaphore.is_held_by(&self.id) {
             return Ok(Some(RebootEvent::LockLost));
@@ -112,7 +112,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
         let event = if self.check_pause_and_window(reboot).await?.is_err() {
             RebootEvent::WindowClosed
-        } else if let Some(reason) = self.describe_blocking_command().await? {
+        } else if let Some(reason) = self.describe_blocking_run().await? {
             return self.postpone_reboot(reboot, reason, self.settings.check_interval).await.map(Some);
         } else if let Some(reason) = self.describe_stuck_machine(reboot, record_scope).await? {
             return self.postpone_reboot(reboot, reason, self.settings.check_interval).await.map(Some);
@@ -127,12 +127,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
     pub(super) async fn describe_stuck_machine(
         &self,
         reboot: &mut ActiveReboot,
-        record_scope: RebootRecordScope,
+        record_scope: StuckMachineSearchScope,
     ) -> Result<Option<String>, RebootError> {
         let semaphore = self.lock.read().await?.semaphore;
         let records = match record_scope {
-            RebootRecordScope::AllMachines => self.records.list_reboot_records().await?,
-            RebootRecordScope::Holders => {
+            StuckMachineSearchScope::AllMachines => self.records.list_reboot_records().await?,
+            StuckMachineSearchScope::Holders => {
                 let machines = semaphore.holders().chain(&reboot.stuck_machine).cloned().collect();
                 self.records.read_reboot_records(machines).await?
             }
@@ -144,7 +144,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Returns a message if a `muster run` command on this machine blocks the reboot. Only commands started with
     /// `--budget` or `--max-away` block reboots.
-    pub(super) async fn describe_blocking_command(&self) -> Result<Option<String>, RebootError> {
+    pub(super) async fn describe_blocking_run(&self) -> Result<Option<String>, RebootError> {
         let store_error = RebootError::store("list this machine's run assignments");
         let assignments = self.client.read_tree(&assignments_dir(&self.id)).await.map_err(store_error)?;
         for (_, run) in assignments.files.keys().filter_map(|key| parse_run_assignment_key(key)) {
@@ -249,7 +249,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ) -> Result<(), String> {
         let command = argv.join(" ");
         match self.host.run(purpose, argv, environment).await {
-            Ok(TransientOutcome::Exited(0)) => Ok(()),
+            Ok(TransientUnitOutcome::Exited(0)) => Ok(()),
             Ok(outcome) => Err(format!("{command} {outcome}")),
             Err(error) => Err(format!("cannot run {command}: {error}")),
         }

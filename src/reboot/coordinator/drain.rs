@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::checks::RebootRecordScope;
+use super::checks::StuckMachineSearchScope;
 use super::{ActiveReboot, RebootCoordinator};
 use crate::client::GetOptions;
 use crate::clock::wall_time;
@@ -27,7 +27,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Runs the `draining` phase. After a crash the whole phase is repeated.
     pub(super) async fn drain(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
-        if let Some(event) = self.check_for_abort(reboot, RebootRecordScope::AllMachines).await? {
+        if let Some(event) = self.check_for_abort(reboot, StuckMachineSearchScope::AllMachines).await? {
             return Ok(event);
         }
         // Two machines may acquire slots at the same time although the store's quorum allows only one of them to reboot.
@@ -62,7 +62,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             tracing::warn!(error = %failure, "pre-reboot.d failed; the reboot is aborted and will be retried");
             return self.postpone_reboot(reboot, failure, super::BLOCKED_RETRY_DELAY).await;
         }
-        match self.check_for_abort(reboot, RebootRecordScope::Holders).await? {
+        match self.check_for_abort(reboot, StuckMachineSearchScope::Holders).await? {
             Some(event) => Ok(event),
             None => {
                 // New requests or triggers may have appeared during the drain.
@@ -109,7 +109,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             self.set_wait_reason(reboot, &format!("waiting for units to move: {names}")).await?;
             if last_check.elapsed() >= self.settings.check_interval {
                 last_check = Instant::now();
-                if let Some(event) = self.check_for_abort(reboot, RebootRecordScope::Holders).await? {
+                if let Some(event) = self.check_for_abort(reboot, StuckMachineSearchScope::Holders).await? {
                     return Ok(Some(event));
                 }
             }
@@ -216,7 +216,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             self.set_wait_reason(reboot, &format!("waiting up to users_wait for users to log out: {users}"))
                 .await?;
-            if let Some(event) = self.check_for_abort(reboot, RebootRecordScope::Holders).await? {
+            if let Some(event) = self.check_for_abort(reboot, StuckMachineSearchScope::Holders).await? {
                 return Ok(Some(event));
             }
             tokio::time::sleep(self.settings.check_interval).await;

@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FLEETLOCK_REBOOT_REASON: &str = "requested through FleetLock";
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct MachineCache {
+pub(super) struct FleetLockMachineCache {
     /// Maps each id that a FleetLock client may send to a machine id. A client sends either the machine id itself or the
     /// id that Zincati derives from it.
     by_client_id: BTreeMap<MachineId, MachineId>,
@@ -39,7 +39,7 @@ pub(super) struct MachineCache {
     pub infos: Vec<MachineInfo>,
 }
 
-impl MachineCache {
+impl FleetLockMachineCache {
     fn add_machine(&mut self, id: &MachineId) {
         self.by_client_id.insert(id.clone(), id.clone());
         if let Some(alias) = zincati_id(id) {
@@ -131,7 +131,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             error => FleetLockError::server_error(error),
         })?;
         // Check the quorum after acquiring, so that concurrent holders see each other.
-        self.check_quorum_if_machine_reboots(id)
+        self.check_quorum_without_machine(id)
             .await
             .map_err(FleetLockError::server_error)?
             .map_err(FleetLockError::locked)?;
@@ -231,12 +231,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Returns the known machines. Cached briefly, because thousands of clients may call at once.
-    pub(super) async fn known_machines(&self) -> Result<MachineCache, RebootError> {
+    pub(super) async fn known_machines(&self) -> Result<FleetLockMachineCache, RebootError> {
         let mut known = self.machine_cache.lock().await;
         if let Some((_, cache)) = known.as_ref().filter(|(read, _)| read.elapsed() < MACHINE_CACHE_TTL) {
             return Ok(cache.clone());
         }
-        let mut cache = MachineCache::default();
+        let mut cache = FleetLockMachineCache::default();
         cache.add_machine(&self.id);
         let store_error = RebootError::store("list the machines");
         let (machines, reboots) =

@@ -14,7 +14,7 @@ use crate::reboot::semaphore::RebootSemaphore;
 
 /// Maximum time between two checks of an offline lock holder. After a longer gap, its offline time is counted from zero
 /// again, because the machine may have been online in between.
-const MAX_TIME_BETWEEN_OFFLINE_CHECKS: Duration = Duration::from_secs(15 * 60);
+const MAX_OFFLINE_CHECK_GAP: Duration = Duration::from_secs(15 * 60);
 
 /// Period during which a machine that holds the reboot lock was seen to be offline.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +40,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         let mut absent = self.absent_holders.lock().await;
         absent.retain(|id, absence| {
-            offline_holders.contains(id) && absence.last_checked.elapsed() < MAX_TIME_BETWEEN_OFFLINE_CHECKS
+            offline_holders.contains(id) && absence.last_checked.elapsed() < MAX_OFFLINE_CHECK_GAP
         });
         let now = Instant::now();
         for id in offline_holders {

@@ -39,7 +39,7 @@ use crate::model::RecordTime;
 use crate::model::calendar::CalendarSpec;
 use crate::model::duplicate_id::MachineIdOwner;
 use crate::model::machine::RefusedMachineRecord;
-use crate::model::reboot::{RebootPhase, RebootRecord, RebootSchedule, RebootdInfo, RequiredReboot};
+use crate::model::reboot::{PendingManualReboot, RebootPhase, RebootRecord, RebootSchedule, RebootdInfo};
 use crate::systemd::notify;
 
 /// Delay before a reboot is retried after a failure of a hook, of the shutdown request or of a check such as
@@ -70,7 +70,7 @@ pub struct RebootCoordinator<H> {
     /// Calendar schedule for periodic reboots.
     schedule: Mutex<Option<RebootSchedule>>,
     /// Cache of the known machines, with the time it was loaded.
-    machine_cache: Mutex<Option<(Instant, fleetlock::MachineCache)>>,
+    machine_cache: Mutex<Option<(Instant, fleetlock::FleetLockMachineCache)>>,
     /// Ensures that FleetLock reboot requests from other machines are handled one at a time.
     grant_mutex: Mutex<()>,
     absent_holders: Mutex<BTreeMap<MachineId, lost_holders::LockHolderOfflinePeriod>>,
@@ -208,7 +208,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Checks that no other machine has claimed this machine's id. Call before any write under that id.
-    async fn verify_machine_id_owner(&self) -> Result<(), RebootError> {
+    async fn wait_until_machine_id_available(&self) -> Result<(), RebootError> {
         let boot_id = self.host.boot_id()?;
         let found = claim::read_registration(&self.client, &self.id, &boot_id, false).await;
         let found = found.map_err(RebootError::store("read the owner of this machine id"))?;
@@ -240,7 +240,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         tracing::info!(phase = %record.phase, reason = %record.reason, "resuming a reboot");
         let mut reboot = ActiveReboot::new(record, index);
         let userspace = match reboot.record.userspace_started_at {
-            Some(_) => Some(self.host.userspace_start_us().await?),
+            Some(_) => Some(self.host.userspace_start_monotonic_us().await?),
             None => None,
         };
         if reboot.record.boot_id != boot_id || reboot.record.userspace_started_at != userspace {
@@ -335,7 +335,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             refreshed = Instant::now();
             let refresh = async {
-                self.verify_machine_id_owner().await?;
+                self.wait_until_machine_id_available().await?;
                 self.publish_rebootd_info(None).await
             };
             if let Err(error) = refresh.await {
@@ -368,7 +368,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             required_reboot: self
                 .manual_reboot_reason()
                 .await
-                .map(|reason| RequiredReboot { since: now, reason }),
+                .map(|reason| PendingManualReboot { since: now, reason }),
         };
         Ok(published.insert(self.records.put_rebootd_info(&self.id, &info).await?).clone())
     }
@@ -408,7 +408,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     async fn write_record(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         reboot.needs_write = true;
-        self.verify_machine_id_owner().await?;
+        self.wait_until_machine_id_available().await?;
         reboot.index = self.records.put_reboot_record(&self.id, &reboot.record).await?;
         reboot.needs_write = false;
         Ok(())

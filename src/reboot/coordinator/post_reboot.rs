@@ -185,7 +185,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Finishes a reboot: records which triggers it has handled, deletes the request, releases the lock and deletes the
     /// reboot record. The record is deleted last, so that a restarted coordinator can repeat the other steps.
     pub(super) async fn release_and_clean_up(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
-        self.verify_machine_id_owner().await?;
+        self.wait_until_machine_id_available().await?;
         self.record_handled_triggers(reboot).await?;
         if reboot.record.phase == RebootPhase::Releasing
             && let Some(shutdown_at) = reboot.record.shutdown_started_at

@@ -30,7 +30,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Checks that the store keeps its quorum if the remote machine `id` reboots.
-    pub(super) async fn check_quorum_if_machine_reboots(
+    pub(super) async fn check_quorum_without_machine(
         &self,
         id: &MachineId,
     ) -> Result<Result<(), String>, RebootError> {

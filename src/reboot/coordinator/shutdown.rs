@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::checks::RebootRecordScope;
+use super::checks::StuckMachineSearchScope;
 use super::fleetlock::withdraw_fleetlock_request;
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::ids::MachineId;
@@ -33,9 +33,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             // If a FleetLock client performs the reboot, this is the final check, so read all machines' records.
             let scan = if reboot.record.via_fleetlock {
-                RebootRecordScope::AllMachines
+                StuckMachineSearchScope::AllMachines
             } else {
-                RebootRecordScope::Holders
+                StuckMachineSearchScope::Holders
             };
             if let Some(event) = self.check_for_abort(reboot, scan).await? {
                 return Ok(event);
@@ -69,9 +69,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     .await?;
                 continue;
             }
-            self.verify_machine_id_owner().await?;
+            self.wait_until_machine_id_available().await?;
             // Check once more: probing the members takes time, and a shutdown cannot be undone.
-            if let Some(event) = self.check_for_abort(reboot, RebootRecordScope::AllMachines).await? {
+            if let Some(event) = self.check_for_abort(reboot, StuckMachineSearchScope::AllMachines).await? {
                 return Ok(event);
             }
             tracing::info!(%method, reason = %reboot.record.reason, "shutting down this machine");
@@ -169,7 +169,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             reboot.record.method = Some(method);
             // Record the userspace start time for every method: a command or FleetLock client may soft-reboot, which
             // the boot id does not reveal.
-            reboot.record.userspace_started_at = Some(self.host.userspace_start_us().await?);
+            reboot.record.userspace_started_at = Some(self.host.userspace_start_monotonic_us().await?);
             self.write_record(reboot).await?;
         }
         Ok(Ok(method))

@@ -17,7 +17,7 @@ use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
 use crate::reboot::method::{self, RebootScope};
 use crate::reboot::trigger_policy::{TriggerDecision, decide_on_trigger};
-use crate::systemd::transient::TransientOutcome;
+use crate::systemd::transient::TransientUnitOutcome;
 
 /// Maximum number of bytes that are read from a sentinel file such as `/run/reboot-required`.
 const MAX_SENTINEL_FILE_BYTES: u64 = 64 * 1024;
@@ -107,7 +107,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return *status;
         }
         let status = match self.host.run(purpose, argv, Default::default()).await {
-            Ok(TransientOutcome::Exited(status)) => Some(status),
+            Ok(TransientUnitOutcome::Exited(status)) => Some(status),
             Ok(other) => {
                 tracing::warn!(command = %argv.join(" "), outcome = ?other, "reboot check command did not exit normally");
                 None
@@ -221,7 +221,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                         tracing::warn!(reason = %ignore_reason, "ignoring a reboot trigger");
                     }
                     (handled.still_active, handled.ignore_reason) = (surviving, ignore_reason);
-                    self.verify_machine_id_owner().await?;
+                    self.wait_until_machine_id_available().await?;
                     self.records.put_handled_triggers(&self.id, handled).await?;
                 }
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::checks::{RebootRecordScope, find_stuck_machine};
+use super::checks::{StuckMachineSearchScope, find_stuck_machine};
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::clock::wall_time;
 use crate::config::RebootStrategy;
@@ -17,7 +17,7 @@ use crate::reboot::host::RebootHost;
 use crate::reboot::lifecycle::RebootEvent;
 use crate::reboot::lock::LockSnapshot;
 use crate::reboot::method::{self, RebootScope};
-use crate::reboot::queue::{QueueKey, RebootQueueState};
+use crate::reboot::queue::{QueueSortKey, RebootQueueState};
 use crate::reboot::semaphore::SemaphoreError;
 
 /// Maximum time to wait for a watch event. The reboot state is then read from the store again, in case a change was
@@ -40,7 +40,7 @@ const QUEUED_STATUS_TEXT: &str = "queued behind machines that have waited longer
 
 /// A machine further ahead in the reboot queue. Its reboot record is watched to detect when the queue advances.
 struct QueuePredecessor {
-    key: QueueKey,
+    key: QueueSortKey,
     state: RebootQueueState,
 }
 
@@ -51,7 +51,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Waits for a request or trigger and creates the reboot record.
     pub(super) async fn wait_for_request(&self, boot_id: &str) -> Result<ActiveReboot, RebootError> {
         let (request, request_index) = self.next_request().await?;
-        self.verify_machine_id_owner().await?;
+        self.wait_until_machine_id_available().await?;
         // Republish this machine's info, because the reboot forecast needs to know whether it currently runs an agent.
         self.publish_rebootd_info(None).await?;
         let since = request.since.unwrap_or_else(|| RecordTime::new(wall_time()));
@@ -186,7 +186,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 reboot.record.took_lock = true;
                 self.write_record(reboot).await?;
             } else {
-                self.verify_machine_id_owner().await?;
+                self.wait_until_machine_id_available().await?;
             }
             match self.lock.acquire(&self.id).await {
                 Ok(_) => return Ok(RebootEvent::Granted),
@@ -322,8 +322,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 () = self.wait_for_lock_change(reboot, snapshot.index) => {}
             }
             snapshot = self.observe_lock(reboot).await?;
-            let is_behind =
-                predecessor.as_ref().is_some_and(|predecessor| reboot.queue.is_behind(&predecessor.key));
+            let is_behind = predecessor
+                .as_ref()
+                .is_some_and(|predecessor| reboot.queue.is_queued_behind(&predecessor.key));
             if !is_behind || reboot.queue.is_near_front() || should_try(reboot, &snapshot) {
                 break;
             }
@@ -417,10 +418,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
         ) {
             return Ok(Err((reason.into(), retry_delay)));
         }
-        if let Some(stopped) = self.describe_stuck_machine(reboot, RebootRecordScope::Holders).await? {
+        if let Some(stopped) = self.describe_stuck_machine(reboot, StuckMachineSearchScope::Holders).await? {
             return Ok(Err((stopped, retry_delay)));
         }
-        if let Some(command) = self.describe_blocking_command().await? {
+        if let Some(command) = self.describe_blocking_run().await? {
             return Ok(Err((command, retry_delay)));
         }
         reboot.record.system_state_before = Some(state);

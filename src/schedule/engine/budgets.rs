@@ -13,7 +13,7 @@ use crate::schedule::cluster::ClusterState;
 use crate::schedule::mirrors::{BudgetSnapshot, StoreMirrors};
 use crate::schedule::plan::PlacementAction;
 use crate::schedule::runs::{RunStep, RunWrite, RunWriteTarget};
-use crate::schedule::writer::ModifiedIndexes;
+use crate::schedule::writer::ModifiedIndexByKey;
 
 /// Scheduler actions that the disruption budgets allow. The budget slots that they need are already reserved in the
 /// store.
@@ -29,7 +29,7 @@ impl ActiveScheduler<'_> {
     pub(super) async fn write_run_steps(
         &mut self,
         steps: Vec<RunStep>,
-        read_indexes: &mut ModifiedIndexes,
+        read_indexes: &mut ModifiedIndexByKey,
     ) -> bool {
         let now = RecordTime::new(wall_time());
         let (mut assignment_writes, mut record_writes, mut budgets) = (Vec::new(), Vec::new(), Vec::new());

@@ -134,7 +134,7 @@ async fn stop_evidence_is_read_concurrently_and_once_per_machine() {
         record: None,
         stop_evidence: vec![StopEvidence::NoLeaseGuard(format!("m{}", number % 32).parse().unwrap())],
     };
-    let verified = stop_evidence::keep_changes_with_confirmed_stops(&client, (0..320).map(change).collect());
+    let verified = stop_evidence::filter_by_confirmed_stops(&client, (0..320).map(change).collect());
     assert_eq!(timeout(TIMEOUT, verified).await.unwrap().len(), 320);
     assert_eq!(store.requests.load(Ordering::Relaxed), 32);
 }

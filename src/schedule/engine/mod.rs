@@ -40,7 +40,7 @@ use super::plan::{PlacementAction, plan};
 use super::retry;
 use super::stop_evidence;
 use super::thread::run_on_own_thread;
-use super::writer::{ModifiedIndexes, SchedulerWriter};
+use super::writer::{ModifiedIndexByKey, SchedulerWriter};
 use budgets::BudgetApprovedActions;
 use updates::RunningUpdates;
 
@@ -315,7 +315,7 @@ impl<'a> ActiveScheduler<'a> {
         let Some(action) = balance::next_move(cluster) else {
             if let Some(index) = request {
                 // Delete the request key, which tells the waiting client that rebalancing has ended.
-                let mut read_indexes = ModifiedIndexes::from([(REBALANCE_REQUEST_KEY.into(), index)]);
+                let mut read_indexes = ModifiedIndexByKey::from([(REBALANCE_REQUEST_KEY.into(), index)]);
                 let delete = vec![(REBALANCE_REQUEST_KEY.into(), None)];
                 let written =
                     self.writer.write_if_unchanged(&self.mirrors.balance, &mut read_indexes, delete).await;
@@ -383,8 +383,7 @@ impl<'a> ActiveScheduler<'a> {
             waiting_for_stop.values().filter_map(|(_, time)| *time).min().map(|time| Instant::now() + time);
         self.logged_waiting_units = waiting_for_stop.into_keys().collect();
         let planned = to_write.len();
-        let verified =
-            stop_evidence::keep_changes_with_confirmed_stops(&self.scheduler.client, to_write).await;
+        let verified = stop_evidence::filter_by_confirmed_stops(&self.scheduler.client, to_write).await;
         let all_ok = verified.len() == planned;
         let mut writes = Vec::new();
         for AssignmentChange { machine, unit, record, .. } in verified {

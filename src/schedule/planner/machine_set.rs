@@ -93,9 +93,9 @@ pub enum CountChange {
 /// One counter per machine, stored as bit sets so that machines can be filtered by count quickly. Element `n` is the set
 /// of machines whose counter is greater than `n`.
 #[derive(Clone, Debug, Default)]
-pub struct MachineCounts(Vec<MachineSet>);
+pub struct PerMachineCounts(Vec<MachineSet>);
 
-impl MachineCounts {
+impl PerMachineCounts {
     pub fn get(&self, machine: usize) -> usize {
         self.0.partition_point(|level| level.contains(machine))
     }
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn counters_work_across_word_boundaries() {
-        let mut counts = MachineCounts::default();
+        let mut counts = PerMachineCounts::default();
         for machine in [0, 63, 63, 64, 64, 200, 200] {
             counts.update(&MachineSet::from_iter([machine]), CountChange::Increment);
         }

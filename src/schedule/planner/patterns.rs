@@ -3,7 +3,7 @@
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
-use super::machine_set::{CountChange, MachineCounts, MachineSet};
+use super::machine_set::{CountChange, MachineSet, PerMachineCounts};
 use crate::ids::UnitName;
 use crate::model::options::UnitPatterns;
 
@@ -25,9 +25,9 @@ pub struct PatternIndex {
     /// For each unit index, the patterns that the unit declares or matches.
     pub patterns_by_unit: Vec<UnitPatternIds>,
     /// For each pattern, the number of units on each machine that declare the pattern.
-    declaring_unit_counts: Vec<MachineCounts>,
+    declaring_unit_counts: Vec<PerMachineCounts>,
     /// For each pattern, the number of units on each machine whose name matches the pattern.
-    matching_unit_counts: Vec<MachineCounts>,
+    matching_unit_counts: Vec<PerMachineCounts>,
 }
 
 impl PatternIndex {
@@ -54,13 +54,13 @@ impl PatternIndex {
                 }
             }
         }
-        let counts = vec![MachineCounts::default(); declared_by.len()];
+        let counts = vec![PerMachineCounts::default(); declared_by.len()];
         Self { patterns_by_unit, declaring_unit_counts: counts.clone(), matching_unit_counts: counts }
     }
 
     /// Returns whether one of `unit`'s `Conflicts=` or `Replaces=` patterns in this index matches the name of the unit
     /// `other`.
-    pub fn has_pattern_matching(&self, unit: usize, other: usize) -> bool {
+    pub fn any_pattern_matches(&self, unit: usize, other: usize) -> bool {
         self.patterns_by_unit[unit]
             .declared
             .iter()
@@ -77,18 +77,18 @@ impl PatternIndex {
 
     /// Returns the machines on which some placed unit lists `unit` in its `Conflicts=` or `Replaces=` patterns. Each
     /// index covers only one of these two options.
-    pub fn machines_with_pattern_against(&self, unit: usize) -> MachineSet {
+    pub fn machines_excluding_unit(&self, unit: usize) -> MachineSet {
         machines_with_nonzero_count(&self.declaring_unit_counts, &self.patterns_by_unit[unit].matching)
     }
 
     /// Returns the machines on which some placed unit matches the `Conflicts=` or `Replaces=` patterns of `unit`. Each
     /// index covers only one of these two options.
-    pub fn machines_matching_patterns_of(&self, unit: usize) -> MachineSet {
+    pub fn machines_excluded_by_unit(&self, unit: usize) -> MachineSet {
         machines_with_nonzero_count(&self.matching_unit_counts, &self.patterns_by_unit[unit].declared)
     }
 }
 
-fn machines_with_nonzero_count(counts: &[MachineCounts], patterns: &[usize]) -> MachineSet {
+fn machines_with_nonzero_count(counts: &[PerMachineCounts], patterns: &[usize]) -> MachineSet {
     let mut machines = MachineSet::default();
     patterns.iter().for_each(|pattern| machines.insert_all(counts[*pattern].machines_with_count_above(0)));
     machines
@@ -134,7 +134,7 @@ mod tests {
             let index = PatternIndex::new(&names.each_ref(), [&texts].into_iter());
             for (unit, name) in names.iter().enumerate() {
                 assert_eq!(
-                    index.has_pattern_matching(0, unit),
+                    index.any_pattern_matches(0, unit),
                     UnitPatterns::new(&texts).matches(name),
                     "{text} {name}"
                 );

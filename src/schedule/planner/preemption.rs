@@ -32,14 +32,14 @@ pub struct Preemptor<'a> {
     colocated: OnceCell<BTreeSet<&'a UnitName>>,
     /// Cache of the searches that found no victims, each with the reason. Replicas with the same inputs reuse the
     /// result.
-    failed_searches: BTreeMap<VictimSearchKey, String>,
+    failed_searches: BTreeMap<VictimSearchCacheKey, String>,
     /// For each unit whose search for victims has failed, the reason.
     pub obstacles: BTreeMap<usize, String>,
 }
 
 /// Cache key for a failed search for preemption victims. It holds all inputs that affect the result.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct VictimSearchKey {
+struct VictimSearchCacheKey {
     claim: ResourceAmounts,
     priority: i32,
     full_machines: MachineSet,
@@ -83,7 +83,7 @@ impl<'a> Preemptor<'a> {
             }
         }
         full.first()?;
-        let key = VictimSearchKey {
+        let key = VictimSearchCacheKey {
             claim: options.claim,
             priority: options.priority,
             full_machines: full,
@@ -202,7 +202,7 @@ impl<'a> Preemptor<'a> {
             let other = &planner.units[*other];
             other.priority() < planner.units[unit].priority()
                 && other.record.options.resources.requires_free_resources()
-                && other.is_on_stored_machine()
+                && other.stays_on_same_machine()
                 && !colocated.contains(other.name)
                 && (template.is_none() || replica_template(other) != template)
         };

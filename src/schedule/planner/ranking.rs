@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::machine_set::{MachineCounts, MachineSet};
+use super::machine_set::{MachineSet, PerMachineCounts};
 use super::state::Planner;
 use crate::model::resources::Resource;
 
@@ -101,7 +101,7 @@ impl Planner<'_> {
         acceptable.first()
     }
 
-    fn spread_counts(&self, unit: usize, key: &str) -> Option<&MachineCounts> {
+    fn spread_counts(&self, unit: usize, key: &str) -> Option<&PerMachineCounts> {
         self.instance_counts(unit)?.spread.get(key)
     }
 

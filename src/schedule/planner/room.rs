@@ -20,7 +20,7 @@ impl Planner<'_> {
     /// Returns the machines that are known to have too little of a resource for an unplaced unit.
     pub(super) fn machines_lacking_resource(&self, unit: usize, resource: Resource) -> MachineSet {
         let planned = &self.units[unit];
-        let mut lacking = self.room.machines_with_less_than(resource, planned.claim().get(resource));
+        let mut lacking = self.room.machines_with_free_below(resource, planned.claim().get(resource));
         for machine in
             planned.copies.iter().filter(|machine| self.resource_shortfall(unit, *machine, resource) == 0)
         {
@@ -60,7 +60,7 @@ impl Planner<'_> {
     pub fn evict_units_that_no_longer_fit(&mut self) -> Vec<(usize, Option<String>)> {
         let mut evicted = Vec::new();
         for unit in 0..self.units.len() {
-            if let Some(machine) = self.current_machine_if_too_small(unit) {
+            if let Some(machine) = self.outgrown_machine(unit) {
                 self.remove_unit(unit);
                 let hostname = &self.machines.states[machine].hostname;
                 evicted.push((unit, Some(format!("its larger claim does not fit on {hostname}"))));
@@ -69,7 +69,7 @@ impl Planner<'_> {
         evicted
     }
 
-    fn current_machine_if_too_small(&self, unit: usize) -> Option<usize> {
+    fn outgrown_machine(&self, unit: usize) -> Option<usize> {
         let (cluster, planned) = (self.cluster, &self.units[unit]);
         let id = planned.placed_on.filter(|_| planned.record.options.resources.requires_free_resources())?;
         let machine = planned.machines.first()?;

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use super::machine_set::MachineSet;
 use crate::model::resources::{Resource, ResourceAmounts};
-use crate::schedule::claims::FreeAmounts;
+use crate::schedule::claims::FreeResources;
 use crate::schedule::cluster::MachineState;
 
 pub(super) struct FreeResourceIndex {
     /// Machines that have published how much CPU and memory units may claim.
     pub known: MachineSet,
     /// Free amounts by machine index; `None` for a machine that is not in `known`.
-    pub free: Vec<Option<FreeAmounts>>,
+    pub free: Vec<Option<FreeResources>>,
     /// Precomputed answers to "which machines have at least this much free?", for CPU and for memory. Each list has one
     /// entry for every distinct amount that a unit claims, in ascending order.
     thresholds: [Vec<(u64, MachineSet)>; 2],
@@ -22,7 +22,7 @@ impl FreeResourceIndex {
     /// that the units claim; the index can answer queries only for these amounts.
     pub fn new(machines: &[&MachineState], claims: impl Iterator<Item = ResourceAmounts> + Clone) -> Self {
         let free: Vec<_> =
-            machines.iter().map(|machine| machine.allocatable.as_ref().map(FreeAmounts::new)).collect();
+            machines.iter().map(|machine| machine.allocatable.as_ref().map(FreeResources::new)).collect();
         let known_machines =
             || free.iter().enumerate().filter_map(|(machine, free)| Some((machine, (*free)?)));
         let thresholds = Resource::ALL.map(|resource| {
@@ -61,7 +61,7 @@ impl FreeResourceIndex {
     }
 
     /// Returns the machines that are known to have less than `amount` free.
-    pub fn machines_with_less_than(&self, resource: Resource, amount: u64) -> MachineSet {
+    pub fn machines_with_free_below(&self, resource: Resource, amount: u64) -> MachineSet {
         let thresholds = &self.thresholds[resource as usize];
         match thresholds.binary_search_by_key(&amount, |(amount, _)| *amount) {
             Ok(index) => self.known.difference(&thresholds[index].1),

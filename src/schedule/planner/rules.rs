@@ -164,8 +164,8 @@ impl<'a> Planner<'a> {
         if options.quadlet {
             outcome.keep_only(PlacementRule::Quadlet, &self.machines.with_quadlet);
         }
-        let mut conflicting = self.conflicts.machines_with_pattern_against(unit);
-        conflicting.insert_all(&self.conflicts.machines_matching_patterns_of(unit));
+        let mut conflicting = self.conflicts.machines_excluding_unit(unit);
+        conflicting.insert_all(&self.conflicts.machines_excluded_by_unit(unit));
         outcome.exclude(PlacementRule::Conflicts, &conflicting);
         outcome
     }
@@ -202,11 +202,11 @@ impl<'a> Planner<'a> {
                 None => outcome.exclude(PlacementRule::MachineOf(name), machines),
             }
         }
-        let mut replaced = self.replaces.machines_with_pattern_against(unit).intersection(&outcome.allowed);
+        let mut replaced = self.replaces.machines_excluding_unit(unit).intersection(&outcome.allowed);
         // Two units that replace each other may share a machine. Check the machines where that is possible one by one.
-        let mutual = replaced.intersection(&self.replaces.machines_matching_patterns_of(unit));
+        let mutual = replaced.intersection(&self.replaces.machines_excluded_by_unit(unit));
         replaced.remove_all(
-            &mutual.iter().filter(|machine| self.replacing_unit_index(unit, *machine).is_none()).collect(),
+            &mutual.iter().filter(|machine| self.find_replacing_unit(unit, *machine).is_none()).collect(),
         );
         outcome.exclude(PlacementRule::Replaces, &replaced);
         // A placed unit stays on a full machine; `evict_units_that_no_longer_fit` handles a claim that has grown.
@@ -221,16 +221,16 @@ impl<'a> Planner<'a> {
 
     /// Returns the first unit on `machine` that would evict `unit` through `Replaces=`. If two units name each other in
     /// `Replaces=`, neither evicts the other.
-    fn replacing_unit_index(&self, unit: usize, machine: usize) -> Option<usize> {
+    fn find_replacing_unit(&self, unit: usize, machine: usize) -> Option<usize> {
         let replaces = |other: &usize| {
-            self.replaces.has_pattern_matching(*other, unit)
-                && !self.replaces.has_pattern_matching(unit, *other)
+            self.replaces.any_pattern_matches(*other, unit)
+                && !self.replaces.any_pattern_matches(unit, *other)
         };
         self.units_with_replaces[machine].iter().copied().find(replaces)
     }
 
     pub fn are_in_conflict(&self, unit: usize, other: usize) -> bool {
-        self.conflicts.has_pattern_matching(unit, other) || self.conflicts.has_pattern_matching(other, unit)
+        self.conflicts.any_pattern_matches(unit, other) || self.conflicts.any_pattern_matches(other, unit)
     }
 
     /// Describes why `rule` has excluded `machine`.
@@ -265,7 +265,7 @@ impl<'a> Planner<'a> {
                 self.explain_insufficient_resource(resource, needed, &MachineSet::from_iter([machine]))?
             }
             PlacementRule::Replaces => UnmetConstraint::ReplacedBy {
-                unit: self.units[self.replacing_unit_index(unit, machine)?].name.clone(),
+                unit: self.units[self.find_replacing_unit(unit, machine)?].name.clone(),
             },
         })
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::machine_index::MachineIndex;
-use super::machine_set::{CountChange, MachineCounts, MachineSet};
+use super::machine_set::{CountChange, MachineSet, PerMachineCounts};
 use super::patterns::PatternIndex;
 use super::room_index::FreeResourceIndex;
 use crate::ids::{MachineId, UnitName};
@@ -20,7 +20,7 @@ pub struct Planner<'a> {
     /// The units to schedule, sorted by name. Other fields and methods refer to a unit by its index in this list.
     pub units: Vec<PlannedUnit<'a>>,
     /// Number of units on each machine.
-    pub loads: MachineCounts,
+    pub loads: PerMachineCounts,
     pub(super) room: FreeResourceIndex,
     /// The units on each machine.
     pub(super) units_by_machine: Vec<BTreeSet<usize>>,
@@ -58,7 +58,7 @@ impl PlannedUnit<'_> {
     }
 
     /// Returns whether this plan keeps the unit on the same machine as before.
-    pub fn is_on_stored_machine(&self) -> bool {
+    pub fn stays_on_same_machine(&self) -> bool {
         self.placed_on.is_some()
             && self.stored.is_some_and(|stored| stored.machine.as_ref() == self.placed_on)
     }
@@ -78,12 +78,12 @@ impl PlannedUnit<'_> {
 /// Number of instances of one template on each machine. Global instances are not counted.
 #[derive(Default)]
 pub(super) struct InstanceCounts<'a> {
-    pub all: MachineCounts,
+    pub all: PerMachineCounts,
     /// Number of instances on each machine, counting only instances that have a `MaxPerMachine=` option.
-    pub with_max_per_machine: MachineCounts,
+    pub with_max_per_machine: PerMachineCounts,
     /// Instance counts for each `Spread=` key. For example, with `Spread=rack` the count for a machine is the number of
     /// instances in that machine's rack.
-    pub spread: BTreeMap<&'a str, MachineCounts>,
+    pub spread: BTreeMap<&'a str, PerMachineCounts>,
 }
 
 impl<'a> Planner<'a> {
@@ -127,7 +127,7 @@ impl<'a> Planner<'a> {
             cluster,
             machines,
             room,
-            loads: MachineCounts::default(),
+            loads: PerMachineCounts::default(),
             units_by_machine: vec![BTreeSet::new(); cluster.machines.len()],
             units_with_replaces: vec![BTreeSet::new(); cluster.machines.len()],
             conflicts: PatternIndex::new(&names, units.iter().map(|unit| &unit.record.options.conflicts)),

@@ -97,7 +97,7 @@ pub(in crate::schedule) fn plan_updates(
         let observed = own_timers.evaluate_replicas(cluster, &request.policy, &reports, now);
         timers.insert(key, own_timers);
         let (extra, regular): (Vec<_>, Vec<_>) =
-            observed.into_iter().partition(|replica| update::is_extra_replica(&cluster.units, &replica.name));
+            observed.into_iter().partition(|replica| update::is_surge_replica(&cluster.units, &replica.name));
         let update = TemplateUpdate { record, request, progress, regular, extra };
         let (next, steps) = update.plan_next_steps();
         plan.is_advancing |= next.phase != UpdatePhase::Canary
@@ -169,12 +169,12 @@ impl TemplateUpdate<'_> {
     fn plan_next_steps(&self) -> (UpdateProgress, ReplicaSteps) {
         let mut next = UpdateProgress { waiting_for: String::new(), ..self.progress.clone() };
         let steps = match next.phase {
-            UpdatePhase::Failed => self.restore_withdrawn_replicas(),
+            UpdatePhase::Failed => self.plan_restore_steps(),
             UpdatePhase::Running | UpdatePhase::Canary
                 if self.record.desired != DesiredUnitState::Launched =>
             {
                 next.waiting_for = "the replicas to be started".into();
-                self.restore_withdrawn_replicas()
+                self.plan_restore_steps()
             }
             UpdatePhase::Running | UpdatePhase::Canary => self.plan_rollout_steps(&mut next),
             UpdatePhase::Done | UpdatePhase::Reverting | UpdatePhase::Reverted => {
@@ -184,7 +184,7 @@ impl TemplateUpdate<'_> {
         (next, steps)
     }
 
-    fn restore_withdrawn_replicas(&self) -> ReplicaSteps {
+    fn plan_restore_steps(&self) -> ReplicaSteps {
         self.all_replicas()
             .filter(|it| it.replaced_file_hash.is_some())
             .map(|it| (it.name.clone(), UpdateStep::Restore))
@@ -233,7 +233,7 @@ impl TemplateUpdate<'_> {
         next.waiting_for = match next.phase {
             UpdatePhase::Canary => "muster unit resume".into(),
             _ if self.request.paused => "muster unit resume".into(),
-            _ => self.describe_wait(target, &steps),
+            _ => self.describe_wait_reason(target, &steps),
         };
         steps
     }
@@ -269,12 +269,12 @@ impl TemplateUpdate<'_> {
                 max_new_steps: if is_paused { 0 } else { usize::MAX },
             };
             let steps = self.plan_version_switches(stable, self.regular.iter(), limits);
-            next.waiting_for = self.describe_wait(stable, &steps);
+            next.waiting_for = self.describe_wait_reason(stable, &steps);
             return steps;
         }
         let is_awaited = |it: &&Replica| it.health != ReplicaHealth::Healthy && it.failure_reason().is_none();
         if is_launched && self.regular.iter().any(|it| is_awaited(&it)) {
-            next.waiting_for = self.describe_wait(stable, &ReplicaSteps::new());
+            next.waiting_for = self.describe_wait_reason(stable, &ReplicaSteps::new());
             return ReplicaSteps::new();
         }
         let in_service = || self.extra.iter().filter(|it| it.has_heartbeat || it.is_withdrawn);
@@ -345,7 +345,7 @@ impl TemplateUpdate<'_> {
     }
 
     /// Describes what an update to `version` is waiting for, such as "web@1.service to leave service discovery".
-    fn describe_wait(&self, version: u64, steps: &ReplicaSteps) -> String {
+    fn describe_wait_reason(&self, version: u64, steps: &ReplicaSteps) -> String {
         if let Some(replica) = self.all_replicas().find(|replica| replica.is_withdrawn) {
             return format!("{} to leave service discovery", replica.name);
         }

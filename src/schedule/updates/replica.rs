@@ -69,7 +69,7 @@ pub(super) struct Replica {
 
 /// A replica condition whose duration the scheduler measures during an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum TimedCondition {
+enum TimedReplicaCondition {
     Healthy { main_pid: Option<u32> },
     Unhealthy,
     Unverified,
@@ -78,7 +78,7 @@ enum TimedCondition {
 }
 
 /// A replica, the generation of its placement, and one of its conditions.
-type TimerKey = (UnitName, u64, TimedCondition);
+type TimerKey = (UnitName, u64, TimedReplicaCondition);
 
 /// The timers of one template's replicas.
 #[derive(Debug, Default)]
@@ -107,13 +107,14 @@ impl ReplicaTimers {
         let mut conditions = BTreeSet::new();
         for (unit, report) in reports {
             let Some(replica) = Replica::new(cluster, unit, report) else { continue };
-            let healthy =
-                TimedCondition::Healthy { main_pid: report.state.as_ref().and_then(|state| state.main_pid) };
+            let healthy = TimedReplicaCondition::Healthy {
+                main_pid: report.state.as_ref().and_then(|state| state.main_pid),
+            };
             let current = [
                 (healthy, replica.health == ReplicaHealth::Healthy),
-                (TimedCondition::Unhealthy, matches!(replica.health, ReplicaHealth::Unhealthy(_))),
-                (TimedCondition::Withdrawn, replica.is_withdrawn),
-                (TimedCondition::Draining, replica.is_withdrawn && !replica.has_heartbeat),
+                (TimedReplicaCondition::Unhealthy, matches!(replica.health, ReplicaHealth::Unhealthy(_))),
+                (TimedReplicaCondition::Withdrawn, replica.is_withdrawn),
+                (TimedReplicaCondition::Draining, replica.is_withdrawn && !replica.has_heartbeat),
             ];
             conditions.extend(current.into_iter().filter(|(_, holds)| *holds).map(|(it, _)| key(unit, it)));
             replicas.push((replica, healthy));
@@ -124,19 +125,24 @@ impl ReplicaTimers {
         let ages = self.conditions.update(conditions, now);
         for (replica, healthy) in &mut replicas {
             let lasted = |condition, time| has_lasted(&ages, &replica.name, condition, time);
-            let is_drained = lasted(TimedCondition::Draining, policy.drain_time())
-                || lasted(TimedCondition::Withdrawn, policy.drain_time() + HEARTBEAT_REMOVAL_TIMEOUT);
+            let is_drained = lasted(TimedReplicaCondition::Draining, policy.drain_time())
+                || lasted(TimedReplicaCondition::Withdrawn, policy.drain_time() + HEARTBEAT_REMOVAL_TIMEOUT);
             let exceeded =
-                Some(policy.unhealthy_timeout()).filter(|it| lasted(TimedCondition::Unhealthy, *it));
+                Some(policy.unhealthy_timeout()).filter(|it| lasted(TimedReplicaCondition::Unhealthy, *it));
             replica.is_verified = lasted(*healthy, policy.min_healthy_time());
             (replica.is_drained, replica.exceeded_limit) = (is_drained, exceeded);
         }
         let unverified = replicas.iter().filter(|(replica, _)| !replica.is_verified);
-        let unverified = unverified.map(|(replica, _)| key(&replica.name, TimedCondition::Unverified));
+        let unverified = unverified.map(|(replica, _)| key(&replica.name, TimedReplicaCondition::Unverified));
         let ages = self.deadlines.update(unverified.collect(), now);
         let check_deadline = |(mut replica, _): (Replica, _)| {
-            if has_lasted(&ages, &replica.name, TimedCondition::Unverified, policy.replica_timeout()) {
-                replica.exceeded_limit = Some(policy.replica_timeout());
+            if has_lasted(
+                &ages,
+                &replica.name,
+                TimedReplicaCondition::Unverified,
+                policy.replica_update_timeout(),
+            ) {
+                replica.exceeded_limit = Some(policy.replica_update_timeout());
             }
             replica
         };

@@ -17,7 +17,7 @@ use crate::model::update::{UpdatePhase, UpdateProgress, progress_key};
 use crate::model::{self, RecordTime};
 use crate::schedule::assignments::plan_assignments;
 use crate::schedule::budget_updates::update_budget_slots;
-use crate::schedule::cluster::{ClusterEntries, ClusterState};
+use crate::schedule::cluster::{ClusterState, RawClusterEntries};
 use crate::schedule::placement::placement_record;
 use crate::schedule::runs::RunsSnapshot;
 use crate::schedule::{PlacementAction, plan};
@@ -143,7 +143,7 @@ impl Simulation {
             .copies
             .iter()
             .map(|((id, unit), copy)| (model::unit_state_key(id, unit), entry(&copy.state())));
-        let (cluster, _) = ClusterState::read(&ClusterEntries {
+        let (cluster, _) = ClusterState::read(&RawClusterEntries {
             units: &[(model::unit_record_key(&template()), entry(&self.record))].into(),
             placements: &self.schedule,
             machines: &self.machines.iter().map(info).chain(states).collect(),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::ids::MachineId;
 use crate::model::RecordTime;
 use crate::model::token::TokenRejection;
-use crate::store::{HashError, StoreError};
+use crate::store::{PasswordHashError, StoreError};
 use crate::trust::authority::AuthorityError;
 
 /// Reason why no certificate is issued.
@@ -95,8 +95,8 @@ pub enum AdmissionError {
     Store(#[from] StoreError),
 }
 
-impl From<HashError> for AdmissionError {
-    fn from(error: HashError) -> Self {
+impl From<PasswordHashError> for AdmissionError {
+    fn from(error: PasswordHashError) -> Self {
         Self::User(error.to_string())
     }
 }

@@ -9,7 +9,7 @@ use crate::store::{Consistency, Store};
 use crate::trust::authority::{CertificateAuthority, PrivateKey};
 
 /// File name of the decrypted CA key in the service's runtime directory (systemd.exec(5), RuntimeDirectory=).
-const RUNTIME_KEY_FILE_NAME: &str = "authority.key";
+const DECRYPTED_CA_KEY_FILE_NAME: &str = "authority.key";
 
 pub(super) struct CertificateSigner {
     pub authority: CertificateAuthority,
@@ -52,7 +52,7 @@ impl Store {
 /// `configured` path.
 fn ca_key_path(configured: &Path) -> PathBuf {
     let runtime_key = std::env::var_os("RUNTIME_DIRECTORY")
-        .map(|directory| Path::new(&directory).join(RUNTIME_KEY_FILE_NAME));
+        .map(|directory| Path::new(&directory).join(DECRYPTED_CA_KEY_FILE_NAME));
     runtime_key.filter(|path| path.exists()).unwrap_or_else(|| configured.into())
 }
 

@@ -11,7 +11,7 @@ use super::records::{MAX_CAS_ATTEMPTS, StoredRecord};
 use crate::clock::wall_time;
 use crate::ids::{AdmissionId, MachineId};
 use crate::model::certificate::{
-    self, ADMISSION_TTL_SECONDS, AdmissionRecord, CaFingerprints, CertificateRequests, IssuedKeys,
+    self, ADMISSION_TTL_SECONDS, AdmissionRecord, CaFingerprints, CertificateRequests, CertifiedPublicKeys,
     JoinRequest, JoinResponse, RevocationRecord, StoreCertificates,
 };
 use crate::model::duplicate_id::{MachineIdOwner, machine_id_owner};
@@ -220,7 +220,7 @@ impl Store {
         }
         let record = AdmissionRecord {
             common_names: issued.iter().map(|(name, _)| name.clone()).collect(),
-            keys: Some(IssuedKeys {
+            keys: Some(CertifiedPublicKeys {
                 cluster_id: self.cluster_id_hex(),
                 by_common_name: issued
                     .into_iter()

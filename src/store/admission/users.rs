@@ -9,7 +9,7 @@ use crate::store::{Store, StoreError};
 
 /// Number of random bytes in the password of a machine's user account. The password is hashed and then discarded,
 /// because machines authenticate by certificate.
-const PASSWORD_BYTES: usize = 32;
+const RANDOM_PASSWORD_BYTES: usize = 32;
 
 impl Store {
     /// Creates the access control role and user account for machine `id` if they are missing. If the machine runs a
@@ -23,7 +23,7 @@ impl Store {
         let permissions = Permissions { read: Some(rights.read), write: Some(rights.write) };
         let role = StoredRole { permissions, grant: None, revoke: None };
         self.create_user_or_role(AuthCommand::CreateRole { name, role }).await?;
-        self.ensure_user(builtin_roles::machine_user_name(id), builtin_roles::roles_of_machine(id).into())
+        self.ensure_user(builtin_roles::machine_user_name(id), builtin_roles::machine_role_names(id).into())
             .await?;
         if has_store {
             self.ensure_user(builtin_roles::store_user_name(id), vec![builtin_roles::ROOT.into()]).await?;
@@ -35,7 +35,7 @@ impl Store {
         if self.auth().borrow().user(name.as_bytes()).is_some() {
             return Ok(());
         }
-        let mut bytes = [0; PASSWORD_BYTES];
+        let mut bytes = [0; RANDOM_PASSWORD_BYTES];
         crate::random::fill(&mut bytes).map_err(|error| AdmissionError::User(error.to_string()))?;
         let password = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let hash = Some(self.passwords().hash(password).await?);

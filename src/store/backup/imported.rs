@@ -4,13 +4,13 @@ use std::io::{self, Write};
 
 use crate::format::VERSION_0_2;
 use crate::keyspace::backup::{BackupEncoder, BackupInfo};
-use crate::keyspace::v3::V3Import;
+use crate::keyspace::v3::V3Importer;
 
 /// Writes the imported v3 data to `output` as a backup file.
 ///
 /// The file has no source name and no timestamp, so that all members write identical bytes. Each member converts the
 /// import separately and derives the cluster id from the checksum of its file.
-pub fn write_imported_backup(import: &V3Import, output: &mut impl Write) -> io::Result<()> {
+pub fn write_import_as_backup(import: &V3Importer, output: &mut impl Write) -> io::Result<()> {
     let info = BackupInfo {
         cluster_id: 0,
         member_id: 0,

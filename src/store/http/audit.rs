@@ -9,7 +9,7 @@ use super::response::{KeysApiError, message_response};
 use super::{HandlerContext, authorization};
 use crate::keyspace::{Command, CompareCondition};
 use crate::store::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
-use crate::store::author::attributed_to;
+use crate::store::author::with_author;
 use crate::store::{ProposalResult, StoreError};
 
 /// Error message for a write that is rejected because the audit log queue is full.
@@ -32,7 +32,7 @@ impl<'a> PendingAuditEntry<'a> {
         condition: &'static str,
     ) -> Result<Option<Self>, KeysApiError> {
         let audit = api.store.audit();
-        let permit = audit.reserve_line(is_human).await;
+        let permit = audit.reserve_queue_slot(is_human).await;
         let Some(permit) = permit.map_err(|_| KeysApiError::new(300, QUEUE_FULL_MESSAGE))? else {
             return Ok(None);
         };
@@ -141,7 +141,7 @@ pub async fn run_audited(
         matches!(audit_action_for_path(head.path), "user" | "role" | "access control" | "member" | "restore");
     let requester = claimed_user(head);
     let author = requester.0.clone().filter(|_| is_attributed && api.store.auth().borrow().is_enabled());
-    run_audited_for_user(api, head, requester, attributed_to(author, handler)).await
+    run_audited_for_user(api, head, requester, with_author(author, handler)).await
 }
 
 /// Runs and audits a handler that needs no user credentials, such as the join endpoint. Any client can call such a

@@ -23,7 +23,7 @@ use crate::store::{Consistency, Store};
 
 /// Maximum time that this node spends catching up with the leader before it denies a request. Catching up may reveal a
 /// new user or role that allows the request.
-const AUTH_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+const AUTH_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Base64 decoder for Basic credentials. Ignores trailing bits, like Go's decoder.
 const BASE64: GeneralPurpose =
@@ -37,7 +37,10 @@ pub async fn require_root(api: &HandlerContext, head: RequestHead<'_>) -> Result
 
 /// Requires the root role, without counting the user lookup as a read in `/v2/stats/store`. Used for endpoints where
 /// etcd does no such lookup, so that the statistics match etcd's.
-pub async fn require_root_without_stats(api: &HandlerContext, head: RequestHead<'_>) -> Result<(), Response> {
+pub async fn require_root_skipping_stats(
+    api: &HandlerContext,
+    head: RequestHead<'_>,
+) -> Result<(), Response> {
     authorize_root(api, head, RequiredAccess::Operator).await
 }
 
@@ -195,8 +198,11 @@ impl Authorization {
         }
         let barrier = self.store.wait_for_consistency(Consistency::Linearizable);
         // If no quorum responds in time, decide with the locally known users and roles.
-        let _ = tokio::time::timeout(self.store.node().timeouts().add_latency(AUTH_REFRESH_TIMEOUT), barrier)
-            .await;
+        let _ = tokio::time::timeout(
+            self.store.node().timeouts().add_latency_allowance(AUTH_CATCH_UP_TIMEOUT),
+            barrier,
+        )
+        .await;
         if self.auth.has_changed().unwrap_or(false) && self.check_access().await.0 {
             Ok(self)
         } else {

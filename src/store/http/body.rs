@@ -17,7 +17,7 @@ use warp::http::{HeaderMap, StatusCode};
 use warp::reply::Response;
 
 use super::response::KeysApiError;
-use crate::store::limits::{ClientLimits, ResourcePermit, SMALL_BODY_BYTES};
+use crate::store::limits::{ClientLimits, MAX_SMALL_BODY_BYTES, ResourcePermit};
 use crate::store::stall_timeout::StallTimeout;
 
 /// Largest accepted request body. Equals Go's size limit for forms.
@@ -32,20 +32,20 @@ const MAX_DRAINED_BYTES: usize = 256 << 10;
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Memory first reserved for a large body. The reservation doubles as data arrives.
-const INITIAL_RESERVATION_BYTES: usize = 64 << 10;
+const INITIAL_BODY_MEMORY_BYTES: usize = 64 << 10;
 
 /// A request body as a stream of chunks.
-pub trait BodyStream: Stream<Item = Result<Self::Piece, Self::Fault>> + Send {
-    type Piece: Buf + Send;
-    type Fault: Error + Send + 'static;
+pub trait BodyStream: Stream<Item = Result<Self::Chunk, Self::ReadError>> + Send {
+    type Chunk: Buf + Send;
+    type ReadError: Error + Send + 'static;
 }
 
 impl<S, B: Buf + Send, E: Error + Send + 'static> BodyStream for S
 where
     S: Stream<Item = Result<B, E>> + Send,
 {
-    type Piece = B;
-    type Fault = E;
+    type Chunk = B;
+    type ReadError = E;
 }
 
 /// Adapts a hyper body to a stream of its data chunks.
@@ -124,20 +124,22 @@ pub async fn read(
 ///
 /// # Errors
 /// etcd error 210 if the body is too large, truncated or too slow; 300 on overload; or the error of `authorize`.
-pub async fn read_authorized<'a>(
+pub async fn read_with_access_check<'a>(
     body: impl BodyStream,
     headers: &HeaderMap,
     limits: &ClientLimits,
     authorize: impl FnOnce() -> AccessCheck<'a, KeysApiError> + Send,
 ) -> Result<BufferedBody, KeysApiError> {
     let budget = Some((expected_length(headers, MAX_BODY_BYTES), limits));
-    read_or_drain(body, MAX_BODY_BYTES, budget, Some(authorize)).await.map_err(|failure| match failure {
-        BodyOrAccessError::Body(BodyError::TooLarge) => KeysApiError::new(210, "http: POST too large"),
-        BodyOrAccessError::Body(BodyError::Truncated | BodyError::TimedOut) => {
-            KeysApiError::new(210, "unexpected EOF")
+    read_and_drain_on_error(body, MAX_BODY_BYTES, budget, Some(authorize)).await.map_err(|failure| {
+        match failure {
+            BodyOrAccessError::Body(BodyError::TooLarge) => KeysApiError::new(210, "http: POST too large"),
+            BodyOrAccessError::Body(BodyError::Truncated | BodyError::TimedOut) => {
+                KeysApiError::new(210, "unexpected EOF")
+            }
+            BodyOrAccessError::Body(BodyError::Busy) => KeysApiError::busy(),
+            BodyOrAccessError::Denied(reason) => reason,
         }
-        BodyOrAccessError::Body(BodyError::Busy) => KeysApiError::busy(),
-        BodyOrAccessError::Denied(reason) => reason,
     })
 }
 
@@ -149,7 +151,13 @@ pub async fn read_limited(
     limits: &ClientLimits,
 ) -> Result<BufferedBody, BodyError> {
     into_body_result(
-        read_or_drain(body, limit, Some((expected_length(headers, limit), limits)), NO_ACCESS_CHECK).await,
+        read_and_drain_on_error(
+            body,
+            limit,
+            Some((expected_length(headers, limit), limits)),
+            NO_ACCESS_CHECK,
+        )
+        .await,
     )
 }
 
@@ -173,12 +181,13 @@ fn into_body_result(
 
 /// Reads a body of up to `limit` bytes without reserving memory, so `limit` must be small.
 pub async fn read_small_body(body: impl BodyStream, limit: usize) -> Result<Vec<u8>, BodyError> {
-    into_body_result(read_or_drain(body, limit, None, NO_ACCESS_CHECK).await).map(|buffered| buffered.bytes)
+    into_body_result(read_and_drain_on_error(body, limit, None, NO_ACCESS_CHECK).await)
+        .map(|buffered| buffered.bytes)
 }
 
 /// Reads a request body. If the body is rejected partway, reads and discards up to [`MAX_BODY_BYTES`] of the rest. This
 /// lets the client finish sending and then read the error response.
-async fn read_or_drain<'a, D>(
+async fn read_and_drain_on_error<'a, D>(
     body: impl BodyStream,
     limit: usize,
     budget: Option<(usize, &ClientLimits)>,
@@ -218,9 +227,9 @@ async fn read_to_buffer<'a, D>(
             return Err(BodyError::TooLarge.into());
         }
         if let Some((length, limits)) = budget
-            && size > SMALL_BODY_BYTES.max(reserved)
+            && size > MAX_SMALL_BODY_BYTES.max(reserved)
         {
-            let capacity = INITIAL_RESERVATION_BYTES.max(2 * reserved).min(length).max(size);
+            let capacity = INITIAL_BODY_MEMORY_BYTES.max(2 * reserved).min(length).max(size);
             match &mut buffered.permit {
                 Some(budget) => {
                     budget.merge(limits.try_reserve_body_memory(capacity - reserved).ok_or(BodyError::Busy)?)
@@ -247,7 +256,7 @@ async fn read_to_buffer<'a, D>(
 }
 
 /// A request body that tracks its read state and fails if the client is too slow.
-pub struct TimedBody<'a, S> {
+pub struct StallTimeoutBody<'a, S> {
     stream: Pin<&'a mut S>,
     has_started_reading: bool,
     ended: bool,
@@ -300,14 +309,14 @@ fn is_timeout(error: &(dyn Error + 'static)) -> bool {
         .any(|error| error.is::<BodyTimeout>())
 }
 
-impl<'a, S> TimedBody<'a, S> {
+impl<'a, S> StallTimeoutBody<'a, S> {
     pub fn new(stream: Pin<&'a mut S>) -> Self {
         Self { stream, has_started_reading: false, ended: false, stall_timer: StallTimer::new() }
     }
 }
 
-impl<S: BodyStream> Stream for TimedBody<'_, S> {
-    type Item = Result<S::Piece, BodyStreamError<S::Fault>>;
+impl<S: BodyStream> Stream for StallTimeoutBody<'_, S> {
+    type Item = Result<S::Chunk, BodyStreamError<S::ReadError>>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         if self.ended {
@@ -343,7 +352,7 @@ impl ConnectionReuse {
     }
 }
 
-impl<S: BodyStream> TimedBody<'_, S> {
+impl<S: BodyStream> StallTimeoutBody<'_, S> {
     /// Discards the rest of the body. Returns `Close` if the rest is too large or too slow, or if the client still waits
     /// for `100 Continue`.
     pub async fn drain(&mut self, headers: &HeaderMap) -> ConnectionReuse {
@@ -383,14 +392,14 @@ impl SharedBody {
         })))
     }
 
-    /// Discards the unread rest of the body and returns whether the connection can be reused. See [`TimedBody::drain`].
+    /// Discards the unread rest of the body and returns whether the connection can be reused. See [`StallTimeoutBody::drain`].
     pub async fn drain(self, headers: &HeaderMap) -> ConnectionReuse {
         let (begun, ended) = {
             let state = self.0.lock().expect("request body lock poisoned");
             (state.has_started_reading, state.ended)
         };
         let mut rest = pin!(data_stream(self));
-        let mut rest = TimedBody {
+        let mut rest = StallTimeoutBody {
             stream: rest.as_mut(),
             has_started_reading: begun,
             ended,

@@ -16,7 +16,7 @@ fn limits() -> ClientLimits {
 
 async fn is_kept_alive(pieces: usize, expect: bool, read_all: bool) -> bool {
     let mut body = std::pin::pin!(chunked_body(pieces, 1 << 10));
-    let mut body = TimedBody::new(body.as_mut());
+    let mut body = StallTimeoutBody::new(body.as_mut());
     if read_all {
         read(&mut body, &HeaderMap::new(), &limits()).await.unwrap();
     }
@@ -74,13 +74,17 @@ async fn exhausted_budget_fails_partial_bodies_and_queues_new_ones() {
 async fn timeout_and_truncation_give_distinct_errors() {
     let mut body = std::pin::pin!(stalled_body(100));
     let watch = StallTimer { budget: StallTimeout::new(Duration::ZERO), timer: None };
-    let impatient =
-        TimedBody { stream: body.as_mut(), has_started_reading: false, ended: false, stall_timer: watch };
+    let impatient = StallTimeoutBody {
+        stream: body.as_mut(),
+        has_started_reading: false,
+        ended: false,
+        stall_timer: watch,
+    };
     let late = read(impatient, &HeaderMap::new(), &limits()).await.unwrap_err();
     assert_eq!((late.status_and_message().0, &late), (StatusCode::REQUEST_TIMEOUT, &BodyError::TimedOut));
     let cut = stream::iter([Err::<Bytes, _>(std::io::Error::other("gone"))]);
     let mut cut = std::pin::pin!(cut);
-    let cut = read(TimedBody::new(cut.as_mut()), &HeaderMap::new(), &limits()).await.unwrap_err();
+    let cut = read(StallTimeoutBody::new(cut.as_mut()), &HeaderMap::new(), &limits()).await.unwrap_err();
     assert_eq!((cut.status_and_message().0, &cut), (StatusCode::BAD_REQUEST, &BodyError::Truncated));
     assert_eq!(BodyError::Busy.status_and_message().0, StatusCode::SERVICE_UNAVAILABLE);
 }

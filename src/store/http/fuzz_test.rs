@@ -40,13 +40,16 @@ pub fn request(input: &[u8]) {
     let Some(ParsedRequest { method, uri, headers, body }) = parse_request(input) else { return };
     let query = uri.query().unwrap_or_default();
     let Some(path) = path::percent_decode(uri.path().as_bytes()) else { return };
-    let path = match path::require_canonical(path, query, &method) {
+    let path = match path::canonical_path_or_redirect(path, query, &method) {
         Ok(path) => path,
         Err(redirect) => {
             let location = redirect.headers().get(LOCATION).expect("a redirect leads somewhere");
             let target = Uri::try_from(location.as_bytes()).expect("the location is a valid URI");
             let target = path::percent_decode(target.path().as_bytes()).expect("it was encoded");
-            assert!(path::require_canonical(target, query, &method).is_ok(), "{location:?} redirects again");
+            assert!(
+                path::canonical_path_or_redirect(target, query, &method).is_ok(),
+                "{location:?} redirects again"
+            );
             return;
         }
     };

@@ -133,12 +133,12 @@ async fn refuse_connection(
     store: Arc<Store>,
 ) {
     if tls.is_none() {
-        return trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS).await;
+        return trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS_RESPONSE).await;
     }
     let opened =
         tokio::time::timeout(REFUSED_CLIENT_HANDSHAKE_TIMEOUT, open(stream, peer, tls.as_ref(), &store));
     if let Ok(Some((stream, _))) = opened.await {
-        trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS).await;
+        trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS_RESPONSE).await;
     }
 }
 

@@ -15,7 +15,7 @@ use crate::store::StoreError;
 const BUSY_MESSAGE: &str = "etcdserver: too many requests";
 
 /// Initial capacity of a response's header map. It fits all headers, so the map is allocated once.
-const HEADER_CAPACITY: usize = 12;
+const HEADER_MAP_CAPACITY: usize = 12;
 
 // These header names and values are static, so that they are not validated again for each response.
 static JSON_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/json");
@@ -106,7 +106,7 @@ impl KeysApiError {
             }
             KeysErrorCause::Mismatch(mismatch) => {
                 body.push(b",\"cause\":");
-                body.push_mismatch(mismatch);
+                body.push_mismatch_cause(mismatch);
                 Some(mismatch.key())
             }
         };
@@ -116,7 +116,7 @@ impl KeysApiError {
 
     /// Returns the HTTP status and JSON body of this error. For a failed comparison the `cause` field is left empty,
     /// because it would quote values of any size.
-    pub fn status_and_short_body(&self) -> (StatusCode, serde_json::Value) {
+    pub fn status_and_brief_json(&self) -> (StatusCode, serde_json::Value) {
         let (status, message) = self.status_and_message();
         let cause = match &self.cause {
             KeysErrorCause::Text(text) => String::from_utf8_lossy(text).into_owned(),
@@ -173,7 +173,7 @@ pub fn json(status: StatusCode, body: Bytes) -> Response {
 fn base_response(status: StatusCode, body: Bytes) -> Response {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
-    *response.headers_mut() = HeaderMap::with_capacity(HEADER_CAPACITY);
+    *response.headers_mut() = HeaderMap::with_capacity(HEADER_MAP_CAPACITY);
     response
 }
 

@@ -18,7 +18,7 @@ use warp::http::{Method, StatusCode, Uri};
 use warp::reply::Response;
 
 use super::HandlerContext;
-use super::body::{SharedBody, TimedBody, data_stream};
+use super::body::{SharedBody, StallTimeoutBody, data_stream};
 use super::dashboard::{self, DashboardHandler};
 use super::go_compat::form::has_form_body;
 use super::go_compat::path;
@@ -61,7 +61,7 @@ impl Router {
     }
 
     /// Makes the router ignore `Authorization` headers, so that every request runs as the user of its connection.
-    pub fn without_header_credentials(self) -> Self {
+    pub fn ignore_authorization_header(self) -> Self {
         Self { ignores_header_credentials: true, ..self }
     }
 
@@ -89,7 +89,7 @@ impl Router {
         } else if parts.method == Method::OPTIONS {
             Err(Box::new(warp::reply().into_response()))
         } else {
-            path::require_canonical(path, parts.uri.query().unwrap_or_default(), &parts.method)
+            path::canonical_path_or_redirect(path, parts.uri.query().unwrap_or_default(), &parts.method)
         };
         let response = match path {
             Ok(path) => {
@@ -117,7 +117,7 @@ impl Router {
 
     async fn handle_keys(&self, head: RequestHead<'_>, body: Incoming) -> Response {
         let mut body = pin!(data_stream(body));
-        let mut body = TimedBody::new(body.as_mut());
+        let mut body = StallTimeoutBody::new(body.as_mut());
         let headers = head.headers;
         let reads_body = may_read_body(head.method) && has_form_body(head.method, headers).0;
         let reuse = if reads_body { None } else { Some(body.drain(headers).await) };

@@ -90,7 +90,7 @@ fn v3_gateway_routes() -> RouteFilter {
 
 fn machines_route(api: &Arc<HandlerContext>) -> RouteFilter {
     let handler = with_context(api)
-        .then(|api: Arc<HandlerContext>| async move { info::serve_machines(&api.store).await });
+        .then(|api: Arc<HandlerContext>| async move { info::serve_client_urls(&api.store).await });
     let read = warp::get().or(warp::head()).unify().and(handler);
     warp::path!("v2" / "machines").and(read.or(method_not_allowed_filter("GET,HEAD")).unify()).boxed()
 }
@@ -130,7 +130,7 @@ fn monitoring_routes(api: &Arc<HandlerContext>) -> RouteFilter {
 fn log_level_route(api: &Arc<HandlerContext>) -> RouteFilter {
     let set = async |request: RoutedRequest, body| {
         let handler = async {
-            match authorization::require_root_without_stats(&request.api, request.head()).await {
+            match authorization::require_root_skipping_stats(&request.api, request.head()).await {
                 Ok(()) => admin::set_log_level(body).await,
                 Err(denied) => denied,
             }
@@ -161,7 +161,7 @@ fn muster_routes(api: &Arc<HandlerContext>) -> RouteFilter {
         warp::path("muster").and(warp::path("v1")).and(extract_request(api)).and(warp::body::stream());
     let handler = handler.then(async |request: RoutedRequest, body| {
         let (api, head) = (&request.api, request.head());
-        let handler = handle_extension_api(&request, body);
+        let handler = handle_muster_api(&request, body);
         match head.strip_prefix(b"/muster/v1").is_some_and(|head| admission::is_public_endpoint(head.path)) {
             true => audit::run_audited_public_endpoint(api, head, handler).await,
             false => audit::run_audited(api, head, handler).await,
@@ -170,7 +170,7 @@ fn muster_routes(api: &Arc<HandlerContext>) -> RouteFilter {
     handler.boxed()
 }
 
-async fn handle_extension_api(request: &RoutedRequest, body: impl BodyStream) -> Response {
+async fn handle_muster_api(request: &RoutedRequest, body: impl BodyStream) -> Response {
     let (api, head) = (&request.api, request.head());
     let Some(head) = head.strip_prefix(b"/muster/v1") else { return not_found() };
     if admission::is_certificate_endpoint(head.path) {
@@ -183,12 +183,12 @@ async fn handle_extension_api(request: &RoutedRequest, body: impl BodyStream) ->
         return rights::handle(api, head).await;
     }
     if *head.method != Method::GET
-        && let Err(denied) = authorization::require_root_without_stats(api, head).await
+        && let Err(denied) = authorization::require_root_skipping_stats(api, head).await
     {
         return denied;
     }
     if matches!(head.path, b"/leader" | b"/version") || head.path.starts_with(b"/members") {
-        members::handle_extension_api(&api.store, head).await
+        members::handle_muster_api(&api.store, head).await
     } else {
         backup::handle(api, head, body).await
     }

@@ -5,7 +5,7 @@ const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
 /// Bloom filter bits per inserted hash. With three probes, the false positive rate is about 1%.
-const BITS_PER_HASH: usize = 12;
+const BLOOM_BITS_PER_ITEM: usize = 12;
 const BLOOM_PROBE_COUNT: u64 = 3;
 
 /// Hash that is added to a chunk's Bloom filter if the chunk has a gap entry (a record of missing changes). Every key
@@ -25,7 +25,7 @@ pub fn hash_path(key: &[u8], mut visit: impl FnMut(u64)) {
 }
 
 /// Returns the Bloom filter hash that marks a directory's removal. `directory` is the hash of the directory's path.
-pub fn removal_hash(directory: u64) -> u64 {
+pub fn removed_directory_hash(directory: u64) -> u64 {
     !directory
 }
 
@@ -36,7 +36,7 @@ fn bit_positions(hash: u64, bits: usize) -> impl Iterator<Item = usize> {
 }
 
 pub fn build(hashes: &[u64]) -> Vec<u8> {
-    let mut filter = vec![0; hashes.len() * BITS_PER_HASH / 8 + 8];
+    let mut filter = vec![0; hashes.len() * BLOOM_BITS_PER_ITEM / 8 + 8];
     let bits = filter.len() * 8;
     for bit in hashes.iter().flat_map(|hash| bit_positions(*hash, bits)) {
         filter[bit / 8] |= 1 << (bit % 8);

@@ -40,7 +40,7 @@ pub fn corruption_error(what: &str) -> io::Error {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Content<'a> {
+pub enum StoredNodeContent<'a> {
     Value(&'a [u8]),
     Directory,
     RemovedValue,
@@ -54,7 +54,7 @@ pub enum Content<'a> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredNode<'a> {
-    pub content: Content<'a>,
+    pub content: StoredNodeContent<'a>,
     pub created: u64,
     pub modified: u64,
     /// Expiry time in nanoseconds since 1970, and the remaining TTL in seconds. `None` if the key has no TTL.
@@ -73,7 +73,7 @@ pub struct StoredChange<'a> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StoredBody<'a> {
+pub enum StoredEntryBody<'a> {
     Change(StoredChange<'a>),
     /// An event other than a key change, such as a leader election, as the JSON of a `JournalChange`.
     Note(&'a [u8]),
@@ -86,7 +86,7 @@ pub struct StoredEntry<'a> {
     pub time: i64,
     /// Name of the user who made the change; empty if unknown.
     pub user: &'a [u8],
-    pub body: StoredBody<'a>,
+    pub body: StoredEntryBody<'a>,
 }
 
 pub fn timestamp_from_millis(time: i64) -> Timestamp {
@@ -97,7 +97,7 @@ pub fn is_token_key(key: &[u8]) -> bool {
     key.strip_prefix(TOKENS_DIR.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
-fn masked(key: &Key) -> &[u8] {
+fn mask_token_key(key: &Key) -> &[u8] {
     if is_token_key(key.as_bytes()) { MASKED_TOKEN_KEY } else { key.as_bytes() }
 }
 
@@ -112,32 +112,32 @@ impl<'a> StoredNode<'a> {
     fn new(view: &'a NodeWithTtl, is_token: bool, is_stored_earlier: bool) -> Self {
         let node = &*view.node;
         let content = match &node.kind {
-            NodeKind::File(_) if is_token => Content::Withheld,
+            NodeKind::File(_) if is_token => StoredNodeContent::Withheld,
             // A key with a TTL cannot refer to an earlier entry: a refresh changes its index but is not journaled.
-            NodeKind::File(_) if is_stored_earlier && node.deadline.is_none() => Content::Earlier,
+            NodeKind::File(_) if is_stored_earlier && node.deadline.is_none() => StoredNodeContent::Earlier,
             NodeKind::File(value) if value.len() > MAX_VALUE_BYTES || holds_private_key(value) => {
-                Content::Withheld
+                StoredNodeContent::Withheld
             }
-            NodeKind::File(value) => Content::Value(value),
-            NodeKind::Dir => Content::Directory,
-            NodeKind::RemovedFile => Content::RemovedValue,
-            NodeKind::RemovedDir => Content::RemovedDirectory,
+            NodeKind::File(value) => StoredNodeContent::Value(value),
+            NodeKind::Dir => StoredNodeContent::Directory,
+            NodeKind::RemovedFile => StoredNodeContent::RemovedValue,
+            NodeKind::RemovedDir => StoredNodeContent::RemovedDirectory,
         };
         let expiry = node.deadline.as_ref().map(|deadline| (deadline.wall, view.ttl));
         Self { content, created: node.created, modified: node.modified, expiry }
     }
 
     pub fn value(&self) -> Option<&'a [u8]> {
-        if let Content::Value(value) = self.content { Some(value) } else { None }
+        if let StoredNodeContent::Value(value) = self.content { Some(value) } else { None }
     }
 
     fn to_node(self, key: &Key) -> Option<NodeWithTtl> {
         let kind = match self.content {
-            Content::Value(value) => NodeKind::File(value.into()),
-            Content::Directory => NodeKind::Dir,
-            Content::RemovedValue => NodeKind::RemovedFile,
-            Content::RemovedDirectory => NodeKind::RemovedDir,
-            Content::Withheld | Content::Earlier => return None,
+            StoredNodeContent::Value(value) => NodeKind::File(value.into()),
+            StoredNodeContent::Directory => NodeKind::Dir,
+            StoredNodeContent::RemovedValue => NodeKind::RemovedFile,
+            StoredNodeContent::RemovedDirectory => NodeKind::RemovedDir,
+            StoredNodeContent::Withheld | StoredNodeContent::Earlier => return None,
         };
         let deadline = self.expiry.map(|(wall, _)| Box::new(Deadline { clock: 0, wall }));
         let node =
@@ -147,12 +147,12 @@ impl<'a> StoredNode<'a> {
 
     fn encode(&self, index: u64, out: &mut Vec<u8>) {
         let kind = match self.content {
-            Content::Value(_) => 0,
-            Content::Directory => 1,
-            Content::RemovedValue => 2,
-            Content::RemovedDirectory => 3,
-            Content::Withheld => 4,
-            Content::Earlier => 5,
+            StoredNodeContent::Value(_) => 0,
+            StoredNodeContent::Directory => 1,
+            StoredNodeContent::RemovedValue => 2,
+            StoredNodeContent::RemovedDirectory => 3,
+            StoredNodeContent::Withheld => 4,
+            StoredNodeContent::Earlier => 5,
         };
         write_leb128(out, kind << 1 | u64::from(self.expiry.is_some()));
         write_leb128(out, index.wrapping_sub(self.modified));
@@ -161,26 +161,26 @@ impl<'a> StoredNode<'a> {
             write_leb128(out, wall.cast_unsigned());
             write_leb128(out, ttl.cast_unsigned());
         }
-        if let Content::Value(value) = self.content {
+        if let StoredNodeContent::Value(value) = self.content {
             write_length_prefixed(out, value);
         }
     }
 
-    fn decode(index: u64, input: &mut Decoder<'a>) -> io::Result<Self> {
-        let flags = input.number()?;
-        let modified = index.wrapping_sub(input.number()?);
-        let created = modified.wrapping_sub(input.number()?);
+    fn decode(index: u64, input: &mut EntryDecoder<'a>) -> io::Result<Self> {
+        let flags = input.read_leb128()?;
+        let modified = index.wrapping_sub(input.read_leb128()?);
+        let created = modified.wrapping_sub(input.read_leb128()?);
         let expiry = match flags & 1 {
             0 => None,
-            _ => Some((input.number()?.cast_signed(), input.number()?.cast_signed())),
+            _ => Some((input.read_leb128()?.cast_signed(), input.read_leb128()?.cast_signed())),
         };
         let content = match flags >> 1 {
-            0 => Content::Value(input.bytes()?),
-            1 => Content::Directory,
-            2 => Content::RemovedValue,
-            3 => Content::RemovedDirectory,
-            4 => Content::Withheld,
-            5 => Content::Earlier,
+            0 => StoredNodeContent::Value(input.bytes()?),
+            1 => StoredNodeContent::Directory,
+            2 => StoredNodeContent::RemovedValue,
+            3 => StoredNodeContent::RemovedDirectory,
+            4 => StoredNodeContent::Withheld,
+            5 => StoredNodeContent::Earlier,
             _ => return Err(corruption_error("a node is of an unknown kind")),
         };
         Ok(Self { content, created, modified, expiry })
@@ -196,10 +196,10 @@ impl<'a> StoredChange<'a> {
             |prev: &'a NodeWithTtl| StoredNode::new(prev, is_token, prev.node.modified > stored_after);
         Self {
             action: event.action,
-            key: masked(event.key()),
+            key: mask_token_key(event.key()),
             node: StoredNode::new(&event.node, is_token, false),
             prev: event.prev.as_ref().map(stored_prev),
-            removed: removed.iter().map(masked).collect(),
+            removed: removed.iter().map(mask_token_key).collect(),
             removed_more,
         }
     }
@@ -221,8 +221,8 @@ impl<'a> StoredEntry<'a> {
     pub fn encode(&self, base: (u64, i64), out: &mut Vec<u8>) {
         let flag = |is_set: bool, flag: u64| if is_set { flag } else { 0 };
         let tag = match &self.body {
-            StoredBody::Note(_) => NON_KEY_ENTRY_TAG,
-            StoredBody::Change(change) => {
+            StoredEntryBody::Note(_) => NON_KEY_ENTRY_TAG,
+            StoredEntryBody::Change(change) => {
                 ACTIONS_BY_TAG.iter().position(|action| *action == change.action).unwrap_or_default() as u64
                     | flag(change.prev.is_some(), HAS_PREV_NODE_FLAG)
                     | flag(!change.removed.is_empty(), HAS_REMOVED_KEYS_FLAG)
@@ -235,11 +235,11 @@ impl<'a> StoredEntry<'a> {
             write_length_prefixed(out, self.user);
         }
         match &self.body {
-            StoredBody::Note(json) => {
+            StoredEntryBody::Note(json) => {
                 write_leb128(out, self.position.term);
                 write_length_prefixed(out, json);
             }
-            StoredBody::Change(change) => {
+            StoredEntryBody::Change(change) => {
                 write_length_prefixed(out, change.key);
                 change.node.encode(self.position.index, out);
                 change.prev.iter().for_each(|prev| prev.encode(self.position.index, out));
@@ -251,14 +251,14 @@ impl<'a> StoredEntry<'a> {
         }
     }
 
-    fn decode(base: (u64, i64), input: &mut Decoder<'a>) -> io::Result<Self> {
-        let tag = input.number()?;
-        let mut position = JournalPosition::at(base.0.wrapping_add(input.number()?));
-        let time = base.1.wrapping_add(input.number()?.cast_signed());
+    fn decode(base: (u64, i64), input: &mut EntryDecoder<'a>) -> io::Result<Self> {
+        let tag = input.read_leb128()?;
+        let mut position = JournalPosition::at(base.0.wrapping_add(input.read_leb128()?));
+        let time = base.1.wrapping_add(input.read_leb128()?.cast_signed());
         let user = if tag & HAS_USER_FLAG == 0 { &[] } else { input.bytes()? };
         if tag & NON_KEY_ENTRY_TAG == NON_KEY_ENTRY_TAG {
-            position.term = input.number()?;
-            return Ok(Self { position, time, user, body: StoredBody::Note(input.bytes()?) });
+            position.term = input.read_leb128()?;
+            return Ok(Self { position, time, user, body: StoredEntryBody::Note(input.bytes()?) });
         }
         let action = *ACTIONS_BY_TAG
             .get((tag & NON_KEY_ENTRY_TAG) as usize)
@@ -266,14 +266,14 @@ impl<'a> StoredEntry<'a> {
         let (key, node) = (input.bytes()?, StoredNode::decode(position.index, input)?);
         let prev =
             (tag & HAS_PREV_NODE_FLAG != 0).then(|| StoredNode::decode(position.index, input)).transpose()?;
-        let count = if tag & HAS_REMOVED_KEYS_FLAG == 0 { 0 } else { input.number()? };
+        let count = if tag & HAS_REMOVED_KEYS_FLAG == 0 { 0 } else { input.read_leb128()? };
         let removed = (0..count >> 1).map(|_| input.bytes()).collect::<io::Result<_>>()?;
         let change = StoredChange { action, key, node, prev, removed, removed_more: count & 1 == 1 };
-        Ok(Self { position, time, user, body: StoredBody::Change(change) })
+        Ok(Self { position, time, user, body: StoredEntryBody::Change(change) })
     }
 
     pub fn decode_chunk(chunk: &'a [u8]) -> io::Result<Vec<Self>> {
-        let (mut input, mut entries) = (Decoder(chunk), Vec::<Self>::new());
+        let (mut input, mut entries) = (EntryDecoder(chunk), Vec::<Self>::new());
         while !input.0.is_empty() {
             let base = entries.last().map_or((0, 0), |last| (last.position.index, last.time));
             entries.push(Self::decode(base, &mut input)?);
@@ -297,10 +297,10 @@ pub fn write_length_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// Decoder for journal entries. Holds the input that has not been read yet.
-pub struct Decoder<'a>(pub &'a [u8]);
+pub struct EntryDecoder<'a>(pub &'a [u8]);
 
-impl<'a> Decoder<'a> {
-    pub fn number(&mut self) -> io::Result<u64> {
+impl<'a> EntryDecoder<'a> {
+    pub fn read_leb128(&mut self) -> io::Result<u64> {
         let mut number = 0;
         for (position, byte) in self.0.iter().take(10).enumerate() {
             number |= u64::from(byte & 0x7f) << (7 * position);
@@ -313,7 +313,7 @@ impl<'a> Decoder<'a> {
     }
 
     pub fn bytes(&mut self) -> io::Result<&'a [u8]> {
-        let length = usize::try_from(self.number()?).unwrap_or(usize::MAX);
+        let length = usize::try_from(self.read_leb128()?).unwrap_or(usize::MAX);
         let (bytes, rest) =
             self.0.split_at_checked(length).ok_or_else(|| corruption_error("a value is truncated"))?;
         self.0 = rest;

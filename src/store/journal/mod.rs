@@ -31,7 +31,7 @@ use tokio::sync::{Semaphore, watch as channel};
 use crate::config::JournalLimits;
 use crate::model::journal::{JournalPage, JournalQuery, JournalSelector};
 use crate::raft::RaftNode;
-pub use read::ReadRights;
+pub use read::JournalReadPermissions;
 pub use recorder::JournalRecorder;
 use view::{JournalState, JournalView};
 
@@ -45,7 +45,7 @@ const READ_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Minimum time between two journal reads of one long poll on a key. Every read wakes the other long polls, so without
 /// this delay two polls would wake each other in a busy loop.
-const KEY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const MIN_KEY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Maximum wait for the journal writer at shutdown. Unwritten entries are recovered from the Raft log at the next
 /// start.
@@ -123,7 +123,7 @@ impl Journal {
     }
 
     /// Runs `read` on a blocking thread. If the read finds corrupt data, tells the writer to start a new journal.
-    async fn run_read<T: Send + 'static>(
+    async fn spawn_blocking_read<T: Send + 'static>(
         &self,
         view: Arc<JournalView>,
         read: impl FnOnce(&JournalView) -> io::Result<T> + Send + 'static,
@@ -135,10 +135,10 @@ impl Journal {
             let _permit = permit;
             let result = catch_unwind(AssertUnwindSafe(|| read(&view)));
             result.unwrap_or_else(|_| Err(entry::corruption_error("reading it panicked"))).map_err(|error| {
-                if view.parts.iter().any(part::Part::is_deleted) {
+                if view.parts.iter().any(part::JournalPart::is_deleted) {
                     return JournalReadError::Busy;
                 }
-                if !writer::is_temporary(&error) {
+                if !writer::is_resource_exhaustion(&error) {
                     recorder.report_corruption(view.generation, error.to_string());
                 }
                 JournalReadError::Unavailable(error.to_string())
@@ -151,16 +151,16 @@ impl Journal {
     pub async fn read(
         &self,
         query: JournalQuery,
-        rights: ReadRights,
+        rights: JournalReadPermissions,
     ) -> Result<JournalPage, JournalReadError> {
         let view = self.current_view().await?;
-        self.run_read(view, move |view| read::read_page(view, &query, &rights)).await
+        self.spawn_blocking_read(view, move |view| read::read_page(view, &query, &rights)).await
     }
 
     /// Waits until the journal may hold an entry for `query` that is newer than `query.after`.
     pub async fn wait_for_entry(&self, query: &JournalQuery) {
         if matches!(query.selector, JournalSelector::Key { .. }) {
-            tokio::time::sleep(KEY_POLL_INTERVAL).await;
+            tokio::time::sleep(MIN_KEY_POLL_INTERVAL).await;
         }
         let has_news = |state: &JournalState| {
             state.view.as_ref().map_or(true, |view| match query.selector {

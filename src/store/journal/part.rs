@@ -36,7 +36,7 @@ const CHECKSUM_BYTES: usize = 4;
 /// Handle to one of the sled databases that make up the journal. A part holds numbered segments of entries. Segment 0
 /// is empty and only records where the previous part ended. A cloned handle does not see segments that are added later.
 #[derive(Clone, Debug)]
-pub struct Part {
+pub struct JournalPart {
     database: Database,
     directory: PathBuf,
     is_deleted: Arc<AtomicBool>,
@@ -79,7 +79,7 @@ fn topic_key(topic: &str, segment: u32) -> Vec<u8> {
     [b"t", topic.as_bytes(), b"\0", &segment.to_be_bytes()].concat()
 }
 
-impl Part {
+impl JournalPart {
     /// Creates an empty journal part. `previous` is the summary of the last segment in the preceding part.
     pub fn create(directory: PathBuf, owner: u64, previous: SegmentSummary) -> io::Result<Self> {
         let database = open_database(&directory)?;
@@ -101,7 +101,7 @@ impl Part {
 
     /// Returns whether the journal part in `directory` is complete. A crash while a part is created or deleted leaves
     /// it incomplete.
-    pub fn is_complete(directory: &Path) -> io::Result<bool> {
+    pub fn has_seal_file(directory: &Path) -> io::Result<bool> {
         directory.join(SEAL_FILE_NAME).try_exists()
     }
 
@@ -220,7 +220,7 @@ impl Part {
         self.read_split_value(&segment_db_key(b'c', segment, &[slot]))
     }
 
-    pub fn chunk_list(&self, segment: u32) -> io::Result<Vec<u8>> {
+    pub fn read_chunk_list(&self, segment: u32) -> io::Result<Vec<u8>> {
         self.read_split_value(&segment_db_key(b'l', segment, &[0]))
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use nix::sys::statvfs::statvfs;
 
 use super::entry::corruption_error;
-use super::part::Part;
+use super::part::JournalPart;
 use super::segment::{Segment, SegmentSummary};
 use crate::config::JournalLimits;
 
@@ -40,8 +40,8 @@ pub struct JournalParts {
     owner: u64,
     limits: JournalLimits,
     /// Closed parts with their sizes on disk, oldest first.
-    closed: Vec<(Part, u64)>,
-    pub newest: Part,
+    closed: Vec<(JournalPart, u64)>,
+    pub newest: JournalPart,
     newest_number: u64,
     /// Size of the newest part on disk, as [`Self::enforce_limits`] last measured it.
     newest_bytes: u64,
@@ -81,16 +81,16 @@ impl JournalParts {
             numbers.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u64>().ok()));
         }
         numbers.sort_unstable();
-        let (mut closed, mut newest_number) = (Vec::<(Part, u64)>::new(), 1);
+        let (mut closed, mut newest_number) = (Vec::<(JournalPart, u64)>::new(), 1);
         for number in numbers {
             let path = part_directory(directory, number);
             // A crash has interrupted the part's creation or deletion.
-            if !Part::is_complete(&path)? {
+            if !JournalPart::has_seal_file(&path)? {
                 tracing::warn!(directory = %path.display(), "deleting a part of the store's change journal that a crash left incomplete");
                 fs::remove_dir_all(path)?;
                 continue;
             }
-            let part = Part::open(path, owner)?;
+            let part = JournalPart::open(path, owner)?;
             if closed.last().is_some_and(|(previous, _)| previous.newest.last.index != part.begins_after) {
                 return Err(corruption_error("a part is missing"));
             }
@@ -102,14 +102,14 @@ impl JournalParts {
             Some((part, _)) => part,
             None => {
                 require_free_space(directory)?;
-                Part::create(part_directory(directory, newest_number), owner, start)?
+                JournalPart::create(part_directory(directory, newest_number), owner, start)?
             }
         };
         let newest_bytes = newest.size_on_disk()?;
         Ok(Self { directory: directory.into(), owner, limits, closed, newest, newest_number, newest_bytes })
     }
 
-    pub fn all_parts(&self) -> Vec<Part> {
+    pub fn all_parts(&self) -> Vec<JournalPart> {
         self.closed.iter().map(|(part, _)| part).chain([&self.newest]).cloned().collect()
     }
 
@@ -146,7 +146,7 @@ impl JournalParts {
             self.seal()?;
             let sealed_size = self.newest.size_on_disk()?;
             let path = part_directory(&self.directory, self.newest_number + 1);
-            let next = Part::create(path, self.owner, self.newest.newest)?;
+            let next = JournalPart::create(path, self.owner, self.newest.newest)?;
             self.closed.push((std::mem::replace(&mut self.newest, next), sealed_size));
             self.newest_number += 1;
             self.newest_bytes = self.newest.size_on_disk()?;

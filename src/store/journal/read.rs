@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::bloom;
-use super::entry::{Content, StoredBody, StoredChange, StoredEntry, timestamp_from_millis};
-use super::part::Part;
+use super::entry::{StoredChange, StoredEntry, StoredEntryBody, StoredNodeContent, timestamp_from_millis};
+use super::part::JournalPart;
 use super::segment::{GAP_TOPIC, decode_chunk_list, topics_of};
 use super::view::JournalView;
 use crate::keyspace::OperationCount;
@@ -30,13 +30,13 @@ const SEGMENTS_PER_INDEX_SCAN: u32 = 512;
 
 /// Decides which journal entries a client may read. Holds the client's user name and a snapshot of the users and roles.
 #[derive(Clone, Debug, Default)]
-pub struct ReadRights {
+pub struct JournalReadPermissions {
     pub auth: Arc<AuthState>,
     /// Authenticated user name. A name that matches no stored user is treated as a guest.
     pub user: Option<String>,
 }
 
-impl ReadRights {
+impl JournalReadPermissions {
     fn principal(&self) -> Principal<'_> {
         let user = self.user.as_ref().and_then(|name| self.auth.user(name.as_bytes()));
         user.map_or(Principal::Guest, |(name, _)| Principal::User(name))
@@ -68,7 +68,7 @@ fn watch_covers_key(path: &[u8], recursive: bool, key: &[u8]) -> bool {
 /// Returns whether a watch on `path` reports `change`. Must agree with the rule for the in-memory event history.
 pub fn matches_watch(change: &StoredChange, path: &[u8], recursive: bool) -> bool {
     watch_covers_key(path, recursive, change.key)
-        || change.node.content == Content::RemovedDirectory && is_below(path, change.key)
+        || change.node.content == StoredNodeContent::RemovedDirectory && is_below(path, change.key)
 }
 
 /// Key or topics to search the journal for. The search yields whole chunks, so the caller must filter the entries.
@@ -79,7 +79,7 @@ pub enum SearchTarget<'a> {
 
 impl SearchTarget<'_> {
     /// Returns the segments in `range` that may contain a match, each with a bitmap of the chunks to read.
-    fn candidate_chunks(&self, part: &Part, range: Range<u32>) -> io::Result<BTreeMap<u32, u64>> {
+    fn candidate_chunks(&self, part: &JournalPart, range: Range<u32>) -> io::Result<BTreeMap<u32, u64>> {
         let mut found = BTreeMap::new();
         match self {
             Self::Topics(topics) => {
@@ -94,10 +94,10 @@ impl SearchTarget<'_> {
                 let mut hashes = Vec::new();
                 bloom::hash_path(key, |hash| hashes.push(hash));
                 let own = hashes.pop();
-                let removals = hashes.into_iter().map(bloom::removal_hash);
+                let removals = hashes.into_iter().map(bloom::removed_directory_hash);
                 let hashes: Vec<u64> = removals.chain(own).chain([bloom::GAP_MARKER_HASH]).collect();
                 for segment in range {
-                    let list = part.chunk_list(segment)?;
+                    let list = part.read_chunk_list(segment)?;
                     for (slot, (_, filter)) in decode_chunk_list(&list)?.into_iter().enumerate() {
                         if hashes.iter().any(|hash| bloom::may_contain(filter, *hash)) {
                             *found.entry(segment).or_default() |= 1 << slot;
@@ -124,7 +124,7 @@ fn next_position(position: JournalPosition) -> JournalPosition {
 }
 
 /// Returns the segments of `part` that can hold entries within the bounds of `query`.
-fn segment_range(part: &Part, query: &JournalQuery) -> io::Result<Range<u32>> {
+fn segment_range(part: &JournalPart, query: &JournalQuery) -> io::Result<Range<u32>> {
     let since = query.since.map_or(i64::MIN, |time| time.as_millisecond());
     let until = query.until.map_or(i64::MAX, |time| time.as_millisecond());
     let start = part.partition_point(|it| Some(it.last) <= query.after || it.max_time < since)?;
@@ -150,10 +150,10 @@ pub fn search(
     view: &JournalView,
     target: &SearchTarget,
     query: &JournalQuery,
-    mut visit: impl FnMut(&Part, StoredEntry) -> io::Result<ControlFlow<()>>,
+    mut visit: impl FnMut(&JournalPart, StoredEntry) -> io::Result<ControlFlow<()>>,
 ) -> io::Result<Option<JournalPosition>> {
     let (started, newest_first) = (Instant::now(), query.newest_first);
-    let continuation = |part: &Part, segment: u32| {
+    let continuation = |part: &JournalPart, segment: u32| {
         let summary = part.summary(segment)?;
         Ok(Some(if newest_first { next_position(summary.after) } else { summary.last }))
     };
@@ -188,24 +188,26 @@ pub fn search(
 /// Calls `use_change` with a complete copy of `change`. If the key's previous value is stored only as a reference,
 /// first loads that value from the earlier entry.
 pub fn with_previous_value<T>(
-    part: &Part,
+    part: &JournalPart,
     change: &StoredChange,
     use_change: impl FnOnce(&StoredChange) -> T,
 ) -> io::Result<T> {
-    let Some(mut prev) = change.prev.filter(|prev| prev.content == Content::Earlier) else {
+    let Some(mut prev) = change.prev.filter(|prev| prev.content == StoredNodeContent::Earlier) else {
         return Ok(use_change(change));
     };
     let segment = part.partition_point(|summary| summary.last.index < prev.modified)?;
-    let list = part.chunk_list(segment)?;
+    let list = part.read_chunk_list(segment)?;
     let slot = decode_chunk_list(&list)?.partition_point(|(last_index, _)| *last_index < prev.modified);
     let chunk = part.chunk(segment, slot as u8)?;
     let earlier = StoredEntry::decode_chunk(&chunk)?.into_iter().find_map(|entry| match entry.body {
-        StoredBody::Change(earlier) if entry.position.index == prev.modified => Some(earlier.node.content),
+        StoredEntryBody::Change(earlier) if entry.position.index == prev.modified => {
+            Some(earlier.node.content)
+        }
         _ => None,
     });
     // The earlier entry can be missing without corruption. A TTL refresh is never journaled, yet it modifies the key if
     // its TTL overflows: the key becomes permanent.
-    prev.content = earlier.unwrap_or(Content::Withheld);
+    prev.content = earlier.unwrap_or(StoredNodeContent::Withheld);
     Ok(use_change(&StoredChange { prev: Some(prev), ..change.clone() }))
 }
 
@@ -218,13 +220,13 @@ fn describe_change(change: &StoredChange) -> JournalKeyChange {
     JournalKeyChange {
         action: change.action.as_str().into(),
         key: to_string_lossy(change.key),
-        dir: matches!(node.content, Content::Directory | Content::RemovedDirectory),
+        dir: matches!(node.content, StoredNodeContent::Directory | StoredNodeContent::RemovedDirectory),
         value: node.value().map(to_string_lossy),
         ttl: node.expiry.map(|(_, ttl)| ttl),
         created_index: node.created,
         prev_index: prev.map(|prev| prev.modified),
         prev_value: prev.and_then(|prev| prev.value()).map(to_string_lossy),
-        withheld: prev.iter().chain([node]).any(|node| node.content == Content::Withheld),
+        withheld: prev.iter().chain([node]).any(|node| node.content == StoredNodeContent::Withheld),
         removed: change.removed.iter().map(|key| to_string_lossy(key)).collect(),
         removed_more: change.removed_more,
     }
@@ -233,14 +235,14 @@ fn describe_change(change: &StoredChange) -> JournalKeyChange {
 /// Returns `entry` as the client may see it. Returns `None` if it does not match `target` or `rights` forbid reading
 /// it.
 fn filter_entry_for_client(
-    part: &Part,
+    part: &JournalPart,
     entry: StoredEntry,
     (target, recursive): (&SearchTarget, bool),
-    rights: &ReadRights,
+    rights: &JournalReadPermissions,
 ) -> io::Result<Option<JournalChange>> {
     let has_topic = |wanted: &[String]| topics_of(&entry).iter().any(|topic| wanted.contains(topic));
     let mut change = match (&entry.body, target) {
-        (StoredBody::Note(json), _) => {
+        (StoredEntryBody::Note(json), _) => {
             let note: JournalChange = serde_json::from_slice(json)?;
             let is_wanted =
                 matches!(target, SearchTarget::Topics(topics) if topics.iter().any(|it| it == CLUSTER_TOPIC));
@@ -251,10 +253,14 @@ fn filter_entry_for_client(
             };
             return Ok(is_visible.then_some(note));
         }
-        (StoredBody::Change(change), SearchTarget::Key(key)) if matches_watch(change, key, recursive) => {
+        (StoredEntryBody::Change(change), SearchTarget::Key(key))
+            if matches_watch(change, key, recursive) =>
+        {
             change.clone()
         }
-        (StoredBody::Change(change), SearchTarget::Topics(topics)) if has_topic(topics) => change.clone(),
+        (StoredEntryBody::Change(change), SearchTarget::Topics(topics)) if has_topic(topics) => {
+            change.clone()
+        }
         _ => return Ok(None),
     };
     let mut is_own = true;
@@ -272,7 +278,11 @@ fn filter_entry_for_client(
     with_previous_value(part, &change, |change| Some(JournalChange::Key(describe_change(change))))
 }
 
-pub fn read_page(view: &JournalView, query: &JournalQuery, rights: &ReadRights) -> io::Result<JournalPage> {
+pub fn read_page(
+    view: &JournalView,
+    query: &JournalQuery,
+    rights: &JournalReadPermissions,
+) -> io::Result<JournalPage> {
     let (target, recursive) = match &query.selector {
         JournalSelector::Key { key, recursive } => (SearchTarget::Key(key.as_bytes()), *recursive),
         JournalSelector::Topics(topics) => (SearchTarget::Topics(topics), false),

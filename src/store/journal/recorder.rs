@@ -5,7 +5,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use super::segment::is_muster_or_locksmith_key;
-use crate::clock::{LogTimestamp, wall_nanos};
+use crate::clock::{LogEntryTimestamp, wall_nanos};
 use crate::keyspace::auth::AuthCommand;
 use crate::keyspace::{
     AppliedChange, AppliedCommand, Command, CommandError, Key, Keyspace, KeyspaceEvent, RestoreStep,
@@ -29,7 +29,7 @@ const TIMELINE_EVENT_WRITE_DELAY: Duration = Duration::from_millis(50);
 const MAX_REMOVED_KEY_LIST_BYTES: usize = 256 << 10;
 
 /// Approximate size of a queued journal entry other than a key change, such as a leader election.
-const NON_KEY_ENTRY_BYTES: u64 = 256;
+const APPROX_NON_KEY_ENTRY_BYTES: u64 = 256;
 
 const NANOS_PER_MILLI: i64 = 1_000_000;
 
@@ -43,11 +43,11 @@ pub struct QueuedEntry {
     /// Time of the change, in milliseconds since 1970.
     pub time: i64,
     pub user: Option<Arc<str>>,
-    pub body: QueuedBody,
+    pub body: QueuedEntryBody,
 }
 
 #[derive(Debug)]
-pub enum QueuedBody {
+pub enum QueuedEntryBody {
     Change {
         event: Arc<KeyspaceEvent>,
         removed: Vec<Key>,
@@ -60,7 +60,7 @@ pub enum QueuedBody {
 
 /// State of the keyspace just before a batch of queued journal entries. The writer uses it to detect missing changes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Baseline {
+pub struct KeyspaceBaseline {
     pub index: u64,
     /// Store index of the last change that should already be in the journal. If the journal ends earlier, it has a gap.
     pub last_change: u64,
@@ -71,7 +71,7 @@ pub struct Baseline {
 /// One batch of work for the journal's writer thread: everything queued since the previous batch.
 #[derive(Debug, Default)]
 pub struct WriterInput {
-    pub baseline: Baseline,
+    pub baseline: KeyspaceBaseline,
     pub entries: Vec<QueuedEntry>,
     /// Store index at the end of this batch. It can exceed the last entry's index, because TTL refreshes have no entry.
     pub index: u64,
@@ -83,7 +83,7 @@ pub struct WriterInput {
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct RecorderQueue {
     input: WriterInput,
     bytes: u64,
     /// Time at which the writer thread should process the queue; `None` while there is nothing to do.
@@ -92,7 +92,7 @@ struct Queue {
     is_loaded: bool,
 }
 
-impl Queue {
+impl RecorderQueue {
     fn push(&mut self, entry: QueuedEntry, bytes: u64) {
         if self.input.is_closed {
             return;
@@ -101,8 +101,8 @@ impl Queue {
             self.bytes += bytes;
             return self.input.entries.push(entry);
         }
-        self.input.entries.pop_if(|last| matches!(last.body, QueuedBody::Gap(_)));
-        let body = QueuedBody::Gap("changes arrived faster than the journal was written");
+        self.input.entries.pop_if(|last| matches!(last.body, QueuedEntryBody::Gap(_)));
+        let body = QueuedEntryBody::Gap("changes arrived faster than the journal was written");
         self.input.entries.push(QueuedEntry { user: None, body, ..entry });
     }
 
@@ -114,7 +114,7 @@ impl Queue {
         };
         let removed: Vec<Key> = change.removed_descendants.iter().take_while(fits).cloned().collect();
         let removed_more = removed.len() < change.removed_descendants.len();
-        let body = QueuedBody::Change { event: change.event.clone(), removed, removed_more };
+        let body = QueuedEntryBody::Change { event: change.event.clone(), removed, removed_more };
         let entry = QueuedEntry { index: change.event.index, time, user: user.cloned(), body };
         self.push(entry, change.event.approx_bytes() + key_bytes as u64);
     }
@@ -122,17 +122,17 @@ impl Queue {
 
 #[derive(Debug, Default)]
 pub struct JournalRecorder {
-    queue: Mutex<Queue>,
+    queue: Mutex<RecorderQueue>,
     wakeup: Condvar,
 }
 
 impl JournalRecorder {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+    fn queue(&self) -> MutexGuard<'_, RecorderQueue> {
         self.queue.lock().expect("journal queue lock poisoned")
     }
 
     /// Schedules the journal's writer thread to wake after `delay`, unless it is due to wake sooner.
-    fn schedule(&self, queue: &mut Queue, delay: Duration) {
+    fn schedule_write(&self, queue: &mut RecorderQueue, delay: Duration) {
         let now = Instant::now();
         if queue.due.is_none_or(|due| now + delay < due) {
             queue.due = Some(now + delay);
@@ -145,9 +145,9 @@ impl JournalRecorder {
         let (history, mut queue) = (keyspace.history(), self.queue());
         let last_change = history.newest_index().max(history.last_dropped_index());
         let time = keyspace.now().wall / NANOS_PER_MILLI;
-        queue.input.baseline = Baseline { index: keyspace.index(), last_change, time };
+        queue.input.baseline = KeyspaceBaseline { index: keyspace.index(), last_change, time };
         (queue.input.index, queue.is_loaded) = (keyspace.index(), true);
-        self.schedule(&mut queue, Duration::ZERO);
+        self.schedule_write(&mut queue, Duration::ZERO);
     }
 
     pub fn record_batch(&self, batch: &AppliedBatch) {
@@ -156,7 +156,7 @@ impl JournalRecorder {
 
     pub(super) fn record_commands<'a>(
         &self,
-        at: LogTimestamp,
+        at: LogEntryTimestamp,
         results: impl Iterator<Item = (&'a Command, &'a Result<AppliedCommand, CommandError>)>,
         changes: &[AppliedChange],
     ) {
@@ -181,39 +181,37 @@ impl JournalRecorder {
                 }
             }
             if index > queue.input.index
-                && let Some(body) = result.as_ref().ok().and_then(|applied| describe(command, applied))
+                && let Some(body) =
+                    result.as_ref().ok().and_then(|applied| describe_non_key_command(command, applied))
             {
                 has_topic = true;
-                queue.push(QueuedEntry { index, time, user: user.clone(), body }, NON_KEY_ENTRY_BYTES);
+                queue.push(QueuedEntry { index, time, user: user.clone(), body }, APPROX_NON_KEY_ENTRY_BYTES);
             }
             queue.input.index = index;
         }
         if queue.bytes >= IMMEDIATE_WRITE_THRESHOLD_BYTES {
-            self.schedule(&mut queue, Duration::ZERO);
+            self.schedule_write(&mut queue, Duration::ZERO);
         } else if queue.bytes > bytes_before {
-            self.schedule(&mut queue, if has_topic { TIMELINE_EVENT_WRITE_DELAY } else { WRITE_DELAY });
+            self.schedule_write(&mut queue, if has_topic { TIMELINE_EVENT_WRITE_DELAY } else { WRITE_DELAY });
         }
     }
 
-    fn queue_entry_at_current_time(&self, index: Option<u64>, body: QueuedBody) {
+    fn queue_non_key_entry(&self, index: Option<u64>, body: QueuedEntryBody) {
         let mut queue = self.queue();
         queue.input.index = index.unwrap_or(queue.input.index);
         let entry = QueuedEntry { index: queue.input.index, time: now_millis(), user: None, body };
-        queue.push(entry, NON_KEY_ENTRY_BYTES);
-        self.schedule(&mut queue, TIMELINE_EVENT_WRITE_DELAY);
+        queue.push(entry, APPROX_NON_KEY_ENTRY_BYTES);
+        self.schedule_write(&mut queue, TIMELINE_EVENT_WRITE_DELAY);
     }
 
     pub fn record_snapshot(&self, index: u64) {
-        self.queue_entry_at_current_time(
-            Some(index),
-            QueuedBody::Gap("this member caught up from a snapshot"),
-        );
+        self.queue_non_key_entry(Some(index), QueuedEntryBody::Gap("this member caught up from a snapshot"));
     }
 
     pub fn record_leader(&self, member: String, term: u64) {
-        self.queue_entry_at_current_time(
+        self.queue_non_key_entry(
             None,
-            QueuedBody::Note(Box::new(JournalChange::Leader { member, term })),
+            QueuedEntryBody::Note(Box::new(JournalChange::Leader { member, term })),
         );
     }
 
@@ -222,21 +220,21 @@ impl JournalRecorder {
     pub fn request_write(&self) -> u64 {
         let mut queue = self.queue();
         queue.input.request += 1;
-        self.schedule(&mut queue, Duration::ZERO);
+        self.schedule_write(&mut queue, Duration::ZERO);
         queue.input.request
     }
 
     pub fn report_corruption(&self, generation: u64, problem: String) {
         let mut queue = self.queue();
         queue.input.damage = Some((generation, problem));
-        self.schedule(&mut queue, Duration::ZERO);
+        self.schedule_write(&mut queue, Duration::ZERO);
     }
 
     /// Closes the queue. The writer thread writes the remaining entries and exits.
     pub fn close(&self) {
         let mut queue = self.queue();
         queue.input.is_closed = true;
-        self.schedule(&mut queue, Duration::ZERO);
+        self.schedule_write(&mut queue, Duration::ZERO);
     }
 
     /// Takes all queued work for the writer thread. Blocks until the work is due or `timeout` has passed. Returns
@@ -256,14 +254,14 @@ impl JournalRecorder {
         }
         let WriterInput { baseline, index, request, is_closed, .. } = queue.input;
         // Ignore elections when finding the last change. The writer skips known elections, which would look like a gap.
-        let is_change = |it: &&QueuedEntry| !matches!(&it.body, QueuedBody::Note(note) if matches!(**note, JournalChange::Leader { .. }));
+        let is_change = |it: &&QueuedEntry| !matches!(&it.body, QueuedEntryBody::Note(note) if matches!(**note, JournalChange::Leader { .. }));
         let last = queue
             .input
             .entries
             .iter()
             .rfind(is_change)
             .map_or((baseline.last_change, baseline.time), |it| (it.index, it.time));
-        let baseline = Baseline { index, last_change: last.0, time: last.1 };
+        let baseline = KeyspaceBaseline { index, last_change: last.0, time: last.1 };
         (queue.bytes, queue.due) = (0, None);
         let next = WriterInput { baseline, entries: buffer, index, request, damage: None, is_closed };
         let input = std::mem::replace(&mut queue.input, next);
@@ -272,11 +270,11 @@ impl JournalRecorder {
 }
 
 /// Describes a command that has advanced the store index without changing a key. Password hashes are left out.
-fn describe(command: &Command, applied: &AppliedCommand) -> Option<QueuedBody> {
+fn describe_non_key_command(command: &Command, applied: &AppliedCommand) -> Option<QueuedEntryBody> {
     let member = |text: String| JournalChange::Member { text };
     let change = match command {
         Command::Restore(RestoreStep::Commit { .. }) => {
-            return Some(QueuedBody::Gap("a backup was restored"));
+            return Some(QueuedEntryBody::Gap("a backup was restored"));
         }
         Command::Publish { id, name, .. } => member(format!("store member {name} ({id:x}) started")),
         Command::AddMember { id, peer_urls, replica } => {
@@ -294,7 +292,7 @@ fn describe(command: &Command, applied: &AppliedCommand) -> Option<QueuedBody> {
         }
         _ => return None,
     };
-    Some(QueuedBody::Note(Box::new(change)))
+    Some(QueuedEntryBody::Note(Box::new(change)))
 }
 
 fn describe_auth_command(command: &AuthCommand) -> String {

@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use std::io;
 
 use super::bloom;
-use super::entry::{Content, Decoder, StoredBody, StoredEntry, write_leb128, write_length_prefixed};
-use crate::model::journal::{CLUSTER_TOPIC, JournalPosition, topics_of_key};
+use super::entry::{
+    EntryDecoder, StoredEntry, StoredEntryBody, StoredNodeContent, write_leb128, write_length_prefixed,
+};
+use crate::model::journal::{CLUSTER_TOPIC, JournalPosition, journal_topics_for_key};
 use crate::model::{LOCKSMITH_DIR, ROOT};
 
 /// Size at which a chunk of journal entries is closed. It is small because a query decodes whole chunks, and sled loads
@@ -62,24 +64,24 @@ impl SegmentSummary {
     }
 
     pub fn decode(bytes: &[u8]) -> io::Result<Self> {
-        let mut input = Decoder(bytes);
+        let mut input = EntryDecoder(bytes);
         Ok(Self {
-            after: JournalPosition { index: input.number()?, term: input.number()? },
-            last: JournalPosition { index: input.number()?, term: input.number()? },
-            min_time: input.number()?.cast_signed(),
-            max_time: input.number()?.cast_signed(),
-            complete_after: input.number()?,
-            term: input.number()?,
-            chunk_count: input.number()?,
+            after: JournalPosition { index: input.read_leb128()?, term: input.read_leb128()? },
+            last: JournalPosition { index: input.read_leb128()?, term: input.read_leb128()? },
+            min_time: input.read_leb128()?.cast_signed(),
+            max_time: input.read_leb128()?.cast_signed(),
+            complete_after: input.read_leb128()?,
+            term: input.read_leb128()?,
+            chunk_count: input.read_leb128()?,
         })
     }
 }
 
 /// Decodes a segment's chunk list. Returns one pair per chunk: the store index of its last entry, and its Bloom filter.
 pub fn decode_chunk_list(bytes: &[u8]) -> io::Result<Vec<(u64, &[u8])>> {
-    let (mut input, mut chunks) = (Decoder(bytes), Vec::new());
+    let (mut input, mut chunks) = (EntryDecoder(bytes), Vec::new());
     while !input.0.is_empty() {
-        chunks.push((input.number()?, input.bytes()?));
+        chunks.push((input.read_leb128()?, input.bytes()?));
     }
     Ok(chunks)
 }
@@ -93,14 +95,16 @@ pub fn is_muster_or_locksmith_key(key: &[u8]) -> bool {
 /// topics of the keys in that directory.
 pub fn topics_of(entry: &StoredEntry) -> Vec<String> {
     match &entry.body {
-        StoredBody::Note(_) => vec![CLUSTER_TOPIC.into()],
-        StoredBody::Change(change) if !is_muster_or_locksmith_key(change.key) => Vec::new(),
-        StoredBody::Change(change) => {
+        StoredEntryBody::Note(_) => vec![CLUSTER_TOPIC.into()],
+        StoredEntryBody::Change(change) if !is_muster_or_locksmith_key(change.key) => Vec::new(),
+        StoredEntryBody::Change(change) => {
             let values = [change.prev.and_then(|prev| prev.value()), change.node.value()];
-            let mut topics =
-                topics_of_key(&String::from_utf8_lossy(change.key), values.map(Option::unwrap_or_default));
+            let mut topics = journal_topics_for_key(
+                &String::from_utf8_lossy(change.key),
+                values.map(Option::unwrap_or_default),
+            );
             for key in &change.removed {
-                topics.extend(topics_of_key(&String::from_utf8_lossy(key), [b"", b""]));
+                topics.extend(journal_topics_for_key(&String::from_utf8_lossy(key), [b"", b""]));
             }
             topics
         }
@@ -173,8 +177,8 @@ impl Segment {
         for topic in topics_of(entry).into_iter().chain(is_gap.then(|| GAP_TOPIC.into())) {
             *self.topics.entry(topic).or_default() |= 1 << self.chunks.len();
         }
-        if let StoredBody::Change(change) = &entry.body {
-            self.add_key(change.key, change.node.content == Content::RemovedDirectory);
+        if let StoredEntryBody::Change(change) = &entry.body {
+            self.add_key(change.key, change.node.content == StoredNodeContent::RemovedDirectory);
         }
         if self.open_chunk.len() >= TARGET_CHUNK_BYTES {
             self.close_chunk();
@@ -192,7 +196,7 @@ impl Segment {
             (depth, last) = (depth + 1, hash);
         });
         if is_removed_directory {
-            self.hashes.push(bloom::removal_hash(last));
+            self.hashes.push(bloom::removed_directory_hash(last));
         }
     }
 

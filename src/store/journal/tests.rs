@@ -4,11 +4,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::recorder::now_millis;
-use super::{Journal, ReadRights};
-use crate::clock::LogTimestamp;
+use super::{Journal, JournalReadPermissions};
+use crate::clock::LogEntryTimestamp;
 use crate::config::JournalLimits;
 use crate::keyspace::{Command, Key, Keyspace, Ttl, WriteContent};
-use crate::model::journal::{JournalChange, JournalEntry, JournalQuery, JournalSelector, unit_topics};
+use crate::model::journal::{
+    JournalChange, JournalEntry, JournalQuery, JournalSelector, journal_topics_for_unit,
+};
 
 const DAY_MILLIS: i64 = 86_400_000;
 const LIMITS: JournalLimits = JournalLimits { max_bytes: 1 << 30, max_age: Duration::from_secs(90 * 86_400) };
@@ -51,7 +53,7 @@ impl Node {
     }
 
     fn apply(&mut self, commands: &[Command]) {
-        let at = LogTimestamp { clock: self.time * 1_000_000, wall: self.time * 1_000_000 };
+        let at = LogEntryTimestamp { clock: self.time * 1_000_000, wall: self.time * 1_000_000 };
         let mut changes = Vec::new();
         let results: Vec<_> =
             commands.iter().map(|command| self.keyspace.apply(command, at, &mut changes)).collect();
@@ -67,7 +69,7 @@ impl Node {
         self.wait_for_writer().await;
         let mut entries = Vec::new();
         loop {
-            let page = self.journal.read(query.clone(), ReadRights::default()).await.unwrap();
+            let page = self.journal.read(query.clone(), JournalReadPermissions::default()).await.unwrap();
             entries.extend(page.entries);
             let Some(next) = page.next else { return entries };
             query.continue_from(next);
@@ -134,7 +136,7 @@ async fn a_snapshot_leaves_a_gap_that_no_watch_crosses() {
     let directory = tempfile::tempdir().unwrap();
     let mut node = Node::start(directory.path(), LIMITS, Keyspace::new(1));
     node.apply(&[set("/a", "1")]);
-    node.keyspace.apply(&set("/a", "2"), LogTimestamp::default(), &mut Vec::new()).unwrap();
+    node.keyspace.apply(&set("/a", "2"), LogEntryTimestamp::default(), &mut Vec::new()).unwrap();
     node.journal.recorder().record_snapshot(2);
     node.apply(&[set("/a", "3")]);
     let entries = node.read(JournalQuery::for_key("/a", false)).await;
@@ -211,7 +213,7 @@ async fn a_day_of_one_unit_among_ten_million_events() {
     node.wait_for_writer().await;
     println!("written in {:?}: {} MiB", started.elapsed(), disk_usage(directory.path()) >> 20);
     let day = |days_ago| Some(jiff::Timestamp::from_millisecond(end - days_ago * DAY_MILLIS).unwrap());
-    let unit = JournalQuery::new(JournalSelector::Topics(unit_topics("u7.service")));
+    let unit = JournalQuery::new(JournalSelector::Topics(journal_topics_for_unit("u7.service")));
     for query in [unit, JournalQuery::for_key("/app/77", false)] {
         let started = Instant::now();
         let entries = node.read(JournalQuery { since: day(6), until: day(5), ..query }).await;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::part::Part;
+use super::part::JournalPart;
 use crate::model::journal::JournalPosition;
 
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub struct JournalView {
     /// can ignore reports about a journal that it has since reopened.
     pub generation: u64,
     /// The journal's databases, oldest first; never empty.
-    pub parts: Vec<Part>,
+    pub parts: Vec<JournalPart>,
     /// Position of the latest change that the journal has processed. It can be later than `last_entry`, because TTL
     /// refreshes are not recorded.
     pub head: JournalPosition,

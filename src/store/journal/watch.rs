@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Journal;
-use super::entry::{StoredBody, is_token_key};
+use super::entry::{StoredEntryBody, is_token_key};
 use super::read::{SearchTarget, matches_watch, search, with_previous_value};
 use super::view::JournalView;
 use crate::keyspace::KeyspaceEvent;
@@ -44,7 +44,7 @@ impl Journal {
             let head = view.head.index;
             let read =
                 move |view: &JournalView| read_watch_events(view, &path, recursive, start_index, max_events);
-            let replay = self.run_read(view, read).await.ok()??;
+            let replay = self.spawn_blocking_read(view, read).await.ok()??;
             if !replay.events.is_empty() || replay.next_index > head {
                 return Some(replay);
             }
@@ -70,7 +70,7 @@ fn read_watch_events(
     let bounds = JournalQuery { after, ..JournalQuery::for_key("", recursive) };
     let (mut events, mut bytes, mut withheld_index) = (Vec::new(), 0, None);
     let end = search(view, &SearchTarget::Key(path), &bounds, |part, entry| {
-        if let StoredBody::Change(change) = &entry.body
+        if let StoredEntryBody::Change(change) = &entry.body
             && matches_watch(change, path, recursive)
         {
             match with_previous_value(part, change, |change| change.to_event(entry.position.index))? {

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use tokio::sync::watch;
 
-use super::entry::{StoredBody, StoredChange, StoredEntry, corruption_error};
+use super::entry::{StoredChange, StoredEntry, StoredEntryBody, corruption_error};
 use super::parts::JournalParts;
-use super::recorder::{JournalRecorder, QueuedBody, QueuedEntry, WriterInput, now_millis};
+use super::recorder::{JournalRecorder, QueuedEntry, QueuedEntryBody, WriterInput, now_millis};
 use super::segment::{Segment, SegmentSummary, is_muster_or_locksmith_key};
 use super::view::{JournalState, JournalView};
 use crate::config::JournalLimits;
@@ -30,7 +30,7 @@ const ENTRIES_PER_PREFETCH: usize = 64;
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Returns whether `error` is a temporary lack of resources, such as a full disk, rather than journal corruption.
-pub fn is_temporary(error: &io::Error) -> bool {
+pub fn is_resource_exhaustion(error: &io::Error) -> bool {
     use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull, WouldBlock};
     matches!(error.kind(), StorageFull | QuotaExceeded | OutOfMemory | WouldBlock)
         || matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EMFILE | Errno::ENFILE))
@@ -136,7 +136,7 @@ impl JournalWriter {
     fn handle_failure(&mut self, error: &io::Error) {
         let (problem, directory) = (error.to_string(), self.directory.display().to_string());
         let is_repeat = self.failure.is_some();
-        let is_damage = !is_temporary(error);
+        let is_damage = !is_resource_exhaustion(error);
         // Close the databases, because sled refuses all writes after one has failed. Keep them open if only the free
         // space check failed, which has no OS error code.
         if is_damage || error.raw_os_error().is_some() {
@@ -239,7 +239,7 @@ impl JournalWriter {
 /// overlap the cache misses of a short loop, but not those of the long encoding loop.
 fn prefetch(entries: &[QueuedEntry]) {
     for entry in entries {
-        let QueuedBody::Change { event, .. } = &entry.body else { continue };
+        let QueuedEntryBody::Change { event, .. } = &entry.body else { continue };
         let (node, value) = (&event.node.node, event.node.node.value());
         let previous = event.prev.as_ref().map(|prev| (prev.node.modified, prev.node.is_dir()));
         let bytes = [node.key.as_bytes().last(), value.first(), value.last()].map(|byte| byte.copied());
@@ -254,7 +254,7 @@ fn push_entry(segment: &mut Segment, entry: &QueuedEntry, part_begins_after: u64
     let (position, time) = (JournalPosition::at(entry.index), entry.time);
     let user = entry.user.as_deref().unwrap_or_default().as_bytes();
     match &entry.body {
-        QueuedBody::Note(note) => match **note {
+        QueuedEntryBody::Note(note) => match **note {
             JournalChange::Leader { term, .. } if term > known_term => push_non_key_entry(
                 segment,
                 JournalPosition { index: entry.index.max(last.index), term },
@@ -267,16 +267,17 @@ fn push_entry(segment: &mut Segment, entry: &QueuedEntry, part_begins_after: u64
             _ => Ok(()),
         },
         _ if position <= last => Ok(()),
-        QueuedBody::Gap(reason) => {
+        QueuedEntryBody::Gap(reason) => {
             let gap = JournalChange::Gap { after_index: last.index, reason: (*reason).into() };
             push_non_key_entry(segment, position, time, user, &gap)
         }
-        QueuedBody::Change { event, removed, removed_more } => {
+        QueuedEntryBody::Change { event, removed, removed_more } => {
             // For Muster's keys, always store the previous value inline, because the timeline needs it for every
             // change.
             let is_compared = is_muster_or_locksmith_key(event.key().as_bytes());
             let stored_after = if is_compared { u64::MAX } else { part_begins_after.max(complete_after) };
-            let body = StoredBody::Change(StoredChange::new(event, removed, *removed_more, stored_after));
+            let body =
+                StoredEntryBody::Change(StoredChange::new(event, removed, *removed_more, stored_after));
             segment.push(&StoredEntry { position, time, user, body }, false);
             Ok(())
         }
@@ -291,7 +292,7 @@ fn push_non_key_entry(
     note: &JournalChange,
 ) -> io::Result<()> {
     let json = serde_json::to_vec(note)?;
-    let entry = StoredEntry { position, time, user, body: StoredBody::Note(&json) };
+    let entry = StoredEntry { position, time, user, body: StoredEntryBody::Note(&json) };
     segment.push(&entry, matches!(note, JournalChange::Gap { .. }));
     Ok(())
 }

@@ -113,7 +113,9 @@ impl Store {
     async fn check_quorum_after_removal(&self, id: u64) -> Result<Option<String>, StoreError> {
         let progress = self
             .node
-            .member_progress(Instant::now() + self.node.timeouts().add_latency(REPLICATION_STATUS_TIMEOUT))
+            .member_progress(
+                Instant::now() + self.node.timeouts().add_latency_allowance(REPLICATION_STATUS_TIMEOUT),
+            )
             .await?;
         let mut voters = progress.voters();
         {
@@ -130,7 +132,7 @@ impl Store {
         // Ping the voters, because a configuration change without a quorum blocks all writes until it is aborted.
         let alive = self
             .node
-            .responding_members(&recently_active, self.node.timeouts().add_latency(PING_TIMEOUT))
+            .responding_members(&recently_active, self.node.timeouts().add_latency_allowance(PING_TIMEOUT))
             .await;
         if has_quorum(&voters, &alive) {
             return Ok(None);
@@ -163,7 +165,8 @@ impl Store {
     /// Returns the status of every member and the cluster version. If no leader responds in time, this node's local
     /// state determines which members are reported as voters.
     pub async fn member_statuses(&self) -> MemberStatuses {
-        let deadline = Instant::now() + self.node.timeouts().add_latency(REPLICATION_STATUS_TIMEOUT);
+        let deadline =
+            Instant::now() + self.node.timeouts().add_latency_allowance(REPLICATION_STATUS_TIMEOUT);
         // Read the list linearizably if there is a quorum, because joining nodes rely on it.
         let (leader_report, _) =
             tokio::join!(self.node.member_progress(deadline), self.node.read_barrier(deadline));

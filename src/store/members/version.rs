@@ -29,7 +29,7 @@ impl Store {
         }
         let mut changes = state.signals().watch_cluster_changes();
         let risen = changes.wait_for(|()| state.cluster_version().current() >= needed);
-        let timeout = self.node().timeouts().add_latency(VERSION_WAIT_TIMEOUT);
+        let timeout = self.node().timeouts().add_latency_allowance(VERSION_WAIT_TIMEOUT);
         if tokio::time::timeout(timeout, risen).await.is_ok_and(|result| result.is_ok()) {
             return Ok(());
         }

@@ -2,14 +2,14 @@
 
 use super::call::V3Call;
 use super::caller::reject_expired;
-use crate::keyspace::v3::auth::{AuthStates, V3Principal, V3Rights};
+use crate::keyspace::v3::auth::{CombinedAuthState, V3Principal, V3Rights};
 use crate::keyspace::v3::{LeaseTable, V3Command, V3Request, V3Response};
 use crate::proto::V3Error;
 use crate::store::http::origin::is_cross_site;
 
 /// Credentials or role that a v3 method requires. They are checked before the request body is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Requirement {
+enum AuthRequirement {
     /// The method needs no credentials and does not verify any.
     Nothing,
     /// Any authenticated caller is accepted. Credentials are required only while v2 auth is enabled; otherwise
@@ -25,18 +25,18 @@ enum Requirement {
 
 /// Returns the credentials or role that the gRPC method `path` requires. Unlisted methods get the strictest
 /// requirement.
-fn requirement(path: &str, is_v2_auth_enabled: bool) -> Requirement {
+fn auth_requirement(path: &str, is_v2_auth_enabled: bool) -> AuthRequirement {
     match path.split_once('.').and_then(|(_, rest)| rest.split_once('/')).unwrap_or_default() {
-        ("Auth", "Authenticate") => Requirement::Nothing,
-        ("Cluster", "MemberList") | ("Maintenance", "Status" | "Alarm") => Requirement::Name,
+        ("Auth", "Authenticate") => AuthRequirement::Nothing,
+        ("Cluster", "MemberList") | ("Maintenance", "Status" | "Alarm") => AuthRequirement::Name,
         // Let the watch stream open and deny later. etcd's clients renew their token only on a denial in the stream.
-        ("Watch", _) if !is_v2_auth_enabled => Requirement::Name,
-        ("KV", "Compact") if is_v2_auth_enabled => Requirement::Root,
+        ("Watch", _) if !is_v2_auth_enabled => AuthRequirement::Name,
+        ("KV", "Compact") if is_v2_auth_enabled => AuthRequirement::Root,
         ("KV" | "Watch" | "Lease" | "Lock" | "Election", _) | ("Auth", "UserGet" | "RoleGet") => {
-            Requirement::User
+            AuthRequirement::User
         }
-        ("Auth", _) | ("Maintenance", "Defragment" | "Hash" | "HashKV") => Requirement::Root,
-        _ => Requirement::ClusterAdmin,
+        ("Auth", _) | ("Maintenance", "Defragment" | "Hash" | "HashKV") => AuthRequirement::Root,
+        _ => AuthRequirement::ClusterAdmin,
     }
 }
 
@@ -47,32 +47,32 @@ impl V3Call {
         if self.certificate.is_some() && is_cross_site(&self.headers) {
             return Err(V3Error::PermissionDenied);
         }
-        if requirement(self.method, true) == Requirement::Nothing {
+        if auth_requirement(self.method, true) == AuthRequirement::Nothing {
             return Ok(());
         }
-        let identified = self.store.identify(&self.headers, self.certificate.as_deref()).await;
+        let identified = self.store.identify_caller(&self.headers, self.certificate.as_deref()).await;
         let is_identified = self.caller.get_or_init(|| identified).is_ok();
         if is_identified && !self.store.is_any_auth_enabled() {
             return Ok(());
         }
-        self.retry_denial(|| self.check_method(&self.store.auth_states())).await
+        self.check_with_catch_up_retry(|| self.check_method_access(&self.store.auth_states())).await
     }
 
-    fn check_method(&self, auth: &AuthStates) -> Result<(), V3Error> {
+    fn check_method_access(&self, auth: &CombinedAuthState) -> Result<(), V3Error> {
         let is_v2_auth_enabled = auth.v2.is_enabled();
         let principal = || self.caller()?.principal(auth);
-        match requirement(self.method, is_v2_auth_enabled) {
-            Requirement::Name if is_v2_auth_enabled && principal()? == V3Principal::Anonymous => {
+        match auth_requirement(self.method, is_v2_auth_enabled) {
+            AuthRequirement::Name if is_v2_auth_enabled && principal()? == V3Principal::Anonymous => {
                 Err(V3Error::UserEmpty)
             }
-            Requirement::Nothing | Requirement::Name => Ok(()),
-            Requirement::User => auth.rights(&principal()?).require_user(),
-            Requirement::Root => match auth.rights(&principal()?) {
+            AuthRequirement::Nothing | AuthRequirement::Name => Ok(()),
+            AuthRequirement::User => auth.rights(&principal()?).require_user(),
+            AuthRequirement::Root => match auth.rights(&principal()?) {
                 // etcd's "user name not found" would mislead a client that is a v2 user.
                 V3Rights::UnknownUser if is_v2_auth_enabled => Err(V3Error::PermissionDenied),
                 rights => rights.require_root(),
             },
-            Requirement::ClusterAdmin => auth.require_cluster_admin(&principal()?),
+            AuthRequirement::ClusterAdmin => auth.require_cluster_admin(&principal()?),
         }
     }
 
@@ -99,7 +99,7 @@ impl V3Call {
             let name = self.caller()?.identity.name();
             return Ok(name.map_or(V3Principal::Anonymous, |name| V3Principal::User(name.into())));
         }
-        self.retry_denial(|| self.check_rights(&check)).await
+        self.check_with_catch_up_retry(|| self.check_rights(&check)).await
     }
 
     /// Proposes a write with the caller's rights, audits it and waits until it is applied.
@@ -115,7 +115,10 @@ impl V3Call {
         result
     }
 
-    async fn retry_denial<T>(&self, check: impl Fn() -> Result<T, V3Error>) -> Result<T, V3Error> {
+    async fn check_with_catch_up_retry<T>(
+        &self,
+        check: impl Fn() -> Result<T, V3Error>,
+    ) -> Result<T, V3Error> {
         if let Ok(allowed) = check() {
             return Ok(allowed);
         }
@@ -132,14 +135,17 @@ mod tests {
     #[test]
     fn only_logging_in_is_open_under_v2_auth() {
         let with = |wanted| {
-            let methods = METHODS.iter().filter(|method| requirement(method.path, true) == wanted);
+            let methods = METHODS.iter().filter(|method| auth_requirement(method.path, true) == wanted);
             let mut names: Vec<_> = methods.map(|method| method.labels()[2]).collect();
             names.sort_unstable();
             names
         };
-        assert_eq!(with(Requirement::Nothing), ["Authenticate"]);
-        assert_eq!(with(Requirement::Name), ["Alarm", "MemberList", "Status"]);
-        assert_eq!(requirement("/etcdserverpb.Maintenance/Snapshot", true), Requirement::ClusterAdmin);
-        assert_eq!(requirement("/etcdserverpb.Future/Method", false), Requirement::ClusterAdmin);
+        assert_eq!(with(AuthRequirement::Nothing), ["Authenticate"]);
+        assert_eq!(with(AuthRequirement::Name), ["Alarm", "MemberList", "Status"]);
+        assert_eq!(
+            auth_requirement("/etcdserverpb.Maintenance/Snapshot", true),
+            AuthRequirement::ClusterAdmin
+        );
+        assert_eq!(auth_requirement("/etcdserverpb.Future/Method", false), AuthRequirement::ClusterAdmin);
     }
 }

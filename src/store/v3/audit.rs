@@ -92,11 +92,12 @@ impl V3Call {
         let enables_auth = matches!(request, V3Request::Auth(V3AuthCommand::Enable));
         let is_refresh = matches!(request, V3Request::LeaseKeepAlive(_));
         if !self.store.audit().should_log(is_refresh) || !(enables_auth || self.store.is_any_auth_enabled()) {
-            return Ok(self.unlogged_entry());
+            return Ok(self.noop_audit_entry());
         }
         let has_compares = matches!(request, V3Request::Txn(txn) if !txn.compare.is_empty());
         let (action, subject) = describe(request);
-        Box::pin(self.reserve_entry(action, subject, if has_compares { "compare" } else { "" }, true)).await
+        Box::pin(self.reserve_audit_entry(action, subject, if has_compares { "compare" } else { "" }, true))
+            .await
     }
 
     /// Runs and audits an operation that is not a v3 write, such as a member change.
@@ -107,8 +108,8 @@ impl V3Call {
         operation: impl Future<Output = Result<T, V3Error>>,
     ) -> Result<T, V3Error> {
         let entry = match self.should_audit() {
-            true => self.reserve_entry(action, subject, "", true).await?,
-            false => self.unlogged_entry(),
+            true => self.reserve_audit_entry(action, subject, "", true).await?,
+            false => self.noop_audit_entry(),
         };
         let result = operation.await;
         entry.finish(result.as_ref().map(|_| 0));
@@ -120,7 +121,7 @@ impl V3Call {
         let is_read = self.method.rsplit('/').next().is_some_and(|name| READ_ONLY_METHODS.contains(&name));
         if !is_read
             && self.should_audit()
-            && let Ok(entry) = self.reserve_entry("v3 call", self.method.into(), "", false).await
+            && let Ok(entry) = self.reserve_audit_entry("v3 call", self.method.into(), "", false).await
         {
             entry.finish(Err(if is_denial(error) { error } else { &V3Error::PermissionDenied }));
         }
@@ -130,13 +131,13 @@ impl V3Call {
         self.store.audit().should_log(false) && self.store.is_any_auth_enabled()
     }
 
-    fn unlogged_entry(&self) -> PendingAuditEntry<'_> {
+    fn noop_audit_entry(&self) -> PendingAuditEntry<'_> {
         PendingAuditEntry { audit: self.store.audit(), line: None }
     }
 
     /// Reserves space for an entry in the audit queue. If the queue is full and `may_wait` is set, a human user's
     /// request waits for space and fails after a timeout.
-    async fn reserve_entry(
+    async fn reserve_audit_entry(
         &self,
         action: &'static str,
         mut subject: String,
@@ -146,7 +147,7 @@ impl V3Call {
         let certificate_name = || self.certificate.as_ref()?.common_name.as_deref();
         let user = self.caller().map_or_else(|_| certificate_name(), |caller| caller.user_name());
         let audit = self.store.audit();
-        let permit = audit.reserve_line(may_wait && is_human_user(user)).await.map_err(|_| {
+        let permit = audit.reserve_queue_slot(may_wait && is_human_user(user)).await.map_err(|_| {
             V3Error::Other(Code::Unavailable, "the audit log queue is full; nothing was changed".into())
         })?;
         subject.truncate(subject.floor_char_boundary(MAX_KEY_DESCRIPTION_BYTES));

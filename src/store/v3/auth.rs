@@ -4,7 +4,9 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 
 use super::call::V3Call;
 use crate::keyspace::auth::PasswordHash;
-use crate::keyspace::v3::auth::{AuthStates, TokenKey, V3AuthCommand, V3Permission, V3Principal, V3Rights};
+use crate::keyspace::v3::auth::{
+    CombinedAuthState, TokenKey, V3AuthCommand, V3Permission, V3Principal, V3Rights,
+};
 use crate::keyspace::v3::{V3Command, V3Request};
 use crate::proto::{self, Bytes, Code, Permission, PermissionType, ResponseHeader, V3Error};
 use crate::store::Consistency;
@@ -137,12 +139,12 @@ pub async fn get_role(
     Ok(proto::AuthRoleGetResponse { header: call.current_header(), perm })
 }
 
-async fn read_auth_linearizably(call: &V3Call) -> Result<AuthStates, V3Error> {
+async fn read_auth_linearizably(call: &V3Call) -> Result<CombinedAuthState, V3Error> {
     call.store.wait_for_consistency(Consistency::Linearizable).await?;
     Ok(call.store.auth_states())
 }
 
-async fn read_auth_requiring_root(call: &V3Call) -> Result<AuthStates, V3Error> {
+async fn read_auth_requiring_root(call: &V3Call) -> Result<CombinedAuthState, V3Error> {
     let auth = read_auth_linearizably(call).await?;
     call.check_rights(|rights| rights.require_root())?;
     Ok(auth)

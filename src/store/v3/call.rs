@@ -61,7 +61,7 @@ impl V3Call {
     }
 
     /// Fills in the cluster id, member id and Raft term of a response header. The keyspace sets only the revision.
-    pub fn complete_header(&self, header: &mut Option<ResponseHeader>) {
+    pub fn fill_in_header(&self, header: &mut Option<ResponseHeader>) {
         *header = self.header(header.as_ref().map_or(0, |header| header.revision));
     }
 

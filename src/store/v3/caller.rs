@@ -9,7 +9,7 @@ use tonic::codegen::http::HeaderMap;
 
 use crate::clock::wall_time;
 use crate::keyspace::auth::AuthState;
-use crate::keyspace::v3::auth::{Account, AuthStates, ClientIdentity, V3AuthState, V3Principal};
+use crate::keyspace::v3::auth::{Account, ClientIdentity, CombinedAuthState, V3AuthState, V3Principal};
 use crate::model::builtin_roles::ON_BEHALF_OF_HEADER;
 use crate::proto::{Code, V3Error};
 use crate::store::{Consistency, Store};
@@ -26,7 +26,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    pub fn principal(&self, auth: &AuthStates) -> Result<V3Principal, V3Error> {
+    pub fn principal(&self, auth: &CombinedAuthState) -> Result<V3Principal, V3Error> {
         auth.principal(&self.identity, self.on_behalf_of.as_deref())
     }
 
@@ -37,13 +37,13 @@ impl Caller {
 }
 
 /// Notifies of changes to the users and roles of either API.
-pub struct AuthChanges {
+pub struct AuthChangeWatcher {
     v2: watch::Receiver<Arc<AuthState>>,
     v3: watch::Receiver<Arc<V3AuthState>>,
-    seen: AuthStates,
+    seen: CombinedAuthState,
 }
 
-impl AuthChanges {
+impl AuthChangeWatcher {
     pub fn subscribe(store: &Store) -> Self {
         let (v2, v3) = (store.pending.auth.subscribe(), store.pending.v3_auth.subscribe());
         Self { v2, v3, seen: store.auth_states() }
@@ -53,7 +53,7 @@ impl AuthChanges {
     ///
     /// Reads the state machine instead of relying on the change notification. The notification can arrive late, and a
     /// watch would meanwhile send events that its user may no longer read.
-    pub fn take_change(&mut self, store: &Store) -> bool {
+    pub fn changed_since_last_check(&mut self, store: &Store) -> bool {
         let previous = std::mem::replace(&mut self.seen, store.auth_states());
         !Arc::ptr_eq(&previous.v2, &self.seen.v2) || !Arc::ptr_eq(&previous.v3, &self.seen.v3)
     }
@@ -83,9 +83,9 @@ impl Store {
 
     /// Returns the v2 and v3 users and roles. Reads them under the state machine's lock, so they are at least as new as
     /// any keys that the caller has already read.
-    pub(super) fn auth_states(&self) -> AuthStates {
+    pub(super) fn auth_states(&self) -> CombinedAuthState {
         let replica = self.node.state().read();
-        AuthStates { v2: replica.keyspace.auth().clone(), v3: replica.keyspace.v3().auth().clone() }
+        CombinedAuthState { v2: replica.keyspace.auth().clone(), v3: replica.keyspace.v3().auth().clone() }
     }
 
     /// Waits briefly until this member has caught up with the leader. Called before denying a request, because the
@@ -93,11 +93,12 @@ impl Store {
     pub(super) async fn catch_up_before_denial(&self) {
         let barrier = Box::pin(self.wait_for_consistency(Consistency::Linearizable));
         // If no quorum responds in time, the locally known users and roles decide.
-        let _ = tokio::time::timeout(self.node.timeouts().add_latency(CATCH_UP_TIMEOUT), barrier).await;
+        let _ =
+            tokio::time::timeout(self.node.timeouts().add_latency_allowance(CATCH_UP_TIMEOUT), barrier).await;
     }
 
     /// Verifies the credentials of a request. A token or password takes precedence over the certificate.
-    pub(super) async fn identify(
+    pub(super) async fn identify_caller(
         &self,
         headers: &HeaderMap,
         certificate: Option<&Certificate>,
@@ -105,7 +106,7 @@ impl Store {
         let text = |name: &str| Some(String::from_utf8_lossy(headers.get(name)?.as_bytes()));
         let secret = ["token", "authorization"].into_iter().filter_map(text).find(|value| !value.is_empty());
         let account = match secret {
-            Some(secret) => Box::pin(self.verify_secret(&secret)).await?,
+            Some(secret) => Box::pin(self.verify_credentials(&secret)).await?,
             None => None,
         };
         let from_certificate = || certificate?.common_name.clone().map(ClientIdentity::Certificate);
@@ -115,18 +116,18 @@ impl Store {
 
     /// Verifies a token or Basic credentials and returns the account. While auth is disabled, an invalid secret gives
     /// `None` instead of an error, so that a client with an old token keeps working.
-    async fn verify_secret(&self, secret: &str) -> Result<Option<Account>, V3Error> {
-        if let Ok(account) = self.verify_secret_locally(secret).await {
+    async fn verify_credentials(&self, secret: &str) -> Result<Option<Account>, V3Error> {
+        if let Ok(account) = self.verify_credentials_locally(secret).await {
             return Ok(Some(account));
         }
         self.catch_up_before_denial().await;
         if !self.auth_states().is_enforced() {
             return Ok(None);
         }
-        self.verify_secret_locally(secret).await.map(Some)
+        self.verify_credentials_locally(secret).await.map(Some)
     }
 
-    async fn verify_secret_locally(&self, secret: &str) -> Result<Account, V3Error> {
+    async fn verify_credentials_locally(&self, secret: &str) -> Result<Account, V3Error> {
         let auth = self.auth_states();
         let token = match secret.split_once(' ') {
             Some((scheme, encoded)) if scheme.eq_ignore_ascii_case("basic") => {
@@ -144,7 +145,7 @@ impl Store {
     /// Returns the v2 or v3 account that matches `name` and `password`.
     pub(super) async fn verify_password(
         &self,
-        auth: &AuthStates,
+        auth: &CombinedAuthState,
         name: &str,
         password: &[u8],
     ) -> Result<Account, V3Error> {
@@ -175,7 +176,7 @@ impl Store {
         if !self.is_any_auth_enabled() {
             return Ok(());
         }
-        let caller = self.identify(headers, certificate).await?;
+        let caller = self.identify_caller(headers, certificate).await?;
         let auth = self.auth_states();
         auth.require_cluster_admin(&caller.principal(&auth)?)
     }

@@ -83,7 +83,7 @@ async fn promote_learner_if_caught_up(call: &V3Call, id: u64) -> Result<(), V3Er
     call.store.wait_for_consistency(Consistency::Linearizable).await?;
     if members(call).iter().any(|member| member.id == id && member.is_learner) {
         let node = call.store.node();
-        let deadline = Instant::now() + node.timeouts().add_latency(REPLICATION_STATUS_TIMEOUT);
+        let deadline = Instant::now() + node.timeouts().add_latency_allowance(REPLICATION_STATUS_TIMEOUT);
         let progress = node.member_progress(deadline).await.map_err(StoreError::from)?;
         let matched =
             progress.member(id).filter(|learner| learner.running).and_then(|learner| learner.matched);

@@ -3,7 +3,7 @@
 use super::call::V3Call;
 use super::key_queue::{KeyQueue, QueueEntry, header_revision, is_deletion};
 use super::kv;
-use super::reply::Responses;
+use super::reply::ResponseSender;
 use super::watch::KeyWatch;
 use crate::proto::{self, Bytes, Code, KeyValue, LeaderKey, LeaderResponse, V3Error};
 
@@ -60,7 +60,7 @@ pub async fn leader(call: &V3Call, request: proto::LeaderRequest) -> Result<Lead
 pub async fn observe(
     call: &V3Call,
     request: proto::LeaderRequest,
-    out: &Responses<LeaderResponse>,
+    out: &ResponseSender<LeaderResponse>,
 ) -> Result<(), V3Error> {
     let queue = KeyQueue::new(call, &request.name);
     loop {
@@ -75,7 +75,7 @@ pub async fn observe(
 async fn observe_one_leader(
     call: &V3Call,
     queue: &KeyQueue<'_>,
-    out: &Responses<LeaderResponse>,
+    out: &ResponseSender<LeaderResponse>,
 ) -> Result<(), V3Error> {
     let (first, header) = queue.first().await?;
     let mut since = header_revision(&header);
@@ -116,7 +116,7 @@ async fn wait_for_election_candidate(
 async fn send_leader(
     call: &V3Call,
     queue: &KeyQueue<'_>,
-    out: &Responses<LeaderResponse>,
+    out: &ResponseSender<LeaderResponse>,
     revision: i64,
     kv: KeyValue,
 ) -> Result<(), V3Error> {

@@ -2,7 +2,7 @@
 
 use super::call::V3Call;
 use super::methods::Method;
-use super::metrics::CallClass;
+use super::metrics::CallLimitCategory;
 use super::reply::Reply;
 use super::requests::RequestReader;
 use crate::format::VERSION_0_2;
@@ -12,13 +12,13 @@ use crate::proto::{Code, V3Error};
 /// logins have a separate limit of the same size.
 const MAX_CONCURRENT_SHORT_CALLS: u64 = 16_384;
 
-/// Runs one v3 call. The gRPC or gateway handler must hold a [`super::CallRecord`] during the call, so that the call
+/// Runs one v3 call. The gRPC or gateway handler must hold a [`super::CallMetricsGuard`] during the call, so that the call
 /// counts toward the concurrency limits.
 pub async fn dispatch(method: &Method, call: V3Call, reader: &mut RequestReader) -> Result<Reply, V3Error> {
     let running = async {
         check_call_limit(method, &call)?;
         if !method.is_health_check() {
-            admit(&call).await?;
+            admit_call(&call).await?;
         }
         (method.run)(&call, reader).await
     };
@@ -29,7 +29,7 @@ pub async fn dispatch(method: &Method, call: V3Call, reader: &mut RequestReader)
     }
 }
 
-async fn admit(call: &V3Call) -> Result<(), V3Error> {
+async fn admit_call(call: &V3Call) -> Result<(), V3Error> {
     if call.requires_leader && call.store.node().healthy_leader().is_none() {
         return Err(V3Error::NoLeader);
     }
@@ -46,8 +46,11 @@ async fn admit(call: &V3Call) -> Result<(), V3Error> {
 
 fn check_call_limit(method: &Method, call: &V3Call) -> Result<(), V3Error> {
     let class = method.class();
-    let limit =
-        if class == CallClass::LongRunning { call.store.v3.max_watchers } else { MAX_CONCURRENT_SHORT_CALLS };
+    let limit = if class == CallLimitCategory::LongRunning {
+        call.store.v3.max_watchers
+    } else {
+        MAX_CONCURRENT_SHORT_CALLS
+    };
     if call.metrics().calls_in_progress(class).get().unsigned_abs() > limit {
         call.store.metrics().http.overload_rejections.inc();
         return Err(V3Error::TooManyRequests);
@@ -70,7 +73,7 @@ async fn wait_for_cluster_version(call: &V3Call) -> Result<(), V3Error> {
     let unavailable =
         |reason: &str| (Code::Unavailable, format!("the v3 API is not available yet: {reason}"));
     let (code, text) = match call.store.member_below_version(VERSION_0_2) {
-        _ if !call.store.is_published() => unavailable("this member is catching up with the cluster"),
+        _ if !call.store.is_member_published() => unavailable("this member is catching up with the cluster"),
         Some((name, Some(version))) => (
             Code::FailedPrecondition,
             format!(

@@ -1,7 +1,7 @@
 //! gRPC's standard health service. As in etcd, it reports only that the process is up, even if there is no quorum.
 
 use super::call::V3Call;
-use super::reply::Responses;
+use super::reply::ResponseSender;
 use crate::proto::{Code, HealthCheckRequest, HealthCheckResponse, ServingStatus, V3Error};
 
 pub async fn check(_: &V3Call, request: HealthCheckRequest) -> Result<HealthCheckResponse, V3Error> {
@@ -14,7 +14,7 @@ pub async fn check(_: &V3Call, request: HealthCheckRequest) -> Result<HealthChec
 pub async fn watch(
     _: &V3Call,
     request: HealthCheckRequest,
-    out: &Responses<HealthCheckResponse>,
+    out: &ResponseSender<HealthCheckResponse>,
 ) -> Result<(), V3Error> {
     let status =
         if request.service.is_empty() { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };

@@ -33,9 +33,9 @@ pub struct QueueEntry {
 }
 
 /// Guard that deletes a lock waiter's key if its call fails or is cancelled, so that later waiters are not blocked.
-struct DeleteOnDrop<'a>(&'a V3Call, Option<QueueEntry>);
+struct DeleteWaiterKeyOnDrop<'a>(&'a V3Call, Option<QueueEntry>);
 
-impl Drop for DeleteOnDrop<'_> {
+impl Drop for DeleteWaiterKeyOnDrop<'_> {
     fn drop(&mut self) {
         let Some(entry) = self.1.take() else { return };
         let call = self.0.clone();
@@ -78,7 +78,7 @@ impl<'a> KeyQueue<'a> {
             _ => None,
         };
         entry.create_revision = existing.map_or(header_revision(&response.header), |kv| kv.create_revision);
-        let cleanup = DeleteOnDrop(self.call, existing.is_none().then(|| entry.clone()));
+        let cleanup = DeleteWaiterKeyOnDrop(self.call, existing.is_none().then(|| entry.clone()));
         if let Some(value) = value.filter(|value| existing.is_some_and(|kv| kv.value != value)) {
             kv::txn(self.call, entry.put_txn(value)).await?;
         }
@@ -89,7 +89,7 @@ impl<'a> KeyQueue<'a> {
     async fn wait_until_first(
         &self,
         entry: &QueueEntry,
-        mut cleanup: DeleteOnDrop<'_>,
+        mut cleanup: DeleteWaiterKeyOnDrop<'_>,
     ) -> Result<Option<ResponseHeader>, V3Error> {
         loop {
             // Read this contender's key and its predecessor in one request, so that both are from the same revision.

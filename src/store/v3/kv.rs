@@ -18,7 +18,7 @@ pub async fn range(call: &V3Call, request: RangeRequest) -> Result<RangeResult, 
     call.metrics().ranges.inc();
     let view = call.view();
     let revision = view.revision();
-    let selection = match view.is_small_range(&request) {
+    let selection = match view.is_cheap_range(&request) {
         true => view.select(&request)?,
         false => Box::pin(call.run_in_background(move || view.select(&request))).await??,
     };
@@ -29,7 +29,7 @@ pub async fn put(call: &V3Call, request: PutRequest) -> Result<PutResponse, V3Er
     let V3Response::Put(mut response) = call.propose(V3Request::Put(request)).await? else {
         return Err(unexpected_response());
     };
-    call.complete_header(&mut response.header);
+    call.fill_in_header(&mut response.header);
     Ok(response)
 }
 
@@ -40,7 +40,7 @@ pub async fn delete_range(
     let V3Response::DeleteRange(mut response) = call.propose(V3Request::DeleteRange(request)).await? else {
         return Err(unexpected_response());
     };
-    call.complete_header(&mut response.header);
+    call.fill_in_header(&mut response.header);
     Ok(response)
 }
 
@@ -53,7 +53,7 @@ pub async fn txn(call: &V3Call, request: TxnRequest) -> Result<TxnResponse, V3Er
             _ => return Err(unexpected_response()),
         }
     };
-    call.complete_header(&mut response.header);
+    call.fill_in_header(&mut response.header);
     Ok(response)
 }
 
@@ -62,7 +62,7 @@ async fn read_only_txn(call: &V3Call, request: TxnRequest) -> Result<TxnResponse
     call.wait_for_consistency(consistency(is_serializable(&request))).await?;
     call.authorize(|rights| rights.check_txn(&request, &LeaseTable::default())).await?;
     let view = call.view();
-    match view.is_small_txn(&request) {
+    match view.is_cheap_txn(&request) {
         true => view.txn(&request),
         false => call.run_in_background(move || view.txn(&request)).await?,
     }
@@ -72,7 +72,7 @@ pub async fn compact(call: &V3Call, request: CompactionRequest) -> Result<Compac
     let V3Response::Compact(mut response) = call.propose(V3Request::Compact(request)).await? else {
         return Err(unexpected_response());
     };
-    call.complete_header(&mut response.header);
+    call.fill_in_header(&mut response.header);
     Ok(response)
 }
 

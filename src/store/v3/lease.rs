@@ -4,8 +4,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 
 use super::call::{V3Call, unexpected_response};
-use super::reply::Responses;
-use super::requests::Requests;
+use super::reply::ResponseSender;
+use super::requests::RequestStream;
 use crate::keyspace::v3::auth::RangeAccess;
 use crate::keyspace::v3::{LeaseTable, V3Request, V3Response};
 use crate::proto::{
@@ -23,7 +23,7 @@ pub async fn grant(call: &V3Call, request: LeaseGrantRequest) -> Result<LeaseGra
     let V3Response::LeaseGrant(mut response) = call.propose(V3Request::LeaseGrant(request)).await? else {
         return Err(unexpected_response());
     };
-    call.complete_header(&mut response.header);
+    call.fill_in_header(&mut response.header);
     Ok(response)
 }
 
@@ -31,15 +31,15 @@ pub async fn revoke(call: &V3Call, request: LeaseRevokeRequest) -> Result<LeaseR
     let V3Response::LeaseRevoke(mut response) = call.propose(V3Request::LeaseRevoke(request)).await? else {
         return Err(unexpected_response());
     };
-    call.complete_header(&mut response.header);
+    call.fill_in_header(&mut response.header);
     Ok(response)
 }
 
 /// Answers each renewal, in order, until the client has finished sending.
 pub async fn keep_alive(
     call: &V3Call,
-    mut requests: Requests<LeaseKeepAliveRequest>,
-    out: &Responses<LeaseKeepAliveResponse>,
+    mut requests: RequestStream<LeaseKeepAliveRequest>,
+    out: &ResponseSender<LeaseKeepAliveResponse>,
 ) -> Result<(), V3Error> {
     let (mut pending, mut is_receiving) = (FuturesOrdered::new(), true);
     loop {
@@ -59,7 +59,7 @@ async fn renew(call: &V3Call, request: LeaseKeepAliveRequest) -> Result<LeaseKee
     else {
         return Err(unexpected_response());
     };
-    call.complete_header(&mut response.header);
+    call.fill_in_header(&mut response.header);
     Ok(response)
 }
 

@@ -5,7 +5,7 @@ use tokio::sync::Semaphore;
 
 use super::call::{V3Call, unexpected_response};
 use super::cluster;
-use super::reply::Responses;
+use super::reply::ResponseSender;
 use crate::keyspace::backup::etcdctl_snapshot_suffix;
 use crate::keyspace::v3::{V3Request, V3Response};
 use crate::proto::{self, AlarmAction, AlarmType, Bytes, Code, DowngradeAction, V3Error};
@@ -99,7 +99,7 @@ pub async fn hash_kv(call: &V3Call, request: proto::HashKvRequest) -> Result<pro
 pub async fn snapshot(
     call: &V3Call,
     _: proto::SnapshotRequest,
-    out: &Responses<proto::SnapshotResponse>,
+    out: &ResponseSender<proto::SnapshotResponse>,
 ) -> Result<(), V3Error> {
     let starting = async {
         let backup = call.store.start_backup().await.map_err(|error| match error {

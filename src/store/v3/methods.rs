@@ -3,9 +3,9 @@
 use futures_util::future::BoxFuture;
 
 use super::call::V3Call;
-use super::metrics::CallClass;
-use super::reply::{Reply, Responses};
-use super::requests::{RequestReader, Requests};
+use super::metrics::CallLimitCategory;
+use super::reply::{Reply, ResponseSender};
+use super::requests::{RequestReader, RequestStream};
 use super::{auth, cluster, concurrency, health, kv, lease, maintenance, pieces, watch};
 use crate::proto::{self, Rpc, V3Error};
 
@@ -37,13 +37,13 @@ macro_rules! unary {
             routes: &[$($route),*],
             kind: MethodKind::Unary,
             run: |call, reader| Box::pin(async move {
-                let request = reader.single(call).await?;
+                let request = reader.read_unary(call).await?;
                 $reply(call, $handler(call, request).await?).await
             }),
         }
     };
     ($handler:path $(, $route:literal)*) => {
-        unary!(@ $handler, pieces::reply_whole $(, $route)*)
+        unary!(@ $handler, pieces::reply_unchunked $(, $route)*)
     };
 }
 
@@ -55,7 +55,7 @@ macro_rules! server_stream {
             routes: &[$($route),*],
             kind: MethodKind::ServerStream,
             run: |call, reader| Box::pin(async move {
-                let request = reader.single(call).await?;
+                let request = reader.read_unary(call).await?;
                 Ok(spawn_stream!(call, $handler, request))
             }),
         }
@@ -70,7 +70,7 @@ macro_rules! bidi_stream {
             routes: &[$($route),*],
             kind: MethodKind::BidiStream,
             run: |call, reader| Box::pin(async move {
-                let requests = Requests::new(std::mem::take(reader));
+                let requests = RequestStream::new(std::mem::take(reader));
                 Ok(spawn_stream!(call, $handler, requests))
             }),
         }
@@ -82,7 +82,7 @@ macro_rules! spawn_stream {
     ($call:ident, $handler:path, $input:ident) => {{
         let call = $call.clone();
         Reply::spawn(&$call.store.runtimes().watchers, |pieces| async move {
-            let out = Responses::new(pieces, call.encoding);
+            let out = ResponseSender::new(pieces, call.encoding);
             call.run_until_interrupted(Box::pin($handler(&call, $input, &out))).await
         })
     }};
@@ -169,13 +169,13 @@ impl Method {
             || [proto::LockRequest::PATH, proto::CampaignRequest::PATH].contains(&self.path)
     }
 
-    pub fn class(&self) -> CallClass {
+    pub fn class(&self) -> CallLimitCategory {
         if self.is_health_check() || self.path == proto::AuthenticateRequest::PATH {
-            CallClass::Anonymous
+            CallLimitCategory::Anonymous
         } else if self.is_long_running() {
-            CallClass::LongRunning
+            CallLimitCategory::LongRunning
         } else {
-            CallClass::Short
+            CallLimitCategory::Short
         }
     }
 

@@ -32,7 +32,7 @@ const CODE_LABELS: [&str; 17] = [
 
 /// Category of a v3 call. Each category has its own limit on concurrent calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CallClass {
+pub enum CallLimitCategory {
     Short,
     LongRunning,
     /// Health checks and logins, which need no credentials. They have their own concurrency limit, so that they cannot
@@ -150,26 +150,26 @@ impl V3Metrics {
         set(&self.quota, quota_bytes);
     }
 
-    pub(super) fn calls_in_progress(&self, class: CallClass) -> &IntGauge {
+    pub(super) fn calls_in_progress(&self, class: CallLimitCategory) -> &IntGauge {
         match class {
-            CallClass::Short => &self.short_calls,
-            CallClass::LongRunning => &self.long_running_calls,
-            CallClass::Anonymous => &self.anonymous_calls,
+            CallLimitCategory::Short => &self.short_calls,
+            CallLimitCategory::LongRunning => &self.long_running_calls,
+            CallLimitCategory::Anonymous => &self.anonymous_calls,
         }
     }
 }
 
 /// Counts a call from its start until its response has ended. A call that is dropped unfinished counts as cancelled.
-pub struct CallRecord {
+pub struct CallMetricsGuard {
     metrics: Arc<V3Metrics>,
     labels: [&'static str; 3],
-    class: CallClass,
+    class: CallLimitCategory,
     code: Code,
 }
 
-impl CallRecord {
+impl CallMetricsGuard {
     /// Records the start of a call. `labels` are the gRPC method's type, service and name.
-    pub fn begin(metrics: Arc<V3Metrics>, labels: [&'static str; 3], class: CallClass) -> Self {
+    pub fn begin(metrics: Arc<V3Metrics>, labels: [&'static str; 3], class: CallLimitCategory) -> Self {
         metrics.started.with_label_values(&labels).inc();
         metrics.calls_in_progress(class).inc();
         Self { metrics, labels, class, code: Code::Cancelled }
@@ -184,7 +184,7 @@ impl CallRecord {
     }
 }
 
-impl Drop for CallRecord {
+impl Drop for CallMetricsGuard {
     fn drop(&mut self) {
         let [kind, service, method] = self.labels;
         self.metrics

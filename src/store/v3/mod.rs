@@ -7,7 +7,7 @@
 //! - `kv`, `lease`, `watch`, `auth`, `cluster`, `maintenance`, `concurrency` and `health` are the handlers.
 //!
 //! A unary handler is `async fn(&V3Call, Request) -> Result<Response, V3Error>`. A streaming handler writes to
-//! `&Responses<Response>` instead, and reads `Requests<Request>` if the client streams too. A handler is dropped when
+//! `&ResponseSender<Response>` instead, and reads `RequestStream<Request>` if the client streams too. A handler is dropped when
 //! its client goes away or the call's deadline passes.
 
 mod access;
@@ -36,7 +36,7 @@ mod writer;
 pub use call::{Encoding, V3Call};
 pub use dispatch::dispatch;
 pub use methods::{Method, MethodKind, method_paths};
-pub use metrics::{CallRecord, V3Metrics};
+pub use metrics::{CallMetricsGuard, V3Metrics};
 pub use reply::{Reply, ReplyStream};
 pub use requests::RequestReader;
 pub use state::V3NodeState;

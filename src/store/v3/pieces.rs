@@ -7,24 +7,24 @@ use futures_util::future::BoxFuture;
 use super::call::{Encoding, V3Call};
 use super::reply::Reply;
 use super::state::too_many_large_responses_error;
-use super::writer::{Field, MessageWriter, list_length};
+use super::writer::{MessageField, MessageWriter, repeated_field_encoded_len};
 use crate::keyspace::v3::RangeSelection;
 use crate::proto::{
     DeleteRangeResponse, JsonMessage, KeyValue, Message, RangeResponse, ResponseHeader, TxnResponse,
     TxnResult, V3Error,
 };
-use crate::store::limits::SMALL_RESPONSE_BYTES;
+use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
 
 /// A response with more keys than this is treated as large, without computing its encoded size.
 const MAX_SMALL_RESPONSE_KEYS: usize = 1024;
 
-const KVS_FIELD: Field = Field(2, "kvs");
-const PREV_KVS_FIELD: Field = Field(3, "prev_kvs");
-const TXN_RESPONSES_FIELD: Field = Field(3, "responses");
+const KVS_FIELD: MessageField = MessageField(2, "kvs");
+const PREV_KVS_FIELD: MessageField = MessageField(3, "prev_kvs");
+const TXN_RESPONSES_FIELD: MessageField = MessageField(3, "responses");
 
 /// A unary call's result that can be encoded piece by piece while it is sent. Needed for results that may hold any
 /// number of keys.
-pub trait InPieces: Sized + Send + 'static {
+pub trait ChunkedEncode: Sized + Send + 'static {
     /// Returns the encoded response if it is small.
     fn encode_if_small(&self, encoding: Encoding) -> Option<Reply>;
 
@@ -34,7 +34,7 @@ pub trait InPieces: Sized + Send + 'static {
     fn write(self, writer: &mut MessageWriter<'_>) -> impl Future<Output = Result<(), V3Error>> + Send;
 }
 
-pub async fn reply(call: &V3Call, result: impl InPieces) -> Result<Reply, V3Error> {
+pub async fn reply(call: &V3Call, result: impl ChunkedEncode) -> Result<Reply, V3Error> {
     match result.encode_if_small(call.encoding) {
         Some(reply) => Ok(reply),
         None => Box::pin(reply_large(call, result)).await,
@@ -42,14 +42,14 @@ pub async fn reply(call: &V3Call, result: impl InPieces) -> Result<Reply, V3Erro
 }
 
 /// Builds the reply for a response message that must be encoded all at once, even if it is large.
-pub async fn reply_whole(
+pub async fn reply_unchunked(
     call: &V3Call,
     message: impl Message + JsonMessage + 'static,
 ) -> Result<Reply, V3Error> {
-    reply(call, Indivisible(message)).await
+    reply(call, UnchunkedMessage(message)).await
 }
 
-async fn reply_large(call: &V3Call, result: impl InPieces) -> Result<Reply, V3Error> {
+async fn reply_large(call: &V3Call, result: impl ChunkedEncode) -> Result<Reply, V3Error> {
     let result_memory = call.store.v3.reserve_result_memory(result.unshared_memory_bytes())?;
     let piece_memory =
         call.store.limits().reserve_response_memory().await.ok_or_else(too_many_large_responses_error)?;
@@ -63,13 +63,13 @@ async fn reply_large(call: &V3Call, result: impl InPieces) -> Result<Reply, V3Er
 }
 
 fn encode_if_small(message: &(impl Message + JsonMessage), keys: usize, encoding: Encoding) -> Option<Reply> {
-    (keys <= MAX_SMALL_RESPONSE_KEYS && message.encoded_len() <= SMALL_RESPONSE_BYTES)
+    (keys <= MAX_SMALL_RESPONSE_KEYS && message.encoded_len() <= MAX_SMALL_RESPONSE_BYTES)
         .then(|| Reply::whole(encoding, message))
 }
 
-struct Indivisible<T>(T);
+struct UnchunkedMessage<T>(T);
 
-impl<T: Message + JsonMessage + 'static> InPieces for Indivisible<T> {
+impl<T: Message + JsonMessage + 'static> ChunkedEncode for UnchunkedMessage<T> {
     fn encode_if_small(&self, encoding: Encoding) -> Option<Reply> {
         encode_if_small(&self.0, 0, encoding)
     }
@@ -95,7 +95,7 @@ impl RangeResult {
     }
 }
 
-impl InPieces for RangeResult {
+impl ChunkedEncode for RangeResult {
     fn encode_if_small(&self, encoding: Encoding) -> Option<Reply> {
         if self.selection.len() > MAX_SMALL_RESPONSE_KEYS {
             return None;
@@ -109,14 +109,15 @@ impl InPieces for RangeResult {
 
     async fn write(self, writer: &mut MessageWriter<'_>) -> Result<(), V3Error> {
         let summary = RangeResponse { header: self.header, ..self.selection.summary() };
-        writer
-            .begin_message(|| summary.encoded_len() + list_length(KVS_FIELD, self.selection.key_values()))?;
+        writer.begin_message(|| {
+            summary.encoded_len() + repeated_field_encoded_len(KVS_FIELD, self.selection.key_values())
+        })?;
         write_range(writer, summary, self.selection.key_values()).await?;
         writer.end_message().await
     }
 }
 
-impl InPieces for DeleteRangeResponse {
+impl ChunkedEncode for DeleteRangeResponse {
     fn encode_if_small(&self, encoding: Encoding) -> Option<Reply> {
         encode_if_small(self, self.prev_kvs.len(), encoding)
     }
@@ -132,7 +133,7 @@ impl InPieces for DeleteRangeResponse {
     }
 }
 
-impl InPieces for TxnResponse {
+impl ChunkedEncode for TxnResponse {
     fn encode_if_small(&self, encoding: Encoding) -> Option<Reply> {
         encode_if_small(self, count_keys(self), encoding)
     }
@@ -206,21 +207,21 @@ fn write_txn<'a>(
 async fn write_txn_result(writer: &mut MessageWriter<'_>, result: TxnResult) -> Result<(), V3Error> {
     match result {
         TxnResult::Range(mut range) => {
-            writer.begin_field(Field(1, "response_range"), &range);
+            writer.begin_field(MessageField(1, "response_range"), &range);
             let key_values = take(&mut range.kvs);
             write_range(writer, range, key_values.into_iter()).await?;
         }
         TxnResult::Put(put) => {
-            writer.begin_field(Field(2, "response_put"), &put);
+            writer.begin_field(MessageField(2, "response_put"), &put);
             writer.write_fields(&put);
             writer.flush_if_full().await?;
         }
         TxnResult::DeleteRange(delete) => {
-            writer.begin_field(Field(3, "response_delete_range"), &delete);
+            writer.begin_field(MessageField(3, "response_delete_range"), &delete);
             write_delete(writer, delete).await?;
         }
         TxnResult::Txn(nested) => {
-            writer.begin_field(Field(4, "response_txn"), &nested);
+            writer.begin_field(MessageField(4, "response_txn"), &nested);
             write_txn(writer, nested).await?;
         }
     }
@@ -267,7 +268,7 @@ mod tests {
             });
             let Reply::Stream(mut stream) = reply else { unreachable!() };
             let mut pieces = Vec::new();
-            while let Some(piece) = poll_fn(|context| stream.poll_piece(context)).await.unwrap() {
+            while let Some(piece) = poll_fn(|context| stream.poll_chunk(context)).await.unwrap() {
                 pieces.push(piece);
             }
             assert!(pieces.len() > 3 && pieces.concat() == whole, "{encoding:?}");

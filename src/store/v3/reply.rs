@@ -12,7 +12,7 @@ use super::call::{Encoding, GRPC_PREFIX_BYTES};
 use crate::proto::{Bytes, Code, JsonMessage, JsonStyle, Message, V3Error};
 
 /// Maximum number of encoded response chunks that are queued for a client.
-const MAX_QUEUED_PIECES: usize = 1;
+const MAX_QUEUED_CHUNKS: usize = 1;
 
 /// The gateway wraps each message of a stream in this prefix and [`JSON_STREAM_SUFFIX`].
 pub(super) const JSON_STREAM_PREFIX: &[u8] = b"{\"result\":";
@@ -35,12 +35,12 @@ impl Reply {
     }
 
     /// Runs `produce` on `runtime` until it finishes or the reply is dropped.
-    pub(super) fn spawn<F>(runtime: &Handle, produce: impl FnOnce(PieceSender) -> F) -> Self
+    pub(super) fn spawn<F>(runtime: &Handle, produce: impl FnOnce(ResponseChunkSender) -> F) -> Self
     where
         F: Future<Output = Result<(), V3Error>> + Send + 'static,
     {
-        let (sender, pieces) = mpsc::channel(MAX_QUEUED_PIECES);
-        let producer = AbortOnDropHandle::new(runtime.spawn(produce(PieceSender(sender))));
+        let (sender, pieces) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let producer = AbortOnDropHandle::new(runtime.spawn(produce(ResponseChunkSender(sender))));
         Self::Stream(ReplyStream { pieces, producer: Some(producer) })
     }
 }
@@ -55,7 +55,7 @@ pub struct ReplyStream {
 impl ReplyStream {
     /// Polls for the next chunk of the response. Gives `Ok(None)` once the call has ended successfully, and `Err` if
     /// the call failed.
-    pub fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, V3Error>> {
+    pub fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, V3Error>> {
         if let Some(piece) = ready!(self.pieces.poll_recv(context)) {
             return Poll::Ready(Ok(Some(piece)));
         }
@@ -67,9 +67,9 @@ impl ReplyStream {
     }
 }
 
-pub struct PieceSender(mpsc::Sender<Bytes>);
+pub struct ResponseChunkSender(mpsc::Sender<Bytes>);
 
-impl PieceSender {
+impl ResponseChunkSender {
     /// Queues one chunk of the response. Waits while the queue is full.
     pub async fn send(&self, piece: Vec<u8>) -> Result<(), V3Error> {
         let gone = |_| V3Error::Other(Code::Cancelled, "context canceled".into());
@@ -78,14 +78,14 @@ impl PieceSender {
 }
 
 /// The response stream of a call.
-pub struct Responses<T> {
-    pub(super) pieces: PieceSender,
+pub struct ResponseSender<T> {
+    pub(super) pieces: ResponseChunkSender,
     pub(super) encoding: Encoding,
     message: PhantomData<T>,
 }
 
-impl<T: Message + JsonMessage> Responses<T> {
-    pub(super) fn new(pieces: PieceSender, encoding: Encoding) -> Self {
+impl<T: Message + JsonMessage> ResponseSender<T> {
+    pub(super) fn new(pieces: ResponseChunkSender, encoding: Encoding) -> Self {
         Self { pieces, encoding, message: PhantomData }
     }
 

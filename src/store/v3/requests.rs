@@ -10,7 +10,7 @@ use tokio_util::bytes::{Buf, BytesMut};
 
 use super::call::{Encoding, GRPC_PREFIX_BYTES, V3Call};
 use crate::proto::{Bytes, Code, JsonMessage, Message, V3Error};
-use crate::store::limits::{ResourcePermit, SMALL_BODY_BYTES};
+use crate::store::limits::{MAX_SMALL_BODY_BYTES, ResourcePermit};
 use crate::store::stall_timeout::MIN_BYTES_PER_SECOND;
 
 /// Number of bytes by which a request may exceed `max_request_bytes` and still be decoded, as in etcd. Writes are
@@ -18,7 +18,7 @@ use crate::store::stall_timeout::MIN_BYTES_PER_SECOND;
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// Size limit of a JSON request, as a multiple of the size limit of a protobuf request.
-const JSON_TO_PROTOBUF_SIZE_RATIO: usize = 2;
+const JSON_SIZE_LIMIT_FACTOR: usize = 2;
 
 /// Base timeout for receiving one request message. It is extended by the time that the received bytes would take at the
 /// minimum transfer rate.
@@ -65,7 +65,7 @@ impl RequestReader {
     }
 
     /// Reads the whole body and decodes its first message. An empty JSON body is the default message.
-    pub(super) async fn single<T: Message + JsonMessage>(&mut self, call: &V3Call) -> Result<T, V3Error> {
+    pub(super) async fn read_unary<T: Message + JsonMessage>(&mut self, call: &V3Call) -> Result<T, V3Error> {
         while self.chunks.is_some() {
             self.message_length(call)?;
             self.read_chunk(call, true).await?;
@@ -93,7 +93,7 @@ impl RequestReader {
 
     /// Appends the next chunk of the body to the buffer. If `has_timeout` is false, waits for it indefinitely.
     async fn read_chunk(&mut self, call: &V3Call, has_timeout: bool) -> Result<(), V3Error> {
-        if self.buffer.len() > SMALL_BODY_BYTES {
+        if self.buffer.len() > MAX_SMALL_BODY_BYTES {
             Box::pin(self.reserve_memory(call)).await?;
         }
         let Some(chunks) = &mut self.chunks else { return Ok(()) };
@@ -118,7 +118,7 @@ impl RequestReader {
     /// deadlock.
     async fn reserve_memory(&mut self, call: &V3Call) -> Result<(), V3Error> {
         let (limits, buffered) = (call.store.limits(), self.buffer.len());
-        let max = max_message_bytes(call) * JSON_TO_PROTOBUF_SIZE_RATIO;
+        let max = max_message_bytes(call) * JSON_SIZE_LIMIT_FACTOR;
         if buffered > max {
             return Err(message_too_large_error(buffered, max));
         }
@@ -169,9 +169,9 @@ impl RequestReader {
 }
 
 /// Stream of request messages in a client-streaming call.
-pub struct Requests<T>(RequestReader, PhantomData<T>);
+pub struct RequestStream<T>(RequestReader, PhantomData<T>);
 
-impl<T: Message + JsonMessage> Requests<T> {
+impl<T: Message + JsonMessage> RequestStream<T> {
     pub(super) fn new(reader: RequestReader) -> Self {
         Self(reader, PhantomData)
     }

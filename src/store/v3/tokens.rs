@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::{NANOS_PER_SECOND, wall_time};
 use crate::config::AuthTokenSettings;
-use crate::keyspace::v3::auth::{Account, AuthStates, UserSource};
+use crate::keyspace::v3::auth::{Account, CombinedAuthState, UserApiVersion};
 use crate::proto::{Code, V3Error};
 use crate::trust::TrustError;
 use crate::trust::jwt::{JwtKeys, equal_in_constant_time, hmac_sha256};
@@ -25,13 +25,13 @@ pub struct TokenProvider {
     ttl_nanos: i64,
     /// Keys that sign and verify JWTs; `None` if the node issues simple (non-JWT) tokens.
     jwt: Option<JwtKeys>,
-    last_uses: Mutex<LastUses>,
+    last_uses: Mutex<TokenLastUseTimes>,
 }
 
 /// Tracks when each simple (non-JWT) token was last used on this member, by the cluster clock. Old entries are dropped
 /// by rotating two maps: once per token TTL, `current` becomes `previous`.
 #[derive(Default)]
-struct LastUses {
+struct TokenLastUseTimes {
     current: HashMap<Vec<u8>, i64>,
     previous: HashMap<Vec<u8>, i64>,
     rotated_at: i64,
@@ -59,9 +59,9 @@ impl TokenProvider {
     }
 
     /// Returns a token for `account`. `now` is the cluster clock.
-    pub fn issue(&self, auth: &AuthStates, account: &Account, now: i64) -> Result<String, V3Error> {
+    pub fn issue(&self, auth: &CombinedAuthState, account: &Account, now: i64) -> Result<String, V3Error> {
         let proof_at =
-            |time| proof(auth, account, time).map(|mac| BASE64.encode(mac)).ok_or(V3Error::AuthFailed);
+            |time| token_mac(auth, account, time).map(|mac| BASE64.encode(mac)).ok_or(V3Error::AuthFailed);
         let Some(jwt) = &self.jwt else {
             return Ok(format!("{}.{now}.{}", BASE64.encode(&account.name), proof_at(now)?));
         };
@@ -79,7 +79,7 @@ impl TokenProvider {
 
     /// Verifies `token` and returns its account. Also extends the validity of a simple (non-JWT) token. `now` is the
     /// time on the cluster clock.
-    pub fn verify(&self, auth: &AuthStates, token: &str, now: i64) -> Option<Account> {
+    pub fn verify(&self, auth: &CombinedAuthState, token: &str, now: i64) -> Option<Account> {
         if let Some(jwt) = &self.jwt {
             return verify_claims(auth, &serde_json::from_slice(&jwt.verify(token)?).ok()?);
         }
@@ -87,14 +87,14 @@ impl TokenProvider {
         let name = String::from_utf8(BASE64.decode(parts.next()?).ok()?).ok()?;
         let issued_at: i64 = parts.next()?.parse().ok()?;
         let mac = BASE64.decode(parts.next()?).ok()?;
-        let account = proven_account(auth, &name, issued_at, &mac)?;
+        let account = account_matching_mac(auth, &name, issued_at, &mac)?;
         let mut last_uses = self.last_uses.lock().expect("token use lock poisoned");
-        last_uses.record_if_fresh(mac, issued_at, now, self.ttl_nanos).then_some(account)
+        last_uses.touch_if_unexpired(mac, issued_at, now, self.ttl_nanos).then_some(account)
     }
 }
 
-impl LastUses {
-    fn record_if_fresh(&mut self, mac: Vec<u8>, issued_at: i64, now: i64, ttl: i64) -> bool {
+impl TokenLastUseTimes {
+    fn touch_if_unexpired(&mut self, mac: Vec<u8>, issued_at: i64, now: i64, ttl: i64) -> bool {
         if now.saturating_sub(self.rotated_at) > ttl {
             (self.previous, self.rotated_at) = (std::mem::take(&mut self.current), now);
         }
@@ -107,26 +107,26 @@ impl LastUses {
     }
 }
 
-fn verify_claims(auth: &AuthStates, claims: &JwtClaims) -> Option<Account> {
+fn verify_claims(auth: &CombinedAuthState, claims: &JwtClaims) -> Option<Account> {
     if claims.exp < wall_time().as_second() as f64 {
         return None;
     }
     match &claims.proof {
-        Some(proof) => proven_account(auth, &claims.username, 0, &BASE64.decode(proof).ok()?),
+        Some(proof) => account_matching_mac(auth, &claims.username, 0, &BASE64.decode(proof).ok()?),
         None => auth
-            .account(UserSource::V3, &claims.username)
+            .account(UserApiVersion::V3, &claims.username)
             .filter(|account| account.password_revision <= claims.revision),
     }
 }
 
-fn proven_account(auth: &AuthStates, name: &str, issued_at: i64, mac: &[u8]) -> Option<Account> {
+fn account_matching_mac(auth: &CombinedAuthState, name: &str, issued_at: i64, mac: &[u8]) -> Option<Account> {
     auth.accounts(name).find(|account| {
-        proof(auth, account, issued_at).is_some_and(|proof| equal_in_constant_time(&proof, mac))
+        token_mac(auth, account, issued_at).is_some_and(|token_mac| equal_in_constant_time(&token_mac, mac))
     })
 }
 
 /// Returns the MAC that ties a token to the password of `account`, or `None` if the cluster has no token key.
-fn proof(auth: &AuthStates, account: &Account, issued_at: i64) -> Option<Vec<u8>> {
+fn token_mac(auth: &CombinedAuthState, account: &Account, issued_at: i64) -> Option<Vec<u8>> {
     let Account { source, name, hash, password_revision } = account;
     let hash = hash.as_ref()?.as_str();
     let text = format!("{} {issued_at} {password_revision} {} {hash}{name}", *source as u8, hash.len());
@@ -146,7 +146,7 @@ mod tests {
         TokenProvider::new(&AuthTokenSettings { ttl: Duration::from_nanos(100), jwt: None }).unwrap()
     }
 
-    fn changed(auth: &AuthStates, command: &V3AuthCommand) -> AuthStates {
+    fn changed(auth: &CombinedAuthState, command: &V3AuthCommand) -> CombinedAuthState {
         let mut auth = auth.clone();
         Arc::make_mut(&mut auth.v3).apply(command).unwrap();
         auth
@@ -156,10 +156,11 @@ mod tests {
         V3AuthCommand::AddUser { name: name.into(), hash: Some(PasswordHash::new("h")) }
     }
 
-    fn state_and_token() -> (AuthStates, String) {
+    fn state_and_token() -> (CombinedAuthState, String) {
         let commands = [add("ann"), add("bob"), V3AuthCommand::InitTokenKey(TokenKey([1; 32]))];
-        let auth = commands.iter().fold(AuthStates::default(), |auth, command| changed(&auth, command));
-        let token = provider().issue(&auth, &auth.account(UserSource::V3, "ann").unwrap(), 1000).unwrap();
+        let auth =
+            commands.iter().fold(CombinedAuthState::default(), |auth, command| changed(&auth, command));
+        let token = provider().issue(&auth, &auth.account(UserApiVersion::V3, "ann").unwrap(), 1000).unwrap();
         (auth, token)
     }
 
@@ -176,11 +177,11 @@ mod tests {
     #[test]
     fn a_token_ends_with_its_password_and_cannot_be_edited() {
         let (auth, token) = state_and_token();
-        let is_valid = |auth: &AuthStates, token: &str| provider().verify(auth, token, 1050).is_some();
+        let is_valid = |auth: &CombinedAuthState, token: &str| provider().verify(auth, token, 1050).is_some();
         assert!(is_valid(&changed(&auth, &add("cid")), &token));
         let same_hash = V3AuthCommand::ChangePassword { name: "ann".into(), hash: PasswordHash::new("h") };
         let deleted = changed(&auth, &V3AuthCommand::DeleteUser { name: "ann".into() });
-        let restored = AuthStates { v3: Arc::new(auth.v3.for_backup()), ..auth.clone() };
+        let restored = CombinedAuthState { v3: Arc::new(auth.v3.for_backup()), ..auth.clone() };
         for auth in [changed(&auth, &same_hash), changed(&deleted, &add("ann")), deleted, restored] {
             assert!(!is_valid(&auth, &token));
         }
@@ -201,9 +202,9 @@ mod tests {
 
     #[test]
     fn tracked_tokens_are_limited() {
-        let mut uses = LastUses::default();
+        let mut uses = TokenLastUseTimes::default();
         for number in 0..=MAX_TRACKED_TOKENS {
-            assert!(uses.record_if_fresh(number.to_le_bytes().into(), 0, 1, 10));
+            assert!(uses.touch_if_unexpired(number.to_le_bytes().into(), 0, 1, 10));
         }
         assert_eq!(uses.current.len(), MAX_TRACKED_TOKENS);
     }

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 use prost::encoding::{WireType, encode_key, encode_varint};
 
 use super::call::Encoding;
-use super::reply::{JSON_STREAM_PREFIX, JSON_STREAM_SUFFIX, PieceSender, append_grpc_prefix};
+use super::reply::{JSON_STREAM_PREFIX, JSON_STREAM_SUFFIX, ResponseChunkSender, append_grpc_prefix};
 use crate::proto::{Code, JsonMessage, JsonStyle, Message, V3Error};
 use crate::store::limits::RESPONSE_CHUNK_BYTES;
 use crate::store::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
 
 /// Largest message of a JSON stream that is sent as a single HTTP chunk. Splitting is avoided because some clients
 /// parse each chunk as one message.
-const MAX_SINGLE_CHUNK_JSON_BYTES: usize = 4 << 20;
+const MAX_UNSPLIT_JSON_BYTES: usize = 4 << 20;
 
 /// Time that a client may stall, or fall behind the minimum transfer rate, while it reads a large response.
 const READER_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,10 +22,10 @@ const MAX_MESSAGE_BYTES: usize = i32::MAX as usize;
 
 /// Protobuf number and JSON name of a field that holds messages.
 #[derive(Clone, Copy)]
-pub struct Field(pub u32, pub &'static str);
+pub struct MessageField(pub u32, pub &'static str);
 
 pub struct MessageWriter<'a> {
-    pieces: &'a PieceSender,
+    pieces: &'a ResponseChunkSender,
     encoding: Encoding,
     /// Whether the messages belong to a stream, as opposed to a unary response.
     is_stream: bool,
@@ -36,7 +36,7 @@ pub struct MessageWriter<'a> {
 }
 
 impl<'a> MessageWriter<'a> {
-    pub fn for_stream(pieces: &'a PieceSender, encoding: Encoding) -> Self {
+    pub fn for_stream(pieces: &'a ResponseChunkSender, encoding: Encoding) -> Self {
         Self {
             pieces,
             encoding,
@@ -47,15 +47,15 @@ impl<'a> MessageWriter<'a> {
         }
     }
 
-    pub fn for_unary(pieces: &'a PieceSender, encoding: Encoding) -> Self {
+    pub fn for_unary(pieces: &'a ResponseChunkSender, encoding: Encoding) -> Self {
         let mut writer = Self { is_stream: false, ..Self::for_stream(pieces, encoding) };
-        writer.require_fast_reader(true);
+        writer.set_stall_timeout_enabled(true);
         writer
     }
 
     /// Turns the timeout for slow clients on or off. Turn it on while the response holds much memory, so that a client
     /// that stops reading cannot keep that memory in use.
-    pub fn require_fast_reader(&mut self, is_required: bool) {
+    pub fn set_stall_timeout_enabled(&mut self, is_required: bool) {
         self.stall_timeout = is_required.then(|| StallTimeout::new(READER_STALL_TIMEOUT));
     }
 
@@ -114,7 +114,7 @@ impl<'a> MessageWriter<'a> {
     /// Adds a repeated field to the current message.
     pub async fn write_list<T: Message + JsonMessage>(
         &mut self,
-        field: Field,
+        field: MessageField,
         items: impl Iterator<Item = T>,
     ) -> Result<(), V3Error> {
         let mut is_open = false;
@@ -138,7 +138,7 @@ impl<'a> MessageWriter<'a> {
         Ok(())
     }
 
-    pub fn begin_list(&mut self, field: Field) {
+    pub fn begin_list(&mut self, field: MessageField) {
         self.write_name(field);
         self.open(b'[');
     }
@@ -148,13 +148,13 @@ impl<'a> MessageWriter<'a> {
     }
 
     /// Begins `message` as the value of a field that is not repeated.
-    pub fn begin_field(&mut self, field: Field, message: &impl Message) {
+    pub fn begin_field(&mut self, field: MessageField, message: &impl Message) {
         self.write_name(field);
         self.begin_item(field, message);
     }
 
     /// Begins `message` as the next item of the current list.
-    pub fn begin_item(&mut self, field: Field, message: &impl Message) {
+    pub fn begin_item(&mut self, field: MessageField, message: &impl Message) {
         if self.encoding == Encoding::Protobuf {
             encode_key(field.0, WireType::LengthDelimited, &mut self.buffer);
             encode_varint(message.encoded_len() as u64, &mut self.buffer);
@@ -167,7 +167,7 @@ impl<'a> MessageWriter<'a> {
         self.close(b'}');
     }
 
-    fn write_name(&mut self, field: Field) {
+    fn write_name(&mut self, field: MessageField) {
         if self.encoding == Encoding::Json {
             self.write_comma();
             self.buffer.extend([b"\"", field.1.as_bytes(), b"\":"].concat());
@@ -196,7 +196,7 @@ impl<'a> MessageWriter<'a> {
 
     pub async fn flush_if_full(&mut self) -> Result<(), V3Error> {
         let is_json_stream = self.is_stream && self.encoding == Encoding::Json;
-        let limit = if is_json_stream { MAX_SINGLE_CHUNK_JSON_BYTES } else { RESPONSE_CHUNK_BYTES };
+        let limit = if is_json_stream { MAX_UNSPLIT_JSON_BYTES } else { RESPONSE_CHUNK_BYTES };
         if self.buffer.len() < limit { Ok(()) } else { self.flush().await }
     }
 
@@ -224,6 +224,6 @@ impl<'a> MessageWriter<'a> {
 }
 
 /// Returns the length of a repeated field's protobuf form.
-pub fn list_length<T: Message>(field: Field, items: impl Iterator<Item = T>) -> usize {
+pub fn repeated_field_encoded_len<T: Message>(field: MessageField, items: impl Iterator<Item = T>) -> usize {
     items.map(|item| prost::encoding::message::encoded_len(field.0, &item)).sum()
 }

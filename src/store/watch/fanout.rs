@@ -14,7 +14,7 @@ const MAX_QUEUED_BYTES: u64 = 64 << 20;
 
 /// Largest event batch that the calling thread frees itself when there are no watchers. Freeing a larger batch is slow,
 /// so that work is left to the event delivery thread.
-const MAX_BYTES_FREED_BY_SENDER: u64 = 64 << 10;
+const MAX_INLINE_DROP_BYTES: u64 = 64 << 10;
 
 /// Handle to the thread that delivers events to watchers. Events must be sent in the order in which they were applied.
 /// Sending never waits for a watcher.
@@ -137,7 +137,7 @@ impl WatchEventFanout {
         }
         let batch_bytes = batch.approx_bytes();
         if self.hub.watcher_count() == 0
-            && batch_bytes <= MAX_BYTES_FREED_BY_SENDER
+            && batch_bytes <= MAX_INLINE_DROP_BYTES
             && batch.events_before_restore.is_none()
         {
             batch.publish(&self.hub);
@@ -186,7 +186,9 @@ fn run(hub: &WatcherHub, metrics: &StoreMetrics, queue: &FanoutQueue) {
             FanoutItem::SnapshotInstalled(index) => hub.resume_after_snapshot(index),
             FanoutItem::Gap { includes_restore } => {
                 metrics.fanout_overflows.inc();
-                tracing::info!("watch event queue overflowed; watchers read the missed events from the event history");
+                tracing::info!(
+                    "watch event queue overflowed; watchers read the missed events from the event history"
+                );
                 if includes_restore { hub.close_all_watches() } else { hub.resume_after_overflow() }
             }
         }
@@ -200,7 +202,7 @@ mod tests {
     use prometheus::Registry;
 
     use super::*;
-    use crate::clock::LogTimestamp;
+    use crate::clock::LogEntryTimestamp;
     use crate::keyspace::{Command, Key, Keyspace, WriteContent};
     use crate::store::{Subscription, WatchEndReason, WatchMode, WatchRequest};
 
@@ -233,7 +235,7 @@ mod tests {
             let content = WriteContent { value: value.into(), ..WriteContent::default() };
             let command = Command::Set { key: Key::parse(b"/d/x").unwrap(), dir: false, content };
             let mut changes = Vec::new();
-            self.keyspace.apply(&command, LogTimestamp::default(), &mut changes).unwrap();
+            self.keyspace.apply(&command, LogEntryTimestamp::default(), &mut changes).unwrap();
             let batch = EventBatch { changes, events_before_restore: None };
             let batch_bytes = batch.approx_bytes();
             (batch, batch_bytes)

@@ -7,7 +7,7 @@ use std::task::Waker;
 
 use super::event_queue::{EventJson, EventQueue, MAX_QUEUED_EVENTS, QueuedEvent, WatchEndReason};
 pub use super::request::{WatchMode, WatchRequest};
-use crate::keyspace::{AppliedChange, CommandError, History, KeyspaceEvent};
+use crate::keyspace::{AppliedChange, CommandError, KeyspaceEvent, KeyspaceHistory};
 
 /// Maximum total size of the events that one watcher fetches from the event history at a time. The limit is small
 /// because each watcher encodes its own copy of these events. A single event above the limit is still delivered, by
@@ -85,7 +85,7 @@ impl Subscription {
 
     /// Returns whether this node skipped the store index that the watch needs next. A node skips indexes when it catches
     /// up by installing a Raft snapshot instead of applying log entries.
-    pub fn next_index_skipped_by_snapshot(&self) -> bool {
+    pub fn is_in_snapshot_gap(&self) -> bool {
         let [after, until] =
             [&self.hub.snapshot_gap_start, &self.hub.snapshot_gap_end].map(|at| at.load(Ordering::Relaxed));
         self.next_index > after && self.next_index <= until
@@ -93,7 +93,7 @@ impl Subscription {
 
     /// Returns the store index up to which this watch has received all its events. Returns `None` if events are still
     /// waiting to be read.
-    pub fn idle_index(&self) -> Option<u64> {
+    pub fn caught_up_index(&self) -> Option<u64> {
         // Hold the lock under which events are published. Otherwise `published_index` could include an event that is not
         // in the queue yet.
         let _state = self.hub.state();
@@ -102,7 +102,7 @@ impl Subscription {
     }
 
     /// Returns whether the watch should end after the event that [`Self::next`] returned last.
-    pub fn is_complete(&self) -> bool {
+    pub fn should_end(&self) -> bool {
         match self.mode {
             WatchMode::One => true,
             WatchMode::Burst => self.queue.is_empty(),
@@ -297,7 +297,7 @@ impl WatcherHub {
         self: &Arc<Self>,
         request: WatchRequest,
         read: impl Fn() -> R,
-        view: impl Fn(&R) -> (&History, u64),
+        view: impl Fn(&R) -> (&KeyspaceHistory, u64),
     ) -> Result<Subscription, SubscribeError> {
         self.subscribe_after_replay(request, &[], read, view)
     }
@@ -308,7 +308,7 @@ impl WatcherHub {
         request: WatchRequest,
         replayed: &[Arc<KeyspaceEvent>],
         read: impl Fn() -> R,
-        view: impl Fn(&R) -> (&History, u64),
+        view: impl Fn(&R) -> (&KeyspaceHistory, u64),
     ) -> Result<Subscription, SubscribeError> {
         let WatchRequest { path, recursive, mode, start_index } = request;
         let index = view(&read()).1;
@@ -344,7 +344,7 @@ impl WatcherHub {
         &self,
         subscription: &mut Subscription,
         read: impl Fn() -> R,
-        view: impl Fn(&R) -> (&History, u64),
+        view: impl Fn(&R) -> (&KeyspaceHistory, u64),
     ) -> Result<(), CommandError> {
         let (mut state, _replica) = loop {
             self.read_history(subscription, &read, &view)?;
@@ -384,7 +384,7 @@ impl WatcherHub {
         &self,
         subscription: &mut Subscription,
         read: impl Fn() -> R,
-        view: impl Fn(&R) -> (&History, u64),
+        view: impl Fn(&R) -> (&KeyspaceHistory, u64),
     ) -> Result<(), CommandError> {
         let (history, index) = {
             let replica = read();
@@ -491,7 +491,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::clock::LogTimestamp;
+    use crate::clock::LogEntryTimestamp;
     use crate::keyspace::{Command, Key, Keyspace, WriteContent};
 
     struct Fixture {
@@ -506,7 +506,7 @@ mod tests {
 
         fn apply(&mut self, command: Command) {
             let mut changes = Vec::new();
-            self.keyspace.apply(&command, LogTimestamp::default(), &mut changes).unwrap();
+            self.keyspace.apply(&command, LogEntryTimestamp::default(), &mut changes).unwrap();
             self.hub.publish(&changes);
         }
 
@@ -695,7 +695,7 @@ mod tests {
         drop(once);
         assert!(again().is_ok());
         let cleared = WatchRequest { start_index: Some(1), ..request.clone() };
-        let empty = History::new(5_u64.into());
+        let empty = KeyspaceHistory::new(5_u64.into());
         assert!(matches!(
             f.hub.subscribe(cleared, || &empty, |empty| (empty, 900)),
             Err(SubscribeError::Cleared(_))
@@ -747,7 +747,7 @@ mod tests {
         let key = Key::parse(b"/a").unwrap();
         let set = Command::Set { key, dir: false, content: WriteContent::default() };
         let mut late = Vec::new();
-        f.keyspace.apply(&set, LogTimestamp::default(), &mut late).unwrap();
+        f.keyspace.apply(&set, LogEntryTimestamp::default(), &mut late).unwrap();
         f.hub.resume_after_snapshot(f.keyspace.index());
         f.hub.publish(&late);
         assert_eq!(take(&mut stream), Some(Err(WatchEndReason::ContinueFromHistory(9))));
@@ -772,18 +772,18 @@ mod tests {
             f.set("/a");
         }
         assert_eq!(indexes(&mut good), [2, 3, 4]);
-        assert!(!slow.next_index_skipped_by_snapshot() && !good.next_index_skipped_by_snapshot());
+        assert!(!slow.is_in_snapshot_gap() && !good.is_in_snapshot_gap());
         // The node misses more events than the history holds.
         let key = Key::parse(b"/a").unwrap();
         let set = Command::Set { key, dir: false, content: WriteContent::default() };
         for _ in 0..9 {
-            f.keyspace.apply(&set, LogTimestamp::default(), &mut Vec::new()).unwrap();
+            f.keyspace.apply(&set, LogEntryTimestamp::default(), &mut Vec::new()).unwrap();
         }
         f.hub.resume_after_snapshot(f.keyspace.index());
         assert_eq!(take(&mut good), Some(Err(WatchEndReason::ContinueFromHistory(4))));
-        assert!(good.next_index_skipped_by_snapshot());
+        assert!(good.is_in_snapshot_gap());
         assert_eq!(take(&mut slow), Some(Ok(2)));
-        assert!(!slow.next_index_skipped_by_snapshot(), "the watcher still has queued events");
+        assert!(!slow.is_in_snapshot_gap(), "the watcher still has queued events");
     }
 
     #[test]

@@ -4,5 +4,5 @@ mod query;
 mod tail;
 mod wakeup;
 
-pub use query::{JournalEntries, JournalError, JournalQuery, JournalReadMode};
+pub use query::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode};
 pub use tail::{last_lines, last_process_output, process_output_since};

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 
-use super::wakeup::{self, JournalWaker};
+use super::wakeup::{self, JournalctlWaker};
 use crate::ids::UnitName;
 use crate::systemd::boot_id;
 
@@ -60,7 +60,7 @@ pub enum JournalError {
 
 /// Entries streamed from a journalctl process.
 #[derive(Debug)]
-pub struct JournalEntries {
+pub struct JournalEntryStream {
     journalctl: Child,
     lines: BufReader<ChildStdout>,
     /// The bytes of the next entry read so far.
@@ -68,7 +68,7 @@ pub struct JournalEntries {
     last_cursor: Option<String>,
     /// Cursor of an entry to omit, because the caller received it in an earlier query.
     cursor_to_skip: Option<String>,
-    _waker: Option<Arc<JournalWaker>>,
+    _waker: Option<Arc<JournalctlWaker>>,
 }
 
 #[derive(Deserialize)]
@@ -79,7 +79,7 @@ struct EntryCursor {
 
 impl JournalQuery {
     /// Starts journalctl for this query.
-    pub fn read(&self, mode: &JournalReadMode) -> Result<JournalEntries, JournalError> {
+    pub fn read(&self, mode: &JournalReadMode) -> Result<JournalEntryStream, JournalError> {
         let mut command = Command::new("journalctl");
         command.args(["--no-pager", "--quiet"]).args(self.journalctl_args());
         if *mode == JournalReadMode::Once && self.is_reversed() {
@@ -121,7 +121,7 @@ impl JournalQuery {
         let mut journalctl = command.spawn()?;
         let output = journalctl.stdout.take().ok_or_else(|| io::Error::from(io::ErrorKind::BrokenPipe))?;
         let lines = BufReader::with_capacity(64 << 10, output);
-        Ok(JournalEntries {
+        Ok(JournalEntryStream {
             journalctl,
             lines,
             partial_entry: Vec::new(),
@@ -161,7 +161,7 @@ impl JournalQuery {
     }
 }
 
-impl JournalEntries {
+impl JournalEntryStream {
     /// Returns the next entry or line with its newline, or `None` at the end. Skips oversized entries. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, JournalError> {
         loop {

@@ -25,7 +25,7 @@ const WAKE_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Periodically wakes the `journalctl --follow` processes, until dropped.
 #[derive(Debug)]
-pub(super) struct JournalWaker {
+pub(super) struct JournalctlWaker {
     _task: AbortOnDropHandle<()>,
 }
 
@@ -35,8 +35,10 @@ pub(super) struct JournalWaker {
 /// # Errors
 /// The directory cannot be created, or no journal exists. journalctl can then still follow the journal directly, at a
 /// higher latency.
-pub(super) fn prepare_follow_directory(machine_id: &str) -> io::Result<(&'static Path, Arc<JournalWaker>)> {
-    static SHARED_WAKER: Mutex<Weak<JournalWaker>> = Mutex::new(Weak::new());
+pub(super) fn prepare_follow_directory(
+    machine_id: &str,
+) -> io::Result<(&'static Path, Arc<JournalctlWaker>)> {
+    static SHARED_WAKER: Mutex<Weak<JournalctlWaker>> = Mutex::new(Weak::new());
     let directory = Path::new(JOURNAL_FOLLOW_DIR);
     let mut shared = SHARED_WAKER.lock().expect("journal waker lock poisoned");
     link_journals(directory, machine_id)?;
@@ -51,7 +53,7 @@ pub(super) fn prepare_follow_directory(machine_id: &str) -> io::Result<(&'static
             let _ = wake_file.set_len(0);
         }
     });
-    let waker = Arc::new(JournalWaker { _task: AbortOnDropHandle::new(task) });
+    let waker = Arc::new(JournalctlWaker { _task: AbortOnDropHandle::new(task) });
     *shared = Arc::downgrade(&waker);
     Ok((directory, waker))
 }

@@ -33,13 +33,13 @@ impl RecordChange<'_> {
         self.raw.prev_index.is_none()
     }
 
-    pub fn changes_field(&self, field: &str) -> bool {
+    pub fn is_field_changed(&self, field: &str) -> bool {
         self.old[field] != self.new[field]
     }
 
     /// Whether the change switches the flag `field` on.
-    pub fn enables_flag(&self, field: &str) -> bool {
-        self.new[field] == true && self.changes_field(field)
+    pub fn is_flag_turned_on(&self, field: &str) -> bool {
+        self.new[field] == true && self.is_field_changed(field)
     }
 
     pub fn hostname(&self, id: &str) -> String {

@@ -32,21 +32,21 @@ pub(super) fn machine_info_event(change: &RecordChange, id: &str) -> Option<Time
     match () {
         () if change.raw.is_removal() => None,
         () if change.is_new() => up("came online"),
-        () if change.changes_field("boot_id") => up("came online after a new boot"),
-        () if change.enables_flag("agent_stopped") => {
+        () if change.is_field_changed("boot_id") => up("came online after a new boot"),
+        () if change.is_flag_turned_on("agent_stopped") => {
             Some(event(EventKind::AgentStopped, "stopped its agent"))
         }
-        () if change.enables_flag("leaving") => {
+        () if change.is_flag_turned_on("leaving") => {
             Some(event(EventKind::MachineChanged, "began to leave the cluster"))
         }
-        () if change.old["agent_stopped"] == true && change.changes_field("agent_stopped") => {
+        () if change.old["agent_stopped"] == true && change.is_field_changed("agent_stopped") => {
             up("started its agent again")
         }
         () => None,
     }
 }
 
-pub(super) fn settings_event(change: &RecordChange, id: &str) -> Option<TimelineEvent> {
+pub(super) fn machine_settings_event(change: &RecordChange, id: &str) -> Option<TimelineEvent> {
     let state_of = |settings: &Value| match (settings["drain"] == true, settings["cordon"] == true) {
         (true, _) => State::Draining,
         (_, true) => State::Cordoned,
@@ -57,7 +57,7 @@ pub(super) fn settings_event(change: &RecordChange, id: &str) -> Option<Timeline
     let state = state_of(&change.new);
     if state == state_of(&change.old) {
         return change
-            .changes_field("metadata")
+            .is_field_changed("metadata")
             .then(|| event(EventKind::MachineChanged, "got new metadata"));
     }
     let event = match state {
@@ -112,11 +112,11 @@ pub(super) fn reboot_phase_event(change: &RecordChange, id: &str) -> Option<Time
             _ => Some(cancelled),
         };
     }
-    if change.changes_field("stuck") && !matches!(new["stuck"], Value::Null | Value::Bool(false)) {
+    if change.is_field_changed("stuck") && !matches!(new["stuck"], Value::Null | Value::Bool(false)) {
         let stuck = event(EventKind::RebootStuck, "did not become healthy after its reboot");
         return Some(stuck.with_reason(str_or_empty(&new["waits_for"])).into_error());
     }
-    if !change.changes_field("phase") {
+    if !change.is_field_changed("phase") {
         return None;
     }
     let progress = |what| event(EventKind::RebootProgress, what);
@@ -146,9 +146,11 @@ pub(super) fn reboot_lock_events(change: &RecordChange) -> Vec<TimelineEvent> {
     };
     let released = old.iter().filter(|id| !new.contains(id)).map(|id| event(id, "released"));
     let taken = new.iter().filter(|id| !old.contains(id)).map(|id| event(id, "took"));
-    let resized = (change.changes_field("max") && !change.is_new() && !change.raw.is_removal()).then(|| {
-        change.event(EventKind::RebootLock, format!("the reboot lock was resized to {}", change.new["max"]))
-    });
+    let resized =
+        (change.is_field_changed("max") && !change.is_new() && !change.raw.is_removal()).then(|| {
+            change
+                .event(EventKind::RebootLock, format!("the reboot lock was resized to {}", change.new["max"]))
+        });
     released.chain(taken).chain(resized).collect()
 }
 
@@ -165,7 +167,7 @@ pub(super) fn reboot_pause_event(change: &RecordChange, group: &str, machine: Op
 }
 
 pub(super) fn scheduler_lease_event(change: &RecordChange) -> Option<TimelineEvent> {
-    let holder = change.new["holder"].as_str().filter(|_| change.changes_field("holder"))?;
+    let holder = change.new["holder"].as_str().filter(|_| change.is_field_changed("holder"))?;
     Some(
         change
             .event(EventKind::SchedulerElected, format!("{} became the scheduler", change.hostname(holder)))

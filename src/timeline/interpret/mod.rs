@@ -61,7 +61,7 @@ impl JournalInterpreter {
         };
         for event in &mut events {
             event.hostname = event.machine.as_ref().and_then(|id| self.hostnames.get(id)).cloned();
-            self.apply_machine_context(event);
+            self.refine_with_machine_history(event);
         }
         events
     }
@@ -83,11 +83,11 @@ impl JournalInterpreter {
             TimelineKey::Presence(id) => return machines::presence_events(&change, id),
             TimelineKey::RebootLock => return machines::reboot_lock_events(&change),
             TimelineKey::Placement(unit) => units::placement_event(&change, unit),
-            TimelineKey::Update(unit) => units::update_event(&change, unit),
+            TimelineKey::Update(unit) => units::rolling_update_event(&change, unit),
             TimelineKey::UnitState { machine, unit } => units::unit_state_event(&change, machine, unit),
             TimelineKey::Heartbeat { machine, name } => units::heartbeat_event(&change, machine, name),
             TimelineKey::MachineInfo(id) => machines::machine_info_event(&change, id),
-            TimelineKey::MachineSettings(id) => machines::settings_event(&change, id),
+            TimelineKey::MachineSettings(id) => machines::machine_settings_event(&change, id),
             TimelineKey::RebootRequest(id) => {
                 machines::reboot_request_event(&change, id, self.unanswered.contains(id))
             }
@@ -96,14 +96,14 @@ impl JournalInterpreter {
                 Some(machines::reboot_pause_event(&change, group, machine))
             }
             TimelineKey::SchedulerLease => machines::scheduler_lease_event(&change),
-            TimelineKey::Record(noun, name) => other_record_event(&change, noun, name),
+            TimelineKey::Record(noun, name) => generic_record_event(&change, noun, name),
         };
         event.into_iter().collect()
     }
 
     /// Corrects `event` using earlier events of the same machine. For example, a machine that goes offline during a
     /// reboot is reported as rebooting, not as lost.
-    fn apply_machine_context(&mut self, event: &mut TimelineEvent) {
+    fn refine_with_machine_history(&mut self, event: &mut TimelineEvent) {
         let Some(id) = &event.machine else { return };
         match event.kind {
             EventKind::RebootRequested => {
@@ -140,12 +140,12 @@ impl JournalInterpreter {
 
 /// Returns the event for a record that has no event kind of its own, such as a budget. Ignores the record's expiry, and
 /// modifications that no user made.
-fn other_record_event(change: &RecordChange, noun: &str, name: &str) -> Option<TimelineEvent> {
+fn generic_record_event(change: &RecordChange, noun: &str, name: &str) -> Option<TimelineEvent> {
     let verb = match (change.is_new(), change.raw.is_removal()) {
         (true, _) => "created",
         _ if change.raw.action == "expire" => return None,
         (_, true) => "removed",
-        _ if change.blank.user.is_none() || change.changes_field("holders") => return None,
+        _ if change.blank.user.is_none() || change.is_field_changed("holders") => return None,
         _ => "changed",
     };
     Some(change.event(EventKind::RecordChanged, format!("{noun} {name} was {verb}")))

@@ -21,7 +21,7 @@ pub(super) fn unit_record_events(change: &RecordChange, unit: &str) -> Vec<Timel
         && before != after
     {
         events.push(event(EventKind::UnitChanged, &format!("was scaled from {before} to {after} replicas")));
-    } else if change.changes_field("hash") {
+    } else if change.is_field_changed("hash") {
         let revision = new["history"].as_array().and_then(|history| history.last()).unwrap_or(&Value::Null);
         let number = revision["revision"].as_u64().map(|it| format!(" (revision {it})")).unwrap_or_default();
         let mut changed = event(EventKind::UnitChanged, &format!("got a new unit file{number}"));
@@ -43,15 +43,15 @@ pub(super) fn unit_record_events(change: &RecordChange, unit: &str) -> Vec<Timel
         }
         _ if toggled("paused") => Some((EventKind::UpdateProgress, "had its update resumed")),
         _ if toggled("promoted") => Some((EventKind::UpdateProgress, "had its update promoted")),
-        _ if !change.changes_field("generation") => None,
+        _ if !change.is_field_changed("generation") => None,
         _ if new["run_now"] == new["generation"] => Some((EventKind::StartRequested, "was told to run now")),
         "restart" => Some((EventKind::RestartRequested, "was told to restart")),
         "reload" => Some((EventKind::RestartRequested, "was told to reload")),
         _ if is_launched(new) => Some((EventKind::StartRequested, "was told to start")),
-        _ if new["desired"] == "loaded" && change.changes_field("desired") => {
+        _ if new["desired"] == "loaded" && change.is_field_changed("desired") => {
             Some((EventKind::UnitChanged, "was told to load"))
         }
-        _ if change.changes_field("desired") => Some((EventKind::UnitChanged, "was told to unload")),
+        _ if change.is_field_changed("desired") => Some((EventKind::UnitChanged, "was told to unload")),
         _ => None,
     };
     events.extend(other_request.map(|(kind, what)| event(kind, what)));
@@ -75,7 +75,8 @@ pub(super) fn placement_event(change: &RecordChange, unit: &str) -> Option<Timel
         from_machine: from.filter(|_| from != to).map(String::from),
         ..change.event(kind, format!("{unit} {what}")).with_unit(unit)
     };
-    if let Some(machine) = new["preempted"]["machine"].as_str().filter(|_| change.changes_field("preempted"))
+    if let Some(machine) =
+        new["preempted"]["machine"].as_str().filter(|_| change.is_field_changed("preempted"))
     {
         let what = format!(
             "was preempted on {} by {}",
@@ -85,7 +86,7 @@ pub(super) fn placement_event(change: &RecordChange, unit: &str) -> Option<Timel
         return Some(event(EventKind::UnitPreempted, what).into_warning().with_state(State::Pending));
     }
     let placed = match (from, to) {
-        (None, None) if !change.changes_field("reason") => return None,
+        (None, None) if !change.is_field_changed("reason") => return None,
         (_, None) => {
             event(EventKind::UnitPending, "cannot be placed".into()).into_warning().with_state(State::Pending)
         }
@@ -169,19 +170,21 @@ pub(super) fn unit_state_event(change: &RecordChange, machine: &str, unit: &str)
     Some(event.with_state(after))
 }
 
-pub(super) fn update_event(change: &RecordChange, unit: &str) -> Option<TimelineEvent> {
+pub(super) fn rolling_update_event(change: &RecordChange, unit: &str) -> Option<TimelineEvent> {
     let RecordChange { old, new, .. } = change;
-    if !change.changes_field("phase") && !change.changes_field("target") {
+    if !change.is_field_changed("phase") && !change.is_field_changed("target") {
         return None;
     }
     let event = |kind, what: &str| change.event(kind, format!("the update of {unit} {what}")).with_unit(unit);
     let failure = str_or_empty(&new["failure"]);
     Some(match str_or_empty(&new["phase"]) {
-        "running" if old["phase"] == "canary" && !change.changes_field("target") => {
+        "running" if old["phase"] == "canary" && !change.is_field_changed("target") => {
             event(EventKind::UpdateProgress, "continued after its canaries")
         }
         "running" => event(EventKind::UpdateStarted, "began"),
-        "canary" if change.changes_field("target") => event(EventKind::UpdateStarted, "began with canaries"),
+        "canary" if change.is_field_changed("target") => {
+            event(EventKind::UpdateStarted, "began with canaries")
+        }
         "canary" => event(EventKind::UpdateProgress, "reached its canaries"),
         "done" => event(EventKind::UpdateDone, "was completed"),
         "failed" | "reverting" => event(EventKind::UpdateFailed, "failed").with_reason(failure).into_error(),

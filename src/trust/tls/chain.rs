@@ -101,11 +101,11 @@ impl ChainSearch<'_> {
     /// Whether a valid chain leads from `certificate` to a trusted CA. `path` holds the indexes of the intermediates already
     /// used.
     fn chains_to_trusted_ca(&self, certificate: &X509Certificate<'_>, path: &mut Vec<usize>) -> bool {
-        if self.authorities.iter().any(|authority| self.has_signed(authority, certificate, path.len())) {
+        if self.authorities.iter().any(|authority| self.is_valid_issuer(authority, certificate, path.len())) {
             return true;
         }
         for (index, next) in self.intermediates.iter().enumerate() {
-            if !path.contains(&index) && self.has_signed(next, certificate, path.len()) {
+            if !path.contains(&index) && self.is_valid_issuer(next, certificate, path.len()) {
                 path.push(index);
                 if self.chains_to_trusted_ca(next, path) {
                     return true;
@@ -116,7 +116,7 @@ impl ChainSearch<'_> {
         false
     }
 
-    fn has_signed(
+    fn is_valid_issuer(
         &self,
         authority: &X509Certificate<'_>,
         certificate: &X509Certificate<'_>,

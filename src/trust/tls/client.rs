@@ -27,12 +27,12 @@ use crate::trust::{Certificate, TrustError};
 #[derive(Clone, Debug)]
 pub struct TlsClient {
     config: Arc<ClientConfig>,
-    files: Arc<ClientCertificates>,
+    files: Arc<ClientTlsFileCache>,
 }
 
 /// The client's TLS files, loaded on first use and reloaded when they change.
 #[derive(Debug)]
-struct ClientCertificates {
+struct ClientTlsFileCache {
     tls: ClientTls,
     provider: Arc<CryptoProvider>,
     current: Mutex<Option<LoadedClientFiles>>,
@@ -53,8 +53,8 @@ struct LoadedClientFiles {
 impl TlsClient {
     /// Loads the configured files. System CAs are loaded only when a connection needs them.
     pub fn new(tls: &ClientTls) -> Result<Self, TrustError> {
-        let provider = provider::with_cipher_suites(&tls.cipher_suites)?;
-        let files = Arc::new(ClientCertificates {
+        let provider = provider::provider_with_cipher_suites(&tls.cipher_suites)?;
+        let files = Arc::new(ClientTlsFileCache {
             tls: tls.clone(),
             provider: provider.clone(),
             current: Mutex::new(None),
@@ -112,7 +112,7 @@ impl TlsClient {
     }
 }
 
-impl ClientCertificates {
+impl ClientTlsFileCache {
     fn cached_files(&self) -> Option<LoadedClientFiles> {
         self.current.lock().expect("certificates lock poisoned").clone()
     }
@@ -178,7 +178,7 @@ fn to_rustls_error(error: TrustError) -> Error {
     Error::General(error.to_string())
 }
 
-impl ServerCertVerifier for ClientCertificates {
+impl ServerCertVerifier for ClientTlsFileCache {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -215,7 +215,7 @@ impl ServerCertVerifier for ClientCertificates {
     }
 }
 
-impl ResolvesClientCert for ClientCertificates {
+impl ResolvesClientCert for ClientTlsFileCache {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         match self.get_or_load() {
             Ok(current) => current.material.identity,

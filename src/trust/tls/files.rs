@@ -149,7 +149,7 @@ pub fn load_roots(path: Option<&Path>, now: i64) -> Result<TrustedRoots, TrustEr
 }
 
 /// Atomically writes a file with mode 0600.
-pub fn write_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn write_secret_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     use std::io::Write;
     use std::os::unix::fs::OpenOptionsExt;
     let temp_path = path.with_extension("new");

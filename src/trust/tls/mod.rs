@@ -27,5 +27,5 @@ pub use close::send_and_close;
 pub use explain::{describe_tls_error, is_client_certificate_rejected};
 pub(super) use files::read_file_with_size_limit;
 pub(super) use provider::provider;
-pub use server::{TLS_HANDSHAKE_RECORD, TlsServer, ValidityPeriod};
+pub use server::{TLS_HANDSHAKE_CONTENT_TYPE, TlsServer, ValidityPeriod};
 pub use stream::{MaybeTlsStream, ReadHalf, WriteHalf};

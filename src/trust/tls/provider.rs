@@ -33,7 +33,7 @@ pub fn provider() -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// A name is unknown. CBC suites and suites without forward secrecy are not supported.
-pub fn with_cipher_suites(names: &[String]) -> Result<Arc<CryptoProvider>, TrustError> {
+pub fn provider_with_cipher_suites(names: &[String]) -> Result<Arc<CryptoProvider>, TrustError> {
     let all = provider();
     if names.is_empty() {
         return Ok(all);
@@ -82,10 +82,10 @@ const CIPHER_SUITES: [(&str, rustls::CipherSuite); 9] = {
 
 /// Returns the supported TLS versions that are at least `min_version`.
 pub fn protocol_versions(min_version: MinTlsVersion) -> &'static [&'static SupportedProtocolVersion] {
-    static ALL: [&SupportedProtocolVersion; 2] = [&version::TLS13, &version::TLS12];
+    static ALL_VERSIONS: [&SupportedProtocolVersion; 2] = [&version::TLS13, &version::TLS12];
     match min_version {
-        MinTlsVersion::Tls12 => &ALL,
-        MinTlsVersion::Tls13 => &ALL[..1],
+        MinTlsVersion::Tls12 => &ALL_VERSIONS,
+        MinTlsVersion::Tls13 => &ALL_VERSIONS[..1],
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
     fn suite_selection_by_name_keeps_tls_1_3() {
         let named = |names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
-            with_cipher_suites(&names).map(|provider| provider.cipher_suites.len())
+            provider_with_cipher_suites(&names).map(|provider| provider.cipher_suites.len())
         };
         assert_eq!(named(&[]).unwrap(), 9);
         assert_eq!(named(&["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"]).unwrap(), 4);

@@ -8,7 +8,7 @@ use rcgen::{
     CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 
-use super::files::{self, write_secret};
+use super::files::{self, write_secret_file};
 use crate::clock;
 use crate::config::KeyPairFiles;
 use crate::trust::{Certificate, TrustError};
@@ -28,7 +28,7 @@ pub fn load_or_generate(directory: &Path, hosts: &[String], years: u32) -> Resul
     }
     let (cert, key) =
         generate_certificate(hosts, years, now).map_err(|error| TrustError::Setup(error.to_string()))?;
-    let write_file = |path: &Path, text: &str| write_secret(path, text.as_bytes());
+    let write_file = |path: &Path, text: &str| write_secret_file(path, text.as_bytes());
     let write = || -> io::Result<()> {
         std::fs::create_dir_all(directory)?;
         write_file(&pair.key, &key)?;

@@ -22,7 +22,7 @@ use crate::config::{CertificateSource, ClientCertAuth, ListenerKind, ListenerTls
 use crate::trust::{Certificate, TrustError};
 
 /// First byte of a TLS connection: the handshake content type (RFC 8446, section 5.1).
-pub const TLS_HANDSHAKE_RECORD: u8 = 0x16;
+pub const TLS_HANDSHAKE_CONTENT_TYPE: u8 = 0x16;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -182,7 +182,7 @@ impl TlsServer {
         if self.0.listener == ListenerKind::Peers && !tls.skip_address_check {
             let certificate = certificate.clone();
             let matched =
-                tokio::task::spawn_blocking(move || origin::matches_address(&certificate, from)).await;
+                tokio::task::spawn_blocking(move || origin::is_valid_for_address(&certificate, from)).await;
             if !matched.unwrap_or_default() {
                 return refused("the peer's certificate does not match its source address");
             }
@@ -266,7 +266,7 @@ fn load_server_config(
         not_before: leaf.not_before,
         not_after: leaf.not_after,
     });
-    let provider = provider::with_cipher_suites(&tls.cipher_suites)?;
+    let provider = provider::provider_with_cipher_suites(&tls.cipher_suites)?;
     let verifier = verify::client_verifier(tls, &provider, &material)?;
     let mut earliest_expiry = material.trusted_roots.as_ref().and_then(|trusted| trusted.earliest_expiry);
     if matches!(tls.identity, CertificateSource::SelfSigned { .. }) {

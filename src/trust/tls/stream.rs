@@ -1,5 +1,5 @@
 //! A TCP connection with or without TLS. TLS buffers writes while the socket is full; [`MaybeTlsStream::writable`] and
-//! [`MaybeTlsStream::flush_all`] send the buffered data.
+//! [`MaybeTlsStream::flush_tls_buffer`] send the buffered data.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -101,7 +101,7 @@ impl MaybeTlsStream {
     }
 
     /// Flushes buffered TLS data.
-    pub async fn flush_all(&mut self) -> io::Result<()> {
+    pub async fn flush_tls_buffer(&mut self) -> io::Result<()> {
         match self {
             Self::Plain(_) => Ok(()),
             Self::Tls(session) => session.io.flush().await,

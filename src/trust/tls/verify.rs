@@ -113,7 +113,7 @@ impl ExtraCertificateChecks {
 
     /// Returns whether `leaf` can be trusted without webpki's chain validation. It must be valid at `now`. It must also
     /// either be listed in the CA file, or be an X.509 v1 certificate signed by a trusted CA.
-    fn is_directly_trusted(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> bool {
+    fn is_trusted_without_webpki(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> bool {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         let is_valid = |leaf: Certificate| leaf.not_before <= now && !leaf.is_expired(now);
         let has_purpose =
@@ -162,7 +162,7 @@ impl ClientVerifier {
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.chain_verifier.verify_client_cert(leaf, intermediates, now);
         let Err(error) = verified else { return verified };
-        if self.extra_checks.is_directly_trusted(leaf, now) {
+        if self.extra_checks.is_trusted_without_webpki(leaf, now) {
             return Ok(ClientCertVerified::assertion());
         }
         let has_expired = matches!(
@@ -257,7 +257,7 @@ impl ServerVerifier {
         let Some(chain_verifier) = &self.chain_verifier else { return Ok(ServerCertVerified::assertion()) };
         let name = self.server_name.as_ref().unwrap_or(host);
         if let Err(error) = chain_verifier.verify_server_cert(leaf, intermediates, name, ocsp, now) {
-            if !self.extra_checks.is_directly_trusted(leaf, now) {
+            if !self.extra_checks.is_trusted_without_webpki(leaf, now) {
                 return Err(error);
             }
             rustls::client::verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;

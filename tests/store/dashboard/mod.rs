@@ -31,7 +31,7 @@ async fn enable_auth(url: &str) -> Client {
     let settings =
         ClientSettings { request_timeout: TIMEOUT, ..ClientSettings::try_from(fragment).expect("settings") };
     let root = Client::new(&settings).expect("a client");
-    root.ensure_shared_roles().await.expect("roles");
+    root.ensure_cluster_wide_roles().await.expect("roles");
     for user in ["root", "ann", "vic", "nora"] {
         root.put_user(user, PASSWORD).await.expect("a user");
     }

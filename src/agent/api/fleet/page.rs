@@ -37,7 +37,7 @@ impl FleetListKind {
 }
 
 /// The items of a list response as (sort key, JSON text) pairs, sorted by key.
-pub type SortedItems = Vec<(String, String)>;
+pub type SortedJsonItems = Vec<(String, String)>;
 
 /// Cache of paginated API results, from which requests for later pages are answered.
 #[derive(Default)]
@@ -51,7 +51,7 @@ struct CachedList {
     list_id: u64,
     cached_at: Instant,
     bytes: usize,
-    list: Arc<SortedItems>,
+    list: Arc<SortedJsonItems>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -87,7 +87,7 @@ impl ListCache {
         &self,
         kind: FleetListKind,
         token: Option<&str>,
-        read: impl AsyncFnOnce() -> Result<SortedItems, AgentApiError>,
+        read: impl AsyncFnOnce() -> Result<SortedJsonItems, AgentApiError>,
     ) -> Result<String, AgentApiError> {
         let token = match token.filter(|text| !text.is_empty()) {
             None => None,
@@ -122,7 +122,7 @@ impl ListCache {
         Ok(document)
     }
 
-    fn find(&self, list_id: u64) -> Option<Arc<SortedItems>> {
+    fn find(&self, list_id: u64) -> Option<Arc<SortedJsonItems>> {
         let cached = self.lists.lock().expect("list cache lock poisoned");
         let found = cached
             .iter()
@@ -130,7 +130,7 @@ impl ListCache {
         Some(found.list.clone())
     }
 
-    fn insert(&self, list_id: u64, list: Arc<SortedItems>) {
+    fn insert(&self, list_id: u64, list: Arc<SortedJsonItems>) {
         let mut cached = self.lists.lock().expect("list cache lock poisoned");
         cached.retain(|cached| cached.cached_at.elapsed() < CACHED_LIST_TTL);
         if cached.iter().any(|cached| cached.list_id == list_id) {
@@ -157,7 +157,7 @@ mod tests {
 
     use super::*;
 
-    fn list(count: usize) -> SortedItems {
+    fn list(count: usize) -> SortedJsonItems {
         (0..count).map(|number| (format!("{number:05}"), format!("{{\"n\":{number}}}"))).collect()
     }
 

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::entity::{FleetApiMachine, FleetApiUnit, FleetApiUnitState, parse_options};
 use super::error::AgentApiError;
-use super::page::SortedItems;
+use super::page::SortedJsonItems;
 use crate::client::{Client, GetOptions};
 use crate::ids::{MachineId, UnitName};
 use crate::model::machine::{MachineInfo, MachineSettings, effective_metadata};
@@ -75,7 +75,7 @@ impl UnitsSnapshot {
 }
 
 /// Returns all units, sorted by name.
-pub async fn list_units(client: &Client) -> Result<SortedItems, AgentApiError> {
+pub async fn list_units(client: &Client) -> Result<SortedJsonItems, AgentApiError> {
     let units = UnitsSnapshot::load(client).await?;
     let texts = fetch_unit_files(client, &units.records).await?;
     let unit = |(name, record): (&UnitName, &UnitRecord)| {
@@ -118,7 +118,7 @@ pub async fn list_unit_states(
     client: &Client,
     unit: Option<&str>,
     machine: Option<&str>,
-) -> Result<SortedItems, AgentApiError> {
+) -> Result<SortedJsonItems, AgentApiError> {
     let machines = client.read_tree(MACHINES_DIR).await?;
     let states = parse_unit_states(&machines).into_iter().filter(|((name, id), _)| {
         unit.is_none_or(|unit| unit == name.as_str()) && machine.is_none_or(|machine| machine == id.as_str())
@@ -146,7 +146,7 @@ pub async fn get_unit_state(
 }
 
 /// Returns the registered machines, sorted by id.
-pub async fn list_machines(client: &Client) -> Result<SortedItems, AgentApiError> {
+pub async fn list_machines(client: &Client) -> Result<SortedJsonItems, AgentApiError> {
     let (machines, settings) =
         tokio::try_join!(client.read_tree(MACHINES_DIR), client.read_tree(MACHINE_SETTINGS_DIR))?;
     let settings: BTreeMap<MachineId, MachineSettings> =

@@ -25,7 +25,7 @@ const BUDGET_RETRY_DELAY: Duration = Duration::from_millis(500);
 const BUDGET_RESERVATION_REASON: &str = "muster apply";
 
 /// Returns the running units that `step` restarts. Returns none for a rolling update, which the scheduler performs.
-fn restarted_units(view: &ClusterView, step: &ApplyStep) -> Vec<UnitName> {
+fn units_restarted_by_step(view: &ClusterView, step: &ApplyStep) -> Vec<UnitName> {
     match step.action {
         ApplyAction::Update if !step.has_update_policy => running_replicas_or_self(view, &step.unit),
         _ => Vec::new(),
@@ -40,7 +40,8 @@ pub(super) async fn check_budgets(
     cluster: &ClusterState,
 ) -> Result<(), Failure> {
     let pruned = plan.pruned_units().iter().flat_map(|unit| replicas_or_self(view, unit)).collect();
-    let restarts = plan.changes().map(|step| (format!("update {}", step.unit), restarted_units(view, step)));
+    let restarts =
+        plan.changes().map(|step| (format!("update {}", step.unit), units_restarted_by_step(view, step)));
     let groups: Vec<(String, Vec<UnitName>)> = restarts.chain([("prune".into(), pruned)]).collect();
     let slot = |unit: &UnitName| BudgetSlot {
         unit_or_machine: unit.to_string(),
@@ -123,7 +124,7 @@ async fn reserve_slots_for_next_steps<'a>(
     loop {
         let (mut round, mut refusal) = (Vec::new(), None);
         for step in pending {
-            let units = restarted_units(view, step);
+            let units = units_restarted_by_step(view, step);
             match budget::reserve_slots(
                 client,
                 &units,
@@ -184,7 +185,12 @@ async fn tag_units_with_folder(client: &Client, plan: &ApplyPlan, view: &Cluster
     };
     let units: BTreeSet<&UnitName> =
         plan.steps.iter().filter(|step| !is_marked(step)).map(|step| &step.unit).collect();
-    let mark = async |unit: &&UnitName| match registry::set_unit_folder(client, unit, &plan.folder_name).await
+    let mark = async |unit: &&UnitName| match registry::set_unit_source_folder(
+        client,
+        unit,
+        &plan.folder_name,
+    )
+    .await
     {
         // The unit was not created, because an earlier step failed.
         Err(RegistryError::UnknownUnit(_)) => Ok(()),

@@ -122,10 +122,10 @@ async fn build_plan(
     if let Some(error) = units.iter().find_map(|unit| view.parse_errors.get(unit)) {
         return Err(Failure::new(error));
     }
-    reject_timers_of_scheduled_jobs(folder)?;
-    let same_text = units_differing_only_in_line_endings(client, folder, &view).await?;
+    reject_timer_schedule_conflicts(folder)?;
+    let same_text = units_equal_after_normalizing(client, folder, &view).await?;
     let mut plan = ApplyPlan::new(folder, &name, &view, &same_text, args.prune);
-    if let Some((target, trigger)) = plan.find_pruned_unit_with_trigger(folder) {
+    if let Some((target, trigger)) = plan.find_pruned_trigger_target(folder) {
         return Err(Failure::new(format!(
             "cannot prune {target}, because {trigger} starts it; remove both files or neither"
         )));
@@ -146,7 +146,7 @@ async fn build_plan(
     Ok((plan, view))
 }
 
-fn reject_timers_of_scheduled_jobs(folder: &UnitFolder) -> Result<(), Failure> {
+fn reject_timer_schedule_conflicts(folder: &UnitFolder) -> Result<(), Failure> {
     for (timer, file) in &folder.files {
         let Some(service) = &file.parsed.record.options.job.service else { continue };
         if folder.files.get(service).is_some_and(|file| file.parsed.record.options.job.is_scheduled()) {
@@ -167,7 +167,7 @@ fn default_folder_name(directory: &Path) -> Result<String, Failure> {
 
 /// Returns the units whose local file differs from the stored one only in line endings or a byte order mark. Version
 /// control can introduce such differences, and they must not restart a unit.
-async fn units_differing_only_in_line_endings(
+async fn units_equal_after_normalizing(
     client: &Client,
     folder: &UnitFolder,
     view: &ClusterView,

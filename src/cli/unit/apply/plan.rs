@@ -123,7 +123,7 @@ impl ApplyPlan {
 
     /// Finds a unit that `--prune` would destroy while a timer or similar unit in the folder still activates it.
     /// Returns the pruned unit and the activating unit.
-    pub fn find_pruned_unit_with_trigger(&self, folder: &UnitFolder) -> Option<(UnitName, UnitName)> {
+    pub fn find_pruned_trigger_target(&self, folder: &UnitFolder) -> Option<(UnitName, UnitName)> {
         let pruned = self.pruned_units();
         triggers_by_target(folder).into_iter().find(|(target, _)| pruned.contains(target))
     }
@@ -339,7 +339,7 @@ mod tests {
     #[test]
     fn pruning_the_service_of_a_remaining_timer_is_noticed() {
         let files = [("r.timer", "[Timer]\nOnCalendar=daily\n"), ("r.service", SERVICE)];
-        let target = |kept| plan(kept, &applied(&files), "prod").find_pruned_unit_with_trigger(&folder(kept));
+        let target = |kept| plan(kept, &applied(&files), "prod").find_pruned_trigger_target(&folder(kept));
         assert_eq!(target(&files[..1]).unwrap().0.as_str(), "r.service");
         assert_eq!(target(&files[1..]), None);
     }

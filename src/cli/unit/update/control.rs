@@ -99,7 +99,7 @@ pub(super) async fn resume(
         })
         .await?;
     } else {
-        registry::retry_update(client, &template, &record).await?;
+        registry::retry_rolling_update(client, &template, &record).await?;
     }
     show_latest_update(client, &template, watch, format).await
 }

@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::ids::UnitName;
 
 /// Exit status of `muster unit diff` if the files differ.
-const DIFFERENT_EXIT_STATUS: u8 = 2;
+const FILES_DIFFER_EXIT_STATUS: u8 = 2;
 
 /// One of the two unit files that `muster unit diff` compares, with its label.
 struct LabeledText {
@@ -52,7 +52,7 @@ pub(super) async fn print_diff(
     } else {
         out!("{diff}");
     }
-    if diff.is_empty() { Ok(()) } else { Err(Failure::with_code(DIFFERENT_EXIT_STATUS, "")) }
+    if diff.is_empty() { Ok(()) } else { Err(Failure::with_code(FILES_DIFFER_EXIT_STATUS, "")) }
 }
 
 /// Compares two different texts with diff(1).

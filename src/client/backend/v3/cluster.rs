@@ -68,7 +68,7 @@ impl V3Backend {
         let versions = join_all(members.iter().map(|member| self.version_of(member))).await;
         let risk =
             members.iter().zip(versions).find_map(|(MemberInfo { name, .. }, version)| match version {
-                Some(version) if ignores_stale_revocations(&version) => None,
+                Some(version) if has_lease_expiry_fix(&version) => None,
                 Some(version) => Some(format!("member {name} runs {version}")),
                 None => Some(format!("member {name} does not report its version")),
             });
@@ -86,7 +86,7 @@ impl V3Backend {
 }
 
 /// Returns whether etcd `version` ignores lease revocations that come from a stalled former leader.
-pub(super) fn ignores_stale_revocations(version: &str) -> bool {
+pub(super) fn has_lease_expiry_fix(version: &str) -> bool {
     let numbers: Vec<u32> = version.split(['.', '-', '+']).map_while(|number| number.parse().ok()).collect();
     match numbers[..] {
         [3, 4, patch, ..] => patch >= 31,

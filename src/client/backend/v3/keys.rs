@@ -1,4 +1,4 @@
-//! Reads and writes keys through the v3 API. A write reads the [`PathState`], checks its conditions and commits a
+//! Reads and writes keys through the v3 API. A write reads the [`PathSnapshot`], checks its conditions and commits a
 //! transaction. After a conflict it starts over.
 
 use std::collections::BTreeSet;
@@ -7,8 +7,8 @@ use super::V3Backend;
 use super::leases::{LeaseRenewalOutcome, remaining_seconds, set_remaining_ttl};
 use super::path::KeyPath;
 use super::plan::{self, CheckedPut};
-use super::state::{self, PathState};
-use crate::client::backend::RemainingTtls;
+use super::state::{self, PathSnapshot};
+use crate::client::backend::TtlRequirement;
 use crate::client::error::ClientError;
 use crate::client::options::{DeleteOptions, GetOptions, PutOptions};
 use crate::client::response::{KeyNode, KeyResponse};
@@ -19,7 +19,7 @@ use crate::proto::{KeyValue, RangeRequest, TxnRequest, TxnResponse, TxnResult, V
 const MAX_KEYS_PER_PAGE: i64 = 1000;
 /// Maximum number of keys below a path that are read before the path is written. These keys show whether the path is a
 /// non-empty directory.
-const MAX_CHILDREN_READ_BEFORE_WRITE: i64 = 8;
+const EMPTY_DIR_CHECK_KEY_LIMIT: i64 = 8;
 /// Maximum number of times that a listing starts over because its revision was compacted.
 const MAX_READ_ATTEMPTS: u32 = 5;
 /// Maximum number of times that a write starts over because other clients changed the same keys.
@@ -30,7 +30,7 @@ impl V3Backend {
         &self,
         key: &str,
         options: &GetOptions,
-        ttls: RemainingTtls,
+        ttls: TtlRequirement,
     ) -> Result<KeyResponse, ClientError> {
         let path = KeyPath::parse(key)?;
         let failed = |error| self.read_error(error, &path);
@@ -38,7 +38,7 @@ impl V3Backend {
         let mut ids = BTreeSet::new();
         let mut node = state.node_with_children(options.recursive, &mut |_, id| _ = ids.insert(id))?;
         let mut header = state.header.clone();
-        if ttls == RemainingTtls::Needed && !ids.is_empty() {
+        if ttls == TtlRequirement::Needed && !ids.is_empty() {
             let leases = self.fetch_lease_ttls(ids).await.map_err(failed)?;
             let remaining = |id| leases.get(&id).map_or(0, remaining_seconds);
             node = state.node_with_children(options.recursive, &mut |node, id| {
@@ -51,25 +51,30 @@ impl V3Backend {
         Ok(state::key_response("get", node, None, &header))
     }
 
-    async fn read_state(
+    async fn read_path_snapshot(
         &self,
         path: &KeyPath,
         limit: i64,
         serializable: bool,
-    ) -> Result<PathState, V3ClientError> {
-        let response = self.calls.call_idempotent(PathState::read_txn(path, limit, serializable)).await?;
-        PathState::parse(path, response).ok_or_else(|| V3ClientError::Malformed {
+    ) -> Result<PathSnapshot, V3ClientError> {
+        let response =
+            self.calls.call_idempotent(PathSnapshot::build_read_txn(path, limit, serializable)).await?;
+        PathSnapshot::parse(path, response).ok_or_else(|| V3ClientError::Malformed {
             attempt: self.failed_attempt("expected one result per range"),
         })
     }
 
     /// Reads the keys at and below `path`, recursively if `options` say so. All pages are read at the same revision.
-    async fn read_contents(&self, path: &KeyPath, options: &GetOptions) -> Result<PathState, V3ClientError> {
+    async fn read_contents(
+        &self,
+        path: &KeyPath,
+        options: &GetOptions,
+    ) -> Result<PathSnapshot, V3ClientError> {
         let serializable = options.quorum == Some(false);
         let mut attempts = 0;
         'read: loop {
             attempts += 1;
-            let mut state = self.read_state(path, MAX_KEYS_PER_PAGE, serializable).await?;
+            let mut state = self.read_path_snapshot(path, MAX_KEYS_PER_PAGE, serializable).await?;
             while let Some(key) = state.next_page_start(options.recursive) {
                 let revision = state.header.revision;
                 let request = RangeRequest {
@@ -115,8 +120,9 @@ impl V3Backend {
         path: &KeyPath,
         options: &PutOptions,
     ) -> Result<Option<KeyResponse>, ClientError> {
-        let failed = |error| self.pre_write_error(error, path);
-        let mut state = self.read_state(path, MAX_CHILDREN_READ_BEFORE_WRITE, false).await.map_err(failed)?;
+        let failed = |error| self.write_preparation_error(error, path);
+        let mut state =
+            self.read_path_snapshot(path, EMPTY_DIR_CHECK_KEY_LIMIT, false).await.map_err(failed)?;
         let mut checked = plan::check_put(&state, options)?;
         if let (true, Some(ttl), Some(id)) = (options.refresh, options.ttl, state.own_lease()) {
             match self.renew_lease(id, ttl, &state).await.map_err(failed)? {
@@ -139,14 +145,16 @@ impl V3Backend {
 
     async fn commit_put(
         &self,
-        state: &PathState,
+        state: &PathSnapshot,
         checked: CheckedPut,
         ttl: Option<u64>,
     ) -> Result<Option<KeyResponse>, ClientError> {
         let granted = match ttl {
-            Some(ttl) => {
-                Some(self.grant_lease(ttl).await.map_err(|error| self.pre_write_error(error, &state.path))?)
-            }
+            Some(ttl) => Some(
+                self.grant_lease(ttl)
+                    .await
+                    .map_err(|error| self.write_preparation_error(error, &state.path))?,
+            ),
             None => None,
         };
         let lease = granted.as_ref().map(|granted| granted.id);
@@ -160,7 +168,7 @@ impl V3Backend {
             Err(ClientError::UnknownOutcome { .. } | ClientError::Unavailable { .. }) => None,
             Ok(None) | Err(_) => lease,
         };
-        self.clean_up(None, unused_lease.into_iter().collect()).await;
+        self.clean_up_tombstone_and_leases(None, unused_lease.into_iter().collect()).await;
         let Some(response) = outcome? else { return Ok(None) };
         let header = response.header.unwrap_or_default();
         let mut node = state::to_v2_node(&KeyValue {
@@ -202,8 +210,8 @@ impl V3Backend {
     ) -> Result<KeyResponse, ClientError> {
         let path = KeyPath::parse(key)?;
         for _ in 0..MAX_WRITE_ATTEMPTS {
-            let state = self.read_state(&path, MAX_CHILDREN_READ_BEFORE_WRITE, false).await;
-            let state = state.map_err(|error| self.pre_write_error(error, &path))?;
+            let state = self.read_path_snapshot(&path, EMPTY_DIR_CHECK_KEY_LIMIT, false).await;
+            let state = state.map_err(|error| self.write_preparation_error(error, &path))?;
             let checked = plan::check_delete(&state, options)?;
             let Some(response) = self.commit(checked.txn, &path).await? else { continue };
             let deleted = response.responses.into_iter().flat_map(|result| match result.response {
@@ -212,7 +220,7 @@ impl V3Backend {
             });
             let leases =
                 deleted.map(|entry| entry.lease).filter(|id| ![0, state.inherited_lease()].contains(id));
-            self.clean_up(checked.tombstone, leases.collect()).await;
+            self.clean_up_tombstone_and_leases(checked.tombstone, leases.collect()).await;
             let header = response.header.unwrap_or_default();
             let node = KeyNode {
                 value: None,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::V3Backend;
-use super::state::PathState;
+use super::state::PathSnapshot;
 use crate::client::response::KeyNode;
 use crate::client::v3::V3ClientError;
 use crate::clock::wall_time;
@@ -66,7 +66,7 @@ impl V3Backend {
         &self,
         id: i64,
         ttl: u64,
-        state: &PathState,
+        state: &PathSnapshot,
     ) -> Result<LeaseRenewalOutcome, V3ClientError> {
         let renewed = match self.calls.call(LeaseKeepAliveRequest { id }).await {
             Err(error) if error.is(&V3Error::LeaseNotFound) => return Ok(LeaseRenewalOutcome::ReadAgain),
@@ -93,7 +93,11 @@ impl V3Backend {
 
     /// Deletes the `tombstone` key, and revokes each of `leases` that has no keys left. A lease that belongs to another
     /// program may still have keys, and is kept.
-    pub(super) async fn clean_up(&self, tombstone: Option<Bytes>, leases: BTreeSet<i64>) {
+    pub(super) async fn clean_up_tombstone_and_leases(
+        &self,
+        tombstone: Option<Bytes>,
+        leases: BTreeSet<i64>,
+    ) {
         let revoke_if_unused = |id| async move {
             let lease = self.calls.call(LeaseTimeToLiveRequest { id, keys: true }).await?;
             if lease.keys.is_empty() && lease.ttl >= 0 {

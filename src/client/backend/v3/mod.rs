@@ -29,7 +29,7 @@ use std::sync::atomic::AtomicI64;
 use futures_util::future::BoxFuture;
 use url::Url;
 
-use super::{Backend, BackendFuture, BackendWatch, RemainingTtls};
+use super::{Backend, BackendFuture, BackendWatch, TtlRequirement};
 use crate::client::endpoints::Endpoints;
 use crate::client::error::{ClientError, EtcdError, FailedAttempt};
 use crate::client::options::{DeleteOptions, GetOptions, PutOptions};
@@ -105,7 +105,7 @@ impl V3Backend {
     }
 
     /// Converts a v3 error that occurred while preparing a write, before the transaction was sent.
-    fn pre_write_error(&self, error: V3ClientError, path: &KeyPath) -> ClientError {
+    fn write_preparation_error(&self, error: V3ClientError, path: &KeyPath) -> ClientError {
         self.translate_error(error, &format!("write {}", path.as_str()))
     }
 
@@ -114,7 +114,7 @@ impl V3Backend {
             V3ClientError::UnknownOutcome { attempt } | V3ClientError::Malformed { attempt } => {
                 ClientError::UnknownOutcome { attempt }
             }
-            error => self.pre_write_error(error, path),
+            error => self.write_preparation_error(error, path),
         }
     }
 
@@ -170,7 +170,7 @@ impl Backend for V3Backend {
         &'a self,
         key: &'a str,
         options: &'a GetOptions,
-        ttls: RemainingTtls,
+        ttls: TtlRequirement,
     ) -> BackendFuture<'a, KeyResponse> {
         Box::pin(self.get(key, options, ttls))
     }
@@ -193,7 +193,7 @@ impl Backend for V3Backend {
     }
 
     fn open_watch(&self, key: &str, recursive: bool, after: Option<u64>) -> Box<dyn BackendWatch> {
-        Box::new(watch::StreamWatch::new(self.clone(), key, recursive, after))
+        Box::new(watch::V3BackendWatch::new(self.clone(), key, recursive, after))
     }
 
     fn list_members(&self) -> BackendFuture<'_, Vec<MemberInfo>> {

@@ -20,7 +20,7 @@ pub(super) const TOMBSTONE_SUFFIX: &str = "#deleted";
 
 /// Value of the v3 key `DIR/` if a client wrote the directory `DIR` explicitly. If `DIR` was only created as the parent
 /// of another key, the value is empty and watches report no event for `DIR`.
-pub(super) const EXPLICIT_DIR_VALUE: &str = r#"{"dir":true}"#;
+pub(super) const EXPLICIT_DIR_MARKER_VALUE: &str = r#"{"dir":true}"#;
 
 /// A v2 key path within one of Muster's top-level directories, such as `/muster`. It is absolute and has no trailing
 /// slash.

@@ -1,9 +1,9 @@
-//! Checks a write against a [`PathState`] by the rules of the v2 API, and builds the transaction that applies it.
+//! Checks a write against a [`PathSnapshot`] by the rules of the v2 API, and builds the transaction that applies it.
 //!
 //! Each transaction succeeds only if the keys that the decision depends on are unchanged.
 
-use super::path::{self, EXPLICIT_DIR_VALUE};
-use super::state::{self, PathState, V2ErrorCode, to_request_op};
+use super::path::{self, EXPLICIT_DIR_MARKER_VALUE};
+use super::state::{self, PathSnapshot, V2ErrorCode, to_request_op};
 use crate::client::error::ClientError;
 use crate::client::options::{DeleteOptions, PutOptions};
 use crate::proto::{
@@ -15,7 +15,7 @@ use crate::proto::{
 /// shares that limit with its outer transaction.
 const PUTS_PER_NESTED_TXN: usize = 64;
 /// Maximum number of keys that can be moved to a new lease when their directory's TTL changes.
-pub(super) const MAX_KEYS_PER_DIR_TTL_CHANGE: usize = 3840;
+pub(super) const MAX_REATTACHED_KEYS: usize = 3840;
 
 /// A write whose v2 preconditions, such as `prevExist`, have been checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(super) struct CheckedPut {
     pub creates_parents: bool,
 }
 
-pub(super) fn check_put(state: &PathState, options: &PutOptions) -> Result<CheckedPut, ClientError> {
+pub(super) fn check_put(state: &PathSnapshot, options: &PutOptions) -> Result<CheckedPut, ClientError> {
     if state.path.is_root() {
         return Err(state.v2_error(V2ErrorCode::RootIsReadOnly));
     }
@@ -57,14 +57,18 @@ pub(super) fn check_put(state: &PathState, options: &PutOptions) -> Result<Check
         ("set", options.dir)
     };
     let (key, value) = match state.file() {
-        _ if is_dir => (path::dir_marker_key(state.path.as_str()), path::to_bytes(EXPLICIT_DIR_VALUE)),
+        _ if is_dir => (path::dir_marker_key(state.path.as_str()), path::to_bytes(EXPLICIT_DIR_MARKER_VALUE)),
         Some(file) if options.refresh => (file.key.clone(), file.value.clone()),
         _ => (path::to_bytes(state.path.as_str()), path::to_bytes(value)),
     };
     Ok(CheckedPut { action, key, value, creates_parents: !options.refresh })
 }
 
-fn check_conditions(state: &PathState, value: Option<&str>, index: Option<u64>) -> Result<(), ClientError> {
+fn check_conditions(
+    state: &PathSnapshot,
+    value: Option<&str>,
+    index: Option<u64>,
+) -> Result<(), ClientError> {
     let node = state.require_node()?;
     let Some(found) = &node.value else { return Err(state.v2_error(V2ErrorCode::NotAFile)) };
     let wrong_value = value.filter(|value| value != found).map(|value| format!("[{value} != {found}]"));
@@ -84,12 +88,12 @@ fn check_conditions(state: &PathState, value: Option<&str>, index: Option<u64>) 
 /// Writing an existing directory attaches its keys to the directory's new lease. In that case `state` must contain all
 /// keys below the directory.
 pub(super) fn put_txn(
-    state: &PathState,
+    state: &PathSnapshot,
     checked: &CheckedPut,
     own_lease: Option<i64>,
 ) -> Result<TxnRequest, ClientError> {
     let lease = own_lease.unwrap_or_else(|| state.inherited_lease());
-    let mut txn = TxnRequest { compare: compare_entries_unchanged(state), ..Default::default() };
+    let mut txn = TxnRequest { compare: entries_unchanged_conditions(state), ..Default::default() };
     if checked.creates_parents {
         txn.success.extend(parent_dir_creation_ops(state));
     }
@@ -98,7 +102,7 @@ pub(super) fn put_txn(
     }
     txn.success.push(put_op(checked.key.clone(), checked.value.clone(), lease));
     if checked.key.ends_with(b"/") {
-        txn.compare.push(compare_no_child_written(state));
+        txn.compare.push(no_child_written_condition(state));
         txn.success.extend(reattach_contents_to_lease(state, lease)?);
     }
     Ok(txn)
@@ -106,7 +110,7 @@ pub(super) fn put_txn(
 
 /// Returns the operations that attach the keys below a directory to `lease`. Keys that have their own TTL keep their
 /// lease.
-fn reattach_contents_to_lease(state: &PathState, lease: i64) -> Result<Vec<RequestOp>, ClientError> {
+fn reattach_contents_to_lease(state: &PathSnapshot, lease: i64) -> Result<Vec<RequestOp>, ClientError> {
     let old_lease = state.own_lease().unwrap_or_else(|| state.inherited_lease());
     let moved =
         state.contents.iter().filter(|entry| [0, old_lease].contains(&entry.lease) && entry.lease != lease);
@@ -114,10 +118,9 @@ fn reattach_contents_to_lease(state: &PathState, lease: i64) -> Result<Vec<Reque
         to_request_op(TxnOperation::Put(PutRequest { key, lease, ignore_value: true, ..Default::default() }))
     };
     let puts: Vec<RequestOp> = moved.map(|entry| attach(entry.key.clone())).collect();
-    if puts.len() > MAX_KEYS_PER_DIR_TTL_CHANGE {
+    if puts.len() > MAX_REATTACHED_KEYS {
         let dir = state.path.as_str();
-        let message =
-            format!("cannot change the TTL of {dir}: it has more than {MAX_KEYS_PER_DIR_TTL_CHANGE} keys");
+        let message = format!("cannot change the TTL of {dir}: it has more than {MAX_REATTACHED_KEYS} keys");
         return Err(ClientError::Http { status: 400, message });
     }
     let nested = |puts: &[RequestOp]| TxnRequest { success: puts.to_vec(), ..Default::default() };
@@ -133,7 +136,10 @@ pub(super) struct CheckedDelete {
     pub tombstone: Option<Bytes>,
 }
 
-pub(super) fn check_delete(state: &PathState, options: &DeleteOptions) -> Result<CheckedDelete, ClientError> {
+pub(super) fn check_delete(
+    state: &PathSnapshot,
+    options: &DeleteOptions,
+) -> Result<CheckedDelete, ClientError> {
     if state.path.is_root() {
         return Err(state.v2_error(V2ErrorCode::RootIsReadOnly));
     }
@@ -141,7 +147,7 @@ pub(super) fn check_delete(state: &PathState, options: &DeleteOptions) -> Result
     if is_conditional {
         check_conditions(state, options.prev_value.as_deref(), options.prev_index)?;
     }
-    let mut txn = TxnRequest { compare: compare_entries_unchanged(state), ..Default::default() };
+    let mut txn = TxnRequest { compare: entries_unchanged_conditions(state), ..Default::default() };
     let (key, range_end) = match state.require_node()?.dir {
         false => (path::to_bytes(state.path.as_str()), Bytes::new()),
         true => (path::dir_marker_key(state.path.as_str()), path::dir_range_end(state.path.as_str())),
@@ -153,7 +159,7 @@ pub(super) fn check_delete(state: &PathState, options: &DeleteOptions) -> Result
         if state.has_keys_below() {
             return Err(state.v2_error(V2ErrorCode::DirectoryNotEmpty));
         }
-        txn.compare.push(compare_no_child_written(state));
+        txn.compare.push(no_child_written_condition(state));
     }
     txn.success.push(delete_op(DeleteRangeRequest { key, range_end, prev_kv: true }));
     let lease = state.entry().map_or(0, |entry| entry.lease);
@@ -167,7 +173,7 @@ pub(super) fn check_delete(state: &PathState, options: &DeleteOptions) -> Result
     Ok(CheckedDelete { action: if is_conditional { "compareAndDelete" } else { "delete" }, txn, tombstone })
 }
 
-fn parent_dir_creation_ops(state: &PathState) -> Vec<RequestOp> {
+fn parent_dir_creation_ops(state: &PathSnapshot) -> Vec<RequestOp> {
     let (mut puts, mut lease) = (Vec::new(), 0);
     for parent in state.path.parents() {
         match state.dir_marker_entry(parent) {
@@ -179,21 +185,21 @@ fn parent_dir_creation_ops(state: &PathState) -> Vec<RequestOp> {
     puts
 }
 
-fn compare_entries_unchanged(state: &PathState) -> Vec<Compare> {
+fn entries_unchanged_conditions(state: &PathSnapshot) -> Vec<Compare> {
     let unchanged = |key: Bytes| {
         let revision = state.entries.get(&key).map_or(0, |entry| entry.mod_revision);
-        compare_mod_revision(key, CompareResult::Equal, revision)
+        mod_revision_condition(key, CompareResult::Equal, revision)
     };
     state::file_and_marker_keys(&state.path).map(unchanged).collect()
 }
 
-fn compare_no_child_written(state: &PathState) -> Compare {
+fn no_child_written_condition(state: &PathSnapshot) -> Compare {
     let contents = state.path.contents_range();
-    let compare = compare_mod_revision(contents.key, CompareResult::Less, state.header.revision + 1);
+    let compare = mod_revision_condition(contents.key, CompareResult::Less, state.header.revision + 1);
     Compare { range_end: contents.range_end, ..compare }
 }
 
-fn compare_mod_revision(key: Bytes, result: CompareResult, revision: i64) -> Compare {
+fn mod_revision_condition(key: Bytes, result: CompareResult, revision: i64) -> Compare {
     Compare {
         result: result as i32,
         target: CompareTarget::Mod as i32,

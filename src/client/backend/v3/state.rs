@@ -24,7 +24,7 @@ pub(super) enum V2ErrorCode {
 
 /// Snapshot, at one revision, of the v3 keys for `path`, its parent directories and its contents.
 #[derive(Clone, Debug)]
-pub(super) struct PathState {
+pub(super) struct PathSnapshot {
     pub path: KeyPath,
     pub header: ResponseHeader,
     /// The v3 keys that represent `path` and its parent directories: `KEY` for a file, and `KEY/` for a directory.
@@ -75,16 +75,16 @@ pub(super) fn key_response(
     KeyResponse { action: action.into(), node, prev_node, index, raft_index: 0, raft_term }
 }
 
-impl PathState {
-    /// Returns a read-only transaction that fetches a `PathState`, with at most `limit` keys below `path`.
-    pub fn read_txn(path: &KeyPath, limit: i64, serializable: bool) -> TxnRequest {
+impl PathSnapshot {
+    /// Returns a read-only transaction that fetches a `PathSnapshot`, with at most `limit` keys below `path`.
+    pub fn build_read_txn(path: &KeyPath, limit: i64, serializable: bool) -> TxnRequest {
         let entries = file_and_marker_keys(path).map(|key| RangeRequest { key, ..Default::default() });
         let ranges = entries.chain([RangeRequest { limit, ..path.contents_range() }]);
         let read = |range| to_request_op(TxnOperation::Range(RangeRequest { serializable, ..range }));
         TxnRequest { success: ranges.map(read).collect(), ..Default::default() }
     }
 
-    /// Parses the response to [`PathState::read_txn`]. Returns `None` if it has an unexpected shape.
+    /// Parses the response to [`PathSnapshot::build_read_txn`]. Returns `None` if it has an unexpected shape.
     pub fn parse(path: &KeyPath, response: TxnResponse) -> Option<Self> {
         let ranges = response.responses.into_iter().map(|result| match result.response {
             Some(TxnResult::Range(range)) => Some(range),

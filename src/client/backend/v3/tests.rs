@@ -1,11 +1,11 @@
 //! Tests of the translation between the two APIs, without a server.
 
-use super::cluster::ignores_stale_revocations;
+use super::cluster::has_lease_expiry_fix;
 use super::events::to_v2_events;
 use super::leases::remaining_seconds;
 use super::path::{KeyPath, to_bytes};
-use super::plan::{MAX_KEYS_PER_DIR_TTL_CHANGE, check_delete, check_put, put_txn};
-use super::state::{PathState, file_and_marker_keys};
+use super::plan::{MAX_REATTACHED_KEYS, check_delete, check_put, put_txn};
+use super::state::{PathSnapshot, file_and_marker_keys};
 use crate::client::{ClientError, DeleteOptions, KeyNode, PutOptions};
 use crate::proto::{
     Event, EventType, KeyValue, LeaseTimeToLiveResponse, RequestOp, ResponseHeader, TxnOperation, TxnResponse,
@@ -26,14 +26,14 @@ fn entry(key: &str, lease: i64) -> KeyValue {
     }
 }
 
-/// Returns the `PathState` of `key` in a store that contains the `(key, lease id)` pairs in `stored`.
-fn state(key: &str, stored: &[(&str, i64)]) -> PathState {
+/// Returns the `PathSnapshot` of `key` in a store that contains the `(key, lease id)` pairs in `stored`.
+fn state(key: &str, stored: &[(&str, i64)]) -> PathSnapshot {
     let path = path(key);
     let stored = || stored.iter().map(|(key, lease)| entry(key, *lease));
     let entries = stored().filter(|entry| file_and_marker_keys(&path).any(|key| key == entry.key));
     let entries = entries.map(|entry| (entry.key.clone(), entry)).collect();
     let header = ResponseHeader { revision: 9, ..Default::default() };
-    let mut state = PathState { path, header, entries, contents: Vec::new(), more_after: None };
+    let mut state = PathSnapshot { path, header, entries, contents: Vec::new(), more_after: None };
     state.add_page(
         stored().filter(|entry| entry.key.starts_with(format!("{key}/").as_bytes())).collect(),
         false,
@@ -54,7 +54,7 @@ fn describe(operations: &[RequestOp]) -> Vec<String> {
     operations.iter().flat_map(describe_one).collect()
 }
 
-fn put(state: &PathState, options: &PutOptions, lease: Option<i64>) -> Result<Vec<String>, ClientError> {
+fn put(state: &PathSnapshot, options: &PutOptions, lease: Option<i64>) -> Result<Vec<String>, ClientError> {
     Ok(describe(&put_txn(state, &check_put(state, options)?, lease)?.success))
 }
 
@@ -96,8 +96,8 @@ fn a_new_ttl_moves_the_contents_that_have_none_of_their_own() {
     let written = put(&state("/muster/m", &stored), &refresh, Some(9)).unwrap();
     assert_eq!(written, ["put /muster/m/ 9", "put /muster/m/a 9", "put /muster/m/c 9"]);
     let full = |keys| put(&state("/muster/m", &vec![("/muster/m/a", 0); keys]), &refresh, Some(9));
-    assert!(full(MAX_KEYS_PER_DIR_TTL_CHANGE).is_ok());
-    assert!(full(MAX_KEYS_PER_DIR_TTL_CHANGE + 1).unwrap_err().to_string().contains("more than 3840 keys"));
+    assert!(full(MAX_REATTACHED_KEYS).is_ok());
+    assert!(full(MAX_REATTACHED_KEYS + 1).unwrap_err().to_string().contains("more than 3840 keys"));
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn the_next_page_skips_a_subdirectory_unless_the_read_is_recursive() {
 #[test]
 fn an_incomplete_response_is_not_an_empty_directory() {
     let empty = TxnResponse { header: Some(Default::default()), ..Default::default() };
-    assert!(PathState::parse(&path("/muster/machines"), empty).is_none());
+    assert!(PathSnapshot::parse(&path("/muster/machines"), empty).is_none());
 }
 
 #[test]
@@ -187,6 +187,6 @@ fn remaining_ttls_are_rounded_up() {
 
 #[test]
 fn old_versions_may_revoke_leases_early() {
-    assert!(["3.4.31", "3.5.13", "3.6.0-rc.1", "4.0.0"].into_iter().all(ignores_stale_revocations));
-    assert!(!["3.3.27", "3.4.30", "3.5.12", "3.6", ""].into_iter().any(ignores_stale_revocations));
+    assert!(["3.4.31", "3.5.13", "3.6.0-rc.1", "4.0.0"].into_iter().all(has_lease_expiry_fix));
+    assert!(!["3.3.27", "3.4.30", "3.5.12", "3.6", ""].into_iter().any(has_lease_expiry_fix));
 }

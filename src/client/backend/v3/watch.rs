@@ -31,7 +31,7 @@ struct EventBatch {
 type BatchSender = mpsc::Sender<Result<EventBatch, ClientError>>;
 type BatchReceiver = mpsc::Receiver<Result<EventBatch, ClientError>>;
 
-pub(super) struct StreamWatch {
+pub(super) struct V3BackendWatch {
     backend: V3Backend,
     key: String,
     recursive: bool,
@@ -43,18 +43,24 @@ pub(super) struct StreamWatch {
     reader: Option<(BatchReceiver, AbortOnDropHandle<()>)>,
 }
 
-impl StreamWatch {
+impl V3BackendWatch {
     pub fn new(backend: V3Backend, key: &str, recursive: bool, after: Option<u64>) -> Self {
         let reported = after.map(|after| after.try_into().unwrap_or(i64::MAX));
         Self { backend, key: key.into(), recursive, reported, batch: None, reader: None }
     }
 
-    fn new_reader(&self) -> Result<StreamReader, ClientError> {
+    fn new_reader(&self) -> Result<WatchStreamReader, ClientError> {
         let (backend, path) = (self.backend.clone(), KeyPath::parse(&self.key)?);
-        Ok(StreamReader { backend, path, recursive: self.recursive, after: self.reported, cluster_id: None })
+        Ok(WatchStreamReader {
+            backend,
+            path,
+            recursive: self.recursive,
+            after: self.reported,
+            cluster_id: None,
+        })
     }
 
-    fn spawn_reader(&mut self, reader: StreamReader, stream: Option<V3Stream<WatchRequest>>) {
+    fn spawn_reader(&mut self, reader: WatchStreamReader, stream: Option<V3Stream<WatchRequest>>) {
         let (sender, receiver) = mpsc::channel(1);
         self.reader = Some((receiver, AbortOnDropHandle::new(tokio::spawn(reader.run(stream, sender)))));
     }
@@ -70,7 +76,7 @@ impl StreamWatch {
     }
 }
 
-impl BackendWatch for StreamWatch {
+impl BackendWatch for V3BackendWatch {
     fn connect(&mut self) -> BackendFuture<'_, ()> {
         Box::pin(async {
             if self.reader.is_none() {
@@ -105,12 +111,12 @@ impl BackendWatch for StreamWatch {
         })
     }
 
-    fn reported_index(&self) -> Option<u64> {
+    fn last_delivered_index(&self) -> Option<u64> {
         self.reported.map(revision_to_index)
     }
 }
 
-struct StreamReader {
+struct WatchStreamReader {
     backend: V3Backend,
     path: KeyPath,
     recursive: bool,
@@ -119,7 +125,7 @@ struct StreamReader {
     cluster_id: Option<u64>,
 }
 
-impl StreamReader {
+impl WatchStreamReader {
     async fn run(mut self, mut stream: Option<V3Stream<WatchRequest>>, batches: BatchSender) {
         let mut backoff = Backoff::with_max_delay(MAX_RETRY_DELAY);
         loop {

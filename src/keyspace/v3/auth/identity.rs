@@ -12,14 +12,14 @@ use crate::proto::V3Error;
 
 /// The users and roles of both APIs at one log position.
 #[derive(Clone, Debug, Default)]
-pub struct AuthStates {
+pub struct CombinedAuthState {
     pub v2: Arc<AuthState>,
     pub v3: Arc<V3AuthState>,
 }
 
 /// Whether a user is a v2 user or a v3 user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UserSource {
+pub enum UserApiVersion {
     V2 = 2,
     V3 = 3,
 }
@@ -27,7 +27,7 @@ pub enum UserSource {
 /// A logged-in user and the password hash at the time of login. A password change invalidates the login.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
-    pub source: UserSource,
+    pub source: UserApiVersion,
     pub name: String,
     pub hash: Option<PasswordHash>,
     /// Auth revision at which the user was created or its password last changed. Always 0 for a v2 user.
@@ -53,18 +53,20 @@ impl ClientIdentity {
     }
 }
 
-impl AuthStates {
+impl CombinedAuthState {
     /// Whether v3 requests are subject to access control.
     pub fn is_enforced(&self) -> bool {
         self.v2.is_enabled() || self.v3.is_enabled()
     }
 
     /// Looks up a user. v2 users count only while v2 auth is enabled, because until then anyone can create them.
-    pub fn account(&self, source: UserSource, name: &str) -> Option<Account> {
+    pub fn account(&self, source: UserApiVersion, name: &str) -> Option<Account> {
         let (hash, password_revision) = match source {
-            UserSource::V2 if !self.v2.is_enabled() => return None,
-            UserSource::V2 => (Some(self.v2.user(name.as_bytes())?.1.hash.clone()), 0),
-            UserSource::V3 => self.v3.user(name).map(|user| (user.hash.clone(), user.password_revision))?,
+            UserApiVersion::V2 if !self.v2.is_enabled() => return None,
+            UserApiVersion::V2 => (Some(self.v2.user(name.as_bytes())?.1.hash.clone()), 0),
+            UserApiVersion::V3 => {
+                self.v3.user(name).map(|user| (user.hash.clone(), user.password_revision))?
+            }
         };
         Some(Account { source, name: name.into(), hash, password_revision })
     }
@@ -72,7 +74,10 @@ impl AuthStates {
     /// Returns the v2 and v3 accounts called `name`, if they exist. The v2 account comes first, as a login tries it
     /// first.
     pub fn accounts(&self, name: &str) -> impl Iterator<Item = Account> {
-        [UserSource::V2, UserSource::V3].map(|source| self.account(source, name)).into_iter().flatten()
+        [UserApiVersion::V2, UserApiVersion::V3]
+            .map(|source| self.account(source, name))
+            .into_iter()
+            .flatten()
     }
 
     /// Returns the principal whose rights apply to a request from `identity`. A cluster administrator can set
@@ -88,24 +93,24 @@ impl AuthStates {
     ) -> Result<V3Principal, V3Error> {
         let own = match identity {
             ClientIdentity::Anonymous => V3Principal::Anonymous,
-            ClientIdentity::Certificate(name) => self.principal_in_both_apis(name),
+            ClientIdentity::Certificate(name) => self.principal_for_user_name(name),
             ClientIdentity::Account(account) => {
                 let is_current = self.account(account.source, &account.name).as_ref() == Some(account);
                 match account.source {
                     _ if !is_current && self.is_enforced() => return Err(V3Error::InvalidAuthToken),
-                    UserSource::V2 => self.principal_in_both_apis(&account.name),
-                    UserSource::V3 => V3Principal::User(account.name.clone()),
+                    UserApiVersion::V2 => self.principal_for_user_name(&account.name),
+                    UserApiVersion::V3 => V3Principal::User(account.name.clone()),
                 }
             }
         };
         match on_behalf_of.filter(|_| self.is_enforced()) {
             None => Ok(own),
-            Some(name) if self.require_cluster_admin(&own).is_ok() => Ok(self.principal_in_both_apis(name)),
+            Some(name) if self.require_cluster_admin(&own).is_ok() => Ok(self.principal_for_user_name(name)),
             Some(_) => Err(V3Error::PermissionDenied),
         }
     }
 
-    fn principal_in_both_apis(&self, name: &str) -> V3Principal {
+    fn principal_for_user_name(&self, name: &str) -> V3Principal {
         let is_v2_root = self.v2.is_enabled() && self.v2.is_root(name);
         if is_v2_root { V3Principal::Unrestricted } else { V3Principal::User(name.into()) }
     }

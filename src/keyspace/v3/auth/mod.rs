@@ -9,7 +9,7 @@ mod rights;
 mod role;
 
 pub use command::{TokenKey, V3AuthCommand, V3Principal};
-pub use identity::{Account, AuthStates, ClientIdentity, UserSource};
+pub use identity::{Account, ClientIdentity, CombinedAuthState, UserApiVersion};
 pub use rights::V3Rights;
 pub use role::{RangeAccess, V3Permission, V3Role};
 
@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::keyspace::auth::{MAX_AUTH_BYTES, PasswordHash, ROOT};
+use crate::keyspace::auth::{MAX_AUTH_STATE_BYTES, PasswordHash, ROOT};
 use crate::proto::{Code, V3Error};
 
 /// Upper bound on the encoded size of one user or role, not counting names and permissions.
@@ -206,10 +206,10 @@ impl V3AuthState {
     }
 
     fn check_size_limit(&self, command: &V3AuthCommand) -> Result<(), V3Error> {
-        if self.approx_bytes() + command.approx_bytes() <= MAX_AUTH_BYTES {
+        if self.approx_bytes() + command.approx_bytes() <= MAX_AUTH_STATE_BYTES {
             return Ok(());
         }
-        let text = format!("etcdserver: users and roles would exceed {} MiB", MAX_AUTH_BYTES >> 20);
+        let text = format!("etcdserver: users and roles would exceed {} MiB", MAX_AUTH_STATE_BYTES >> 20);
         Err(V3Error::Other(Code::ResourceExhausted, text))
     }
 }

@@ -1,7 +1,7 @@
 //! Permission checks for v3 requests. The member that receives a request runs them, and every member runs them again
 //! when it applies a write, because rights may change in between.
 
-use super::role::{covers, covers_keys};
+use super::role::{roles_allow_keys, roles_allow_range};
 use super::{RangeAccess, V3AuthState, V3Principal, V3User};
 use crate::keyspace::v3::command::V3Request;
 use crate::keyspace::v3::lease::LeaseTable;
@@ -60,14 +60,14 @@ impl V3Rights<'_> {
     pub fn check_range(self, access: RangeAccess, key: &[u8], range_end: &[u8]) -> Result<(), V3Error> {
         let Self::Roles(state, user) = self else { return self.require_user() };
         let roles = user.roles.iter().filter_map(|name| state.role(name));
-        if covers(roles, access, key, range_end) { Ok(()) } else { Err(V3Error::PermissionDenied) }
+        if roles_allow_range(roles, access, key, range_end) { Ok(()) } else { Err(V3Error::PermissionDenied) }
     }
 
     /// Checks access to every key that is attached to lease `id`.
     pub fn check_lease(self, access: RangeAccess, leases: &LeaseTable, id: i64) -> Result<(), V3Error> {
         let Self::Roles(state, user) = self else { return self.require_user() };
         let roles = user.roles.iter().filter_map(|name| state.role(name));
-        let is_allowed = covers_keys(roles, access, |start| leases.first_key_from(id, start));
+        let is_allowed = roles_allow_keys(roles, access, |start| leases.first_key_from(id, start));
         if is_allowed { Ok(()) } else { Err(V3Error::PermissionDenied) }
     }
 

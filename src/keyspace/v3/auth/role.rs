@@ -73,7 +73,7 @@ impl MergedRanges {
     }
 
     /// Returns the end of the range that contains `key`.
-    fn end_of_range_with(&self, key: &[u8]) -> Option<&RangeEnd> {
+    fn end_of_range_containing(&self, key: &[u8]) -> Option<&RangeEnd> {
         let (_, end) = self.0[..self.0.partition_point(|(start, _)| &**start <= key)].last()?;
         end.is_after(key).then_some(end)
     }
@@ -120,14 +120,14 @@ impl V3Role {
 /// Returns whether `roles` together allow `access` to every key in a set, such as the keys of a lease.
 /// `first_key_from(k)` must return the smallest key in the set that is at least `k`. The running time depends on the
 /// number of permissions, not on the size of the set.
-pub(super) fn covers_keys<'a, 'k>(
+pub(super) fn roles_allow_keys<'a, 'k>(
     roles: impl Iterator<Item = &'a V3Role> + Clone,
     access: RangeAccess,
     first_key_from: impl Fn(&[u8]) -> Option<&'k [u8]>,
 ) -> bool {
     let mut next = first_key_from(b"");
     while let Some(key) = next {
-        match roles.clone().filter_map(|role| role.ranges(access).end_of_range_with(key)).max() {
+        match roles.clone().filter_map(|role| role.ranges(access).end_of_range_containing(key)).max() {
             None => return false,
             Some(RangeEnd::Unbounded) => break,
             Some(RangeEnd::Before(end)) => next = first_key_from(end),
@@ -138,7 +138,7 @@ pub(super) fn covers_keys<'a, 'k>(
 
 /// Returns whether `roles` together allow `access` to every key from `key` to `range_end`. Access to `key` itself is
 /// required even if that range is empty.
-pub(super) fn covers<'a>(
+pub(super) fn roles_allow_range<'a>(
     roles: impl Iterator<Item = &'a V3Role> + Clone,
     access: RangeAccess,
     key: &[u8],
@@ -146,7 +146,8 @@ pub(super) fn covers<'a>(
 ) -> bool {
     let mut first_unchecked = key;
     loop {
-        let ends = roles.clone().filter_map(|role| role.ranges(access).end_of_range_with(first_unchecked));
+        let ends =
+            roles.clone().filter_map(|role| role.ranges(access).end_of_range_containing(first_unchecked));
         match ends.max() {
             None => return false,
             Some(RangeEnd::Unbounded) => return true,

@@ -2,7 +2,7 @@ use proptest::prelude::*;
 
 use super::RangeAccess::{Read, Write};
 use super::*;
-use crate::clock::LogTimestamp;
+use crate::clock::LogEntryTimestamp;
 use crate::keyspace::auth::AuthCommand;
 use crate::keyspace::v3::{V3Command, V3Request};
 use crate::keyspace::{Command, Keyspace};
@@ -46,7 +46,7 @@ fn ann_principal() -> V3Principal {
 
 fn apply(keyspace: &mut Keyspace, user: V3Principal, request: V3Request) -> Result<(), V3Error> {
     let command = Command::V3(Box::new(V3Command { request, user }));
-    let applied = keyspace.apply(&command, LogTimestamp { clock: 1, wall: 1 }, &mut Vec::new());
+    let applied = keyspace.apply(&command, LogEntryTimestamp { clock: 1, wall: 1 }, &mut Vec::new());
     applied.unwrap().v3.unwrap().map(drop)
 }
 
@@ -79,7 +79,7 @@ fn refused_commands_change_nothing() {
         assert_eq!(state.apply(&command), Err(error));
     }
     assert_eq!(
-        state.apply(&add_user(&"x".repeat(MAX_AUTH_BYTES))).unwrap_err().code(),
+        state.apply(&add_user(&"x".repeat(MAX_AUTH_STATE_BYTES))).unwrap_err().code(),
         Code::ResourceExhausted
     );
     assert_eq!(state, state_with_auth_enabled());
@@ -168,10 +168,12 @@ fn writes_are_checked_when_they_are_applied() {
 #[test]
 fn v2_auth_also_protects_v3_and_only_v2_root_is_cluster_admin() {
     let mut keyspace = Keyspace::new(10);
-    let states =
-        |keyspace: &Keyspace| AuthStates { v2: keyspace.auth().clone(), v3: keyspace.v3().auth().clone() };
+    let states = |keyspace: &Keyspace| CombinedAuthState {
+        v2: keyspace.auth().clone(),
+        v3: keyspace.v3().auth().clone(),
+    };
     let change_v2 = |keyspace: &mut Keyspace, command| {
-        let at = LogTimestamp { clock: 1, wall: 1 };
+        let at = LogEntryTimestamp { clock: 1, wall: 1 };
         keyspace
             .apply(&Command::Auth(Box::new(command)), at, &mut Vec::new())
             .unwrap()
@@ -186,7 +188,7 @@ fn v2_auth_also_protects_v3_and_only_v2_root_is_cluster_admin() {
         &mut keyspace,
         AuthCommand::PutUser { name: "root".into(), hash: Some(PasswordHash::new("v2")), roles: None },
     );
-    assert_eq!(states(&keyspace).account(UserSource::V2, "root"), None);
+    assert_eq!(states(&keyspace).account(UserApiVersion::V2, "root"), None);
     change_v2(&mut keyspace, AuthCommand::Enable);
     assert_eq!(
         apply(&mut keyspace, ann_principal(), V3Request::Put(put("k", 0, false))),
@@ -194,7 +196,7 @@ fn v2_auth_also_protects_v3_and_only_v2_root_is_cluster_admin() {
     );
 
     let auth = states(&keyspace);
-    let [v2_root, v3_root] = [UserSource::V2, UserSource::V3]
+    let [v2_root, v3_root] = [UserApiVersion::V2, UserApiVersion::V3]
         .map(|source| ClientIdentity::Account(auth.account(source, "root").unwrap()));
     let certificate = |name: &str| ClientIdentity::Certificate(name.into());
     let can = |identity: &ClientIdentity, on_behalf_of| {

@@ -194,7 +194,7 @@ impl TracedLog {
     }
 }
 
-fn open(disk: &SimulatedDisk, known: bool) -> io::Result<(Wal, RecoveredState)> {
+fn open(disk: &SimulatedDisk, known: bool) -> io::Result<(Wal, RecoveredRaftState)> {
     Wal::open(
         Arc::new(disk.clone()),
         SMALL_SEGMENTS,

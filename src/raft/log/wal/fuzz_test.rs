@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, mpsc};
 
 use super::flush_thread::WriteJob;
-use super::record::{self, RecordInfo, RecordKind};
+use super::record::{self, RecordHeaderFields, RecordKind};
 use super::recover::{EntryLocation, RecoveredLog, encode_segment_start, recover};
 use super::{PendingRecords, WalState};
 use crate::fuzzing::{split_into_chunks, split_off_u64};
@@ -144,8 +144,13 @@ fn recover_forged(input: &[u8]) {
         let (durable, payload) = split_off_u64(rest);
         let begin = encode_segment_start(0, Some(payload), None);
         let payload = if bytes.is_empty() { &begin } else { payload };
-        let info =
-            RecordInfo { kind, index, number: counted, last_durable_record: durable, committed: durable };
+        let info = RecordHeaderFields {
+            kind,
+            index,
+            number: counted,
+            last_durable_record: durable,
+            committed: durable,
+        };
         record::write(&mut bytes, info, payload);
         counted += 1;
     }

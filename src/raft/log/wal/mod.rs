@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 
 use crate::raft::metrics::RaftLayerMetrics;
 use flush_thread::{FlushThread, SegmentWrite, WriteJob};
-use record::{RecordInfo, RecordKind};
+use record::{RecordHeaderFields, RecordKind};
 use recover::{EntryLocation, RecoveredLog, SegmentInfo};
 use segment::{LOG_DIR, SegmentSizes};
 
@@ -56,7 +56,7 @@ struct WalState {
 }
 
 /// Raft state recovered when the log is opened.
-pub struct RecoveredState {
+pub struct RecoveredRaftState {
     /// Encoded id of the last purged log entry; `None` if the log was never purged.
     pub last_purged_id: Option<Vec<u8>>,
     /// The latest Raft vote, in encoded form.
@@ -175,10 +175,10 @@ impl Wal {
         sizes: SegmentSizes,
         must_exist: bool,
         metrics: Arc<RaftLayerMetrics>,
-    ) -> io::Result<(Self, RecoveredState)> {
+    ) -> io::Result<(Self, RecoveredRaftState)> {
         let OpenedLog { mut log, files, watermark } = OpenedLog::new(&*fs, must_exist)?;
         let fresh = log.segments.is_empty();
-        let opened = RecoveredState {
+        let opened = RecoveredRaftState {
             last_purged_id: log.last_purged_id.clone(),
             vote: log.vote.clone(),
             committed: log.committed,
@@ -363,7 +363,7 @@ impl Wal {
 
     /// Finds where to purge the log so that the entries up to index `upto` take at most `keep` bytes. Returns the index
     /// of the last entry to purge, or `None` if no purge is needed.
-    pub fn purge_index_for_size(&self, upto: u64, keep: u64) -> Option<u64> {
+    pub fn purge_index_to_fit(&self, upto: u64, keep: u64) -> Option<u64> {
         let state = self.state();
         let log = &state.log;
         let count = usize::try_from((upto + 1).saturating_sub(log.first_index)).unwrap_or(usize::MAX);
@@ -431,7 +431,7 @@ impl<'a> PendingRecords<'a> {
                 bytes: Vec::new(),
             });
         }
-        let info = RecordInfo {
+        let info = RecordHeaderFields {
             kind,
             index,
             number: log.next_record,

@@ -105,7 +105,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 
 /// The fields of a [`RecordHeader`] that the writer supplies.
 #[derive(Clone, Copy, Debug)]
-pub struct RecordInfo {
+pub struct RecordHeaderFields {
     pub kind: RecordKind,
     pub index: u64,
     pub number: u64,
@@ -113,7 +113,7 @@ pub struct RecordInfo {
     pub committed: u64,
 }
 
-pub fn write(out: &mut Vec<u8>, info: RecordInfo, payload: &[u8]) {
+pub fn write(out: &mut Vec<u8>, info: RecordHeaderFields, payload: &[u8]) {
     let start = out.len();
     // The request size limit keeps entries, the largest payloads, far below 4 GiB.
     let length = u32::try_from(payload.len()).expect("entries are bounded");
@@ -249,7 +249,7 @@ mod tests {
         let mut out = Vec::new();
         for (place, payload) in payloads.iter().enumerate() {
             let number = place as u64 + 1;
-            let info = RecordInfo {
+            let info = RecordHeaderFields {
                 kind: RecordKind::Entry,
                 index: number,
                 number,

@@ -29,7 +29,7 @@ const FORMAT_VERSION_BYTES: usize = 2;
 
 /// Log indexes and record sequence numbers read from disk must be below this value, so that arithmetic on them cannot
 /// overflow.
-const INDEX_LIMIT: u64 = 1 << 62;
+const LOG_INDEX_UPPER_BOUND: u64 = 1 << 62;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryLocation {
@@ -282,7 +282,7 @@ impl RecoveredLog {
         located: &LocatedRecord,
     ) -> io::Result<()> {
         let index = located.header.index;
-        if index >= INDEX_LIMIT {
+        if index >= LOG_INDEX_UPPER_BOUND {
             return Err(corruption_error(path, format!("entry index {index} is out of range")));
         }
         let payload = record::payload(bytes, located);
@@ -345,7 +345,7 @@ fn parse_segment_header(path: &Path, bytes: &[u8]) -> io::Result<SegmentHeader> 
     let head = number
         .and_then(|number| record::parse_intact_record(bytes, number))
         .filter(|head| head.kind == RecordKind::SegmentStart);
-    let head = head.filter(|head| head.number < INDEX_LIMIT);
+    let head = head.filter(|head| head.number < LOG_INDEX_UPPER_BOUND);
     let Some(head) = head else { return Err(corruption_error(path, "invalid segment header")) };
     let short = || corruption_error(path, "the segment header is truncated");
     let (version, rest) = bytes[record::HEADER_BYTES..].split_first_chunk().ok_or_else(short)?;
@@ -400,7 +400,7 @@ mod tests {
     fn start_record_of_an_unsupported_format_is_rejected() {
         let payload = encode_segment_start(4096, Some(b"purged"), None);
         assert_eq!(decode_segment_start(&payload), Some((Some(b"purged".to_vec()), None)));
-        let info = record::RecordInfo {
+        let info = record::RecordHeaderFields {
             kind: RecordKind::SegmentStart,
             index: 0,
             number: 1,

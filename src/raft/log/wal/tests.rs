@@ -14,7 +14,7 @@ struct Fixture {
     wal: Option<Wal>,
 }
 
-fn open(directory: &TempDir) -> io::Result<(Wal, RecoveredState)> {
+fn open(directory: &TempDir) -> io::Result<(Wal, RecoveredRaftState)> {
     let metrics = RaftLayerMetrics::new().map_err(io::Error::other)?;
     let sizes = SegmentSizes { segment: TEST_SEGMENT_BYTES, min_preallocated: u64::MAX };
     Wal::open(Arc::new(OsFilesystem::new(directory.path())), sizes, false, metrics)
@@ -43,7 +43,7 @@ impl Fixture {
         }
     }
 
-    fn reopen(&mut self) -> io::Result<RecoveredState> {
+    fn reopen(&mut self) -> io::Result<RecoveredRaftState> {
         self.wal = None;
         let (wal, opened) = open(&self.directory)?;
         self.wal = Some(wal);
@@ -176,7 +176,7 @@ fn unused_new_segment_is_not_corruption() {
     // Simulate a power loss between creating the new segment and flushing the old one.
     let mut bytes = Vec::new();
     let begin = recover::encode_segment_start(TEST_SEGMENT_BYTES, None, None);
-    let info = RecordInfo {
+    let info = RecordHeaderFields {
         kind: RecordKind::SegmentStart,
         index: 5,
         number: 8,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use url::Url;
 
 use super::{DiscoveryError, InitialCluster};
-use crate::client::{ClientError, KeyNode, RemoteDirectory};
+use crate::client::{ClientError, EtcdDirectoryClient, KeyNode};
 use crate::config::ClientTls;
 
 /// Maximum delay between retries while the discovery service is unavailable. The delay grows exponentially.
@@ -46,7 +46,7 @@ pub enum DiscoveryResult {
 }
 
 pub struct DiscoveryRegistration {
-    registry: RemoteDirectory,
+    registry: EtcdDirectoryClient,
     member: DiscoveryMember,
     /// Number of consecutive failed requests.
     consecutive_failures: u32,
@@ -98,7 +98,7 @@ impl DiscoveryRegistration {
         tls: &ClientTls,
         member: DiscoveryMember,
     ) -> Result<Self, DiscoveryError> {
-        Ok(Self { registry: RemoteDirectory::new(url, proxy, tls)?, member, consecutive_failures: 0 })
+        Ok(Self { registry: EtcdDirectoryClient::new(url, proxy, tls)?, member, consecutive_failures: 0 })
     }
 
     /// Registers this node and waits indefinitely for all initial members. Retries while the registry is unavailable.

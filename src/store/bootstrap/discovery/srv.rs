@@ -10,8 +10,8 @@ use crate::client::srv;
 use crate::client::srv::SrvTarget;
 use crate::config::SrvDiscovery;
 
-const HTTP_SERVICE: &str = "etcd-server";
-const HTTPS_SERVICE: &str = "etcd-server-ssl";
+const HTTP_SRV_SERVICE_NAME: &str = "etcd-server";
+const HTTPS_SRV_SERVICE_NAME: &str = "etcd-server-ssl";
 
 /// Builds the list of initial members from SRV records. This node finds its own record by URL or IP address and is
 /// listed as `name`. The other members get the temporary names `0`, `1`, … in URL order.
@@ -69,7 +69,7 @@ async fn lookup_targets(settings: &SrvDiscovery) -> Result<Vec<(SrvTarget, &'sta
         async move { srv::lookup(&service, &settings.domain, settings.resolver).await }
     };
     let with_scheme = |scheme| move |target| (target, scheme);
-    match tokio::join!(lookup(HTTPS_SERVICE), lookup(HTTP_SERVICE)) {
+    match tokio::join!(lookup(HTTPS_SRV_SERVICE_NAME), lookup(HTTP_SRV_SERVICE_NAME)) {
         (Err(_), Err(error)) => Err(error.into()),
         (secure, plain) => {
             let secure = secure.into_iter().flatten().map(with_scheme("https"));

@@ -57,7 +57,7 @@ impl DashboardCaller {
 
     /// Returns whether the node has caught up since its start, so that it knows the current users and roles.
     pub fn is_node_ready(&self) -> bool {
-        self.store.is_published()
+        self.store.is_member_published()
     }
 
     /// Signs the caller in without credentials. Returns `None` unless access control is known to be disabled.
@@ -67,7 +67,7 @@ impl DashboardCaller {
         if !self.is_node_ready() || certificate.is_some_and(|it| it.is_expired(wall_time().as_second())) {
             return None;
         }
-        self.user_if_sign_in_valid(
+        self.validated_user(
             certificate.and_then(|it| it.common_name.clone()),
             IdentityProof::AccessControlOff,
         )
@@ -76,20 +76,17 @@ impl DashboardCaller {
     /// Returns the user that the caller's client certificate names, if that user exists.
     pub fn sign_in_with_certificate(&self) -> Option<DelegatedUser> {
         let certificate = self.connection.certificate.clone()?;
-        self.user_if_sign_in_valid(
-            Some(certificate.common_name.clone()?),
-            IdentityProof::Certificate(certificate),
-        )
+        self.validated_user(Some(certificate.common_name.clone()?), IdentityProof::Certificate(certificate))
     }
 
     pub async fn sign_in_with_password(&self, name: &str, password: &str) -> Option<DelegatedUser> {
         let auth = auth_state(&self.store);
         let hash_of = |name: &str| auth.user(name.as_bytes()).map(|(_, user)| user.hash.clone());
         // For an unknown user, check against root's hash so that timing does not reveal which users exist.
-        // `user_if_sign_in_valid` then rejects the unknown user.
+        // `validated_user` then rejects the unknown user.
         let hash = hash_of(name).or_else(|| hash_of(ROOT))?;
         let is_correct = self.store.passwords().verify(&hash, password.as_bytes()).await;
-        self.user_if_sign_in_valid(Some(name.into()), IdentityProof::Password(hash)).filter(|_| is_correct)
+        self.validated_user(Some(name.into()), IdentityProof::Password(hash)).filter(|_| is_correct)
     }
 
     /// Returns the store node's own identity, which may read everything. The dashboard uses it to load the data that
@@ -98,7 +95,7 @@ impl DashboardCaller {
         DelegatedUser { store: self.store.clone(), name: Some(ROOT.into()), proof: IdentityProof::Node }
     }
 
-    fn user_if_sign_in_valid(&self, name: Option<String>, proof: IdentityProof) -> Option<DelegatedUser> {
+    fn validated_user(&self, name: Option<String>, proof: IdentityProof) -> Option<DelegatedUser> {
         Some(DelegatedUser { store: self.store.clone(), name, proof }).filter(DelegatedUser::is_valid)
     }
 }

@@ -56,7 +56,8 @@ impl PrivateConnection {
         let settings =
             ClientSettings { credentials: Some(credentials), ..settings.map_err(io::Error::other)? };
         let client = Client::new(&settings).map_err(io::Error::other)?;
-        let router = Router::new(caller.store.clone(), CancellationToken::new()).without_header_credentials();
+        let router =
+            Router::new(caller.store.clone(), CancellationToken::new()).ignore_authorization_header();
         let serving =
             accept_connections(listener, Arc::new(router), ticket.into(), user.clone(), caller.address());
         Ok(Self { client, _server: AbortOnDropHandle::new(tokio::spawn(serving)) })

@@ -255,9 +255,9 @@ impl GoJsonParser<'_> {
                             Some((_, Some(Ok(joined)))) => push_char(&mut output, joined),
                             Some((high, _)) => {
                                 replace_unpaired_surrogate(&mut output, Some(high));
-                                surrogate = push_code_unit(&mut output, unit);
+                                surrogate = push_utf16_code_unit(&mut output, unit);
                             }
-                            None => surrogate = push_code_unit(&mut output, unit),
+                            None => surrogate = push_utf16_code_unit(&mut output, unit),
                         }
                     }
                 }
@@ -316,7 +316,7 @@ fn replace_unpaired_surrogate(output: &mut Vec<u8>, surrogate: Option<u16>) {
 
 /// Appends a UTF-16 code unit to `output` as UTF-8. A high surrogate is returned instead, so that the caller can combine
 /// it with the next code unit.
-fn push_code_unit(output: &mut Vec<u8>, unit: u16) -> Option<u16> {
+fn push_utf16_code_unit(output: &mut Vec<u8>, unit: u16) -> Option<u16> {
     if (0xd800..0xdc00).contains(&unit) {
         return Some(unit);
     }

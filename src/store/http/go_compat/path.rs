@@ -8,8 +8,12 @@ use warp::reply::Response;
 use crate::store::http::response::with_content_type;
 
 /// Returns `path` if it is canonical, otherwise a redirect to the canonical path.
-pub fn require_canonical(path: Vec<u8>, query: &str, method: &Method) -> Result<Vec<u8>, Box<Response>> {
-    if is_clean(&path) {
+pub fn canonical_path_or_redirect(
+    path: Vec<u8>,
+    query: &str,
+    method: &Method,
+) -> Result<Vec<u8>, Box<Response>> {
+    if is_obviously_canonical(&path) {
         return Ok(path);
     }
     let cleaned = normalize(&path);
@@ -53,7 +57,7 @@ fn escape_html(text: &str) -> String {
 }
 
 /// Fast check for a path that is certainly canonical: no component is empty or starts with a dot.
-fn is_clean(path: &[u8]) -> bool {
+fn is_obviously_canonical(path: &[u8]) -> bool {
     path.starts_with(b"/") && !path.windows(2).any(|pair| matches!(pair, b"//" | b"/."))
 }
 

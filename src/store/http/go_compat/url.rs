@@ -37,7 +37,7 @@ fn parse_peer_url(text: &str) -> Result<String, String> {
     if !["http", "https", "unix", "unixs"].contains(&url.scheme.as_str()) {
         return Err(format!("URL scheme must be http, https, unix, or unixs: {text}"));
     }
-    if !splits_into_host_and_port(url.host) {
+    if !is_valid_host_port(url.host) {
         return Err(format!("URL address does not have the form \"host:port\": {text}"));
     }
     if !url.path.is_empty() {
@@ -161,7 +161,7 @@ fn is_host_byte(byte: u8) -> bool {
 }
 
 /// Whether Go's `net.SplitHostPort` accepts `text`.
-fn splits_into_host_and_port(text: &str) -> bool {
+fn is_valid_host_port(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let brackets = ['[', ']'];
     match host.strip_prefix('[') {

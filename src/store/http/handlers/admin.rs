@@ -39,7 +39,7 @@ pub async fn serve_metrics(store: &Arc<Store>) -> Response {
 pub fn serve_debug_vars(store: &Store) -> Response {
     #[derive(Serialize)]
     #[serde(rename_all = "camelCase")]
-    struct RaftVariables {
+    struct RaftDebugVars {
         id: String,
         term: u64,
         vote: String,
@@ -60,7 +60,7 @@ pub fn serve_debug_vars(store: &Store) -> Response {
     }
     let status = store.node().status();
     let hex = |id: u64| format!("{id:x}");
-    let raft = RaftVariables {
+    let raft = RaftDebugVars {
         id: hex(store.node().identity().member),
         term: status.term,
         vote: hex(status.voted_for),

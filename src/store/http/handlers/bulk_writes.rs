@@ -101,6 +101,6 @@ async fn execute_write(api: &HandlerContext, head: RequestHead<'_>, write: &Bulk
 }
 
 fn failed_write_json(error: &KeysApiError) -> Value {
-    let (status, body) = error.status_and_short_body();
+    let (status, body) = error.status_and_brief_json();
     json!({ "status": status.as_u16(), "index": body["index"], "body": body })
 }

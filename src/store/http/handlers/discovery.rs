@@ -17,7 +17,7 @@ use crate::store::http::head::RequestHead;
 use crate::store::http::response::{method_not_allowed, with_content_type};
 
 /// Key under which the discovery service creates one directory per new cluster. etcd's documentation uses the same path.
-const REGISTRY_DIR: &str = "/_etcd/registry";
+const DISCOVERY_REGISTRY_DIR: &str = "/_etcd/registry";
 
 const DEFAULT_CLUSTER_SIZE: u64 = 3;
 
@@ -44,7 +44,7 @@ pub async fn create_discovery_url(api: &HandlerContext, head: RequestHead<'_>) -
         let text = Bytes::from_static(b"cannot generate a random discovery token\n");
         return with_content_type(StatusCode::INTERNAL_SERVER_ERROR, TEXT_CONTENT_TYPE, text);
     };
-    let key = format!("{REGISTRY_DIR}/{token}/_config/size");
+    let key = format!("{DISCOVERY_REGISTRY_DIR}/{token}/_config/size");
     let parameters = format!("prevExist=false&value={size}");
     // Go through the keys handler, so that the caller's permissions apply.
     let put = RequestHead {
@@ -60,7 +60,7 @@ pub async fn create_discovery_url(api: &HandlerContext, head: RequestHead<'_>) -
     }
     tracing::info!(cluster_size = size, "created a discovery URL for a new cluster");
     let scheme = if origin.uses_tls { "https" } else { "http" };
-    let url = format!("{scheme}://{host}/v2/keys{REGISTRY_DIR}/{token}");
+    let url = format!("{scheme}://{host}/v2/keys{DISCOVERY_REGISTRY_DIR}/{token}");
     with_content_type(StatusCode::OK, TEXT_CONTENT_TYPE, url.into())
 }
 

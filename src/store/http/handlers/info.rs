@@ -24,7 +24,7 @@ pub const ETCD_CAPABILITY_VERSION: &str = "3.4";
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `GET /v2/machines`.
-pub async fn serve_machines(store: &Store) -> Response {
+pub async fn serve_client_urls(store: &Store) -> Response {
     let mut urls: Vec<String> =
         store.members_after_catch_up().await.into_iter().flat_map(|member| member.client_urls).collect();
     urls.sort();
@@ -94,7 +94,7 @@ pub fn serve_leader_stats(store: &Store) -> Response {
     #[derive(Serialize)]
     struct FollowerStats {
         latency: LatencyMillis,
-        counts: FollowerCounts,
+        counts: FollowerRequestCounts,
     }
     #[derive(Serialize)]
     #[serde(rename_all = "camelCase")]
@@ -106,7 +106,7 @@ pub fn serve_leader_stats(store: &Store) -> Response {
         maximum: f64,
     }
     #[derive(Serialize)]
-    struct FollowerCounts {
+    struct FollowerRequestCounts {
         fail: u64,
         success: u64,
     }
@@ -129,7 +129,7 @@ pub fn serve_leader_stats(store: &Store) -> Response {
         } = latency;
         let standard_deviation = latency.standard_deviation();
         let latency = LatencyMillis { current, average, standard_deviation, minimum, maximum };
-        (format!("{id:x}"), FollowerStats { latency, counts: FollowerCounts { fail, success } })
+        (format!("{id:x}"), FollowerStats { latency, counts: FollowerRequestCounts { fail, success } })
     };
     let leader = format!("{:x}", node.identity().member);
     json(StatusCode::OK, to_json(&StatsResponseBody { leader, followers: followers.map(follower).collect() }))
@@ -150,11 +150,12 @@ pub fn serve_version() -> Response {
 pub async fn serve_health(store: &Store) -> Response {
     let node = store.node();
     let read = tokio::time::timeout(
-        node.timeouts().add_latency(HEALTH_TIMEOUT),
+        node.timeouts().add_latency_allowance(HEALTH_TIMEOUT),
         store.wait_for_consistency(Consistency::Linearizable),
     );
-    let is_healthy =
-        matches!(read.await, Ok(Ok(()))) && store.is_published() && !node.state().panic_signal().is_raised();
+    let is_healthy = matches!(read.await, Ok(Ok(())))
+        && store.is_member_published()
+        && !node.state().panic_signal().is_raised();
     store.metrics().health_checks.count(is_healthy);
     if !is_healthy {
         let body = Bytes::from_static(b"{\"health\":\"false\"}\n");

@@ -14,8 +14,8 @@ use crate::store::http::HandlerContext;
 use crate::store::http::authorization::{self, Authorization};
 use crate::store::http::head::RequestHead;
 use crate::store::http::response::{json, message_response, method_not_allowed};
-use crate::store::journal::{Journal, JournalReadError, ReadRights};
-use crate::store::limits::SMALL_RESPONSE_BYTES;
+use crate::store::journal::{Journal, JournalReadError, JournalReadPermissions};
+use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
 use crate::store::{Consistency, ResourcePermit};
 
 const MAX_TOPICS: usize = 64;
@@ -24,7 +24,7 @@ const MAX_TOPICS: usize = 64;
 /// local entries, which may be stale.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
-enum Refusal {
+enum JournalRequestError {
     Invalid(String),
     Denied,
     Journal(JournalReadError),
@@ -36,36 +36,43 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     }
     let (status, message) = match serve_journal_page(api, head).await {
         Ok(response) => return response,
-        Err(Refusal::Invalid(problem)) => (StatusCode::BAD_REQUEST, problem),
-        Err(Refusal::Denied) => (StatusCode::UNAUTHORIZED, "Insufficient credentials".into()),
-        Err(Refusal::Journal(error @ JournalReadError::Busy)) => {
+        Err(JournalRequestError::Invalid(problem)) => (StatusCode::BAD_REQUEST, problem),
+        Err(JournalRequestError::Denied) => (StatusCode::UNAUTHORIZED, "Insufficient credentials".into()),
+        Err(JournalRequestError::Journal(error @ JournalReadError::Busy)) => {
             (StatusCode::SERVICE_UNAVAILABLE, error.to_string())
         }
-        Err(Refusal::Journal(error)) => (StatusCode::CONFLICT, error.to_string()),
+        Err(JournalRequestError::Journal(error)) => (StatusCode::CONFLICT, error.to_string()),
     };
     message_response(status, message.as_bytes())
 }
 
 /// A response body that holds a reservation from the memory budget for large responses until it is sent.
-struct ReservedBody {
+struct BodyWithMemoryPermit {
     json: Vec<u8>,
     _permit: Option<ResourcePermit>,
 }
 
-impl AsRef<[u8]> for ReservedBody {
+impl AsRef<[u8]> for BodyWithMemoryPermit {
     fn as_ref(&self) -> &[u8] {
         &self.json
     }
 }
 
-async fn serve_journal_page(api: &HandlerContext, head: RequestHead<'_>) -> Result<Response, Refusal> {
-    let mut query = parse_query(head.query).map_err(Refusal::Invalid)?;
-    let mut access = authorization::authenticate(api, head).await.map_err(|_| Refusal::Denied)?;
-    let journal = api.store.pending.journal.as_ref().ok_or(Refusal::Journal(JournalReadError::Disabled))?;
+async fn serve_journal_page(
+    api: &HandlerContext,
+    head: RequestHead<'_>,
+) -> Result<Response, JournalRequestError> {
+    let mut query = parse_query(head.query).map_err(JournalRequestError::Invalid)?;
+    let mut access = authorization::authenticate(api, head).await.map_err(|_| JournalRequestError::Denied)?;
+    let journal =
+        api.store.pending.journal.as_ref().ok_or(JournalRequestError::Journal(JournalReadError::Disabled))?;
     if query.wait_seconds == 0 {
         let barrier = api.store.wait_for_consistency(Consistency::Linearizable);
-        let _ =
-            tokio::time::timeout(api.store.node().timeouts().add_latency(CATCH_UP_TIMEOUT), barrier).await;
+        let _ = tokio::time::timeout(
+            api.store.node().timeouts().add_latency_allowance(CATCH_UP_TIMEOUT),
+            barrier,
+        )
+        .await;
     }
     let deadline = tokio::time::Instant::now() + Duration::from_secs(query.wait_seconds);
     let page = loop {
@@ -81,19 +88,19 @@ async fn serve_journal_page(api: &HandlerContext, head: RequestHead<'_>) -> Resu
             () = journal.wait_for_entry(&query) => {}
         }
     };
-    let body = serde_json::to_vec(&page).map_err(|error| Refusal::Invalid(error.to_string()))?;
+    let body = serde_json::to_vec(&page).map_err(|error| JournalRequestError::Invalid(error.to_string()))?;
     // Fail at once if the memory budget is exhausted. Waiting would keep the rendered page in memory, outside the
     // budget.
-    let permit = match body.len() > SMALL_RESPONSE_BYTES {
+    let permit = match body.len() > MAX_SMALL_RESPONSE_BYTES {
         true => Some(
             api.store
                 .limits()
                 .try_reserve_response_memory()
-                .ok_or(Refusal::Journal(JournalReadError::Busy))?,
+                .ok_or(JournalRequestError::Journal(JournalReadError::Busy))?,
         ),
         false => None,
     };
-    Ok(json(StatusCode::OK, Bytes::from_owner(ReservedBody { json: body, _permit: permit })))
+    Ok(json(StatusCode::OK, Bytes::from_owner(BodyWithMemoryPermit { json: body, _permit: permit })))
 }
 
 async fn read_page(
@@ -102,10 +109,10 @@ async fn read_page(
     journal: &Journal,
     query: &JournalQuery,
     access: &mut Authorization,
-) -> Result<JournalPage, Refusal> {
-    access.recheck_if_changed().await.map_err(|_| Refusal::Denied)?;
+) -> Result<JournalPage, JournalRequestError> {
+    access.recheck_if_changed().await.map_err(|_| JournalRequestError::Denied)?;
     let auth = api.store.auth().borrow().clone();
-    let rights = ReadRights { auth, user: authorization::unverified_user_name(head) };
+    let rights = JournalReadPermissions { auth, user: authorization::unverified_user_name(head) };
     let may_read = |key: &str| rights.may_read(key.as_bytes());
     let is_allowed = match &query.selector {
         JournalSelector::Key { key, recursive } => {
@@ -114,9 +121,9 @@ async fn read_page(
         JournalSelector::Topics(_) => !rights.is_guest() || may_read(&format!("{UNITS_DIR}/")),
     };
     if !is_allowed {
-        return Err(Refusal::Denied);
+        return Err(JournalRequestError::Denied);
     }
-    journal.read(query.clone(), rights).await.map_err(Refusal::Journal)
+    journal.read(query.clone(), rights).await.map_err(JournalRequestError::Journal)
 }
 
 fn parse_query(text: &str) -> Result<JournalQuery, String> {

@@ -12,7 +12,7 @@ use super::{legacy_machines, watch};
 use crate::keyspace::{
     Command, CompareCondition, EventAction, IN_ORDER_KEY_DIGITS, Key, KeyspaceEvent, WriteContent,
 };
-use crate::store::author::attributed_to;
+use crate::store::author::with_author;
 use crate::store::http::audit::PendingAuditEntry;
 use crate::store::http::authorization::Authorization;
 use crate::store::http::body::BodyStream;
@@ -28,7 +28,7 @@ use crate::store::{Consistency, LargeResponse, ProposalResult, ResponseContent, 
 const MAX_KEY_BYTES: usize = 8 << 10;
 
 /// Total size of values below which the response to a write is encoded in one piece. Larger responses may be streamed.
-const SMALL_VALUE_BYTES: usize = 8 << 10;
+const MAX_INLINE_VALUE_BYTES: usize = 8 << 10;
 
 /// Maximum number of path components in a key. A deeper key would not fit in etcd's HTTP request line either.
 const MAX_KEY_COMPONENTS: usize = 2048;
@@ -54,7 +54,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
                         Ok(())
                     })
                 };
-                Some(body::read_authorized(body, headers, limits, authorize).await?)
+                Some(body::read_with_access_check(body, headers, limits, authorize).await?)
             }
             false => None,
         };
@@ -72,7 +72,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
         };
         check_key_size(&key, *method == Method::POST)?;
         match *method {
-            _ if legacy_machines::handles_key(&key) => {
+            _ if legacy_machines::is_legacy_machines_key(&key) => {
                 Box::pin(legacy_machines::handle(api, method, &key, &params)).await
             }
             Method::GET if params.wait && params.quorum != Some(true) => {
@@ -210,7 +210,7 @@ pub(super) async fn propose_write(
     let has_author = access.is_auth_enabled() && refresh_delay.is_none();
     let author = has_author.then(|| authorization::unverified_user_name(head)).flatten();
     let delay = refresh_delay.unwrap_or_default();
-    let result = attributed_to(author, api.store.propose_with_max_delay(command, delay)).await;
+    let result = with_author(author, api.store.propose_with_max_delay(command, delay)).await;
     if refresh_delay.is_some() {
         head.connection.last_ttl_refresh.record();
     }
@@ -234,7 +234,7 @@ async fn write_key(
     let (status, event) = (written.status(), &written.event);
     let body = if omit_nodes && !event.action.is_removal() {
         ResponseContent::Small(format!("{{\"action\":\"{}\"}}\n", event.action.as_str()).into_bytes())
-    } else if event.value_bytes() < SMALL_VALUE_BYTES {
+    } else if event.value_bytes() < MAX_INLINE_VALUE_BYTES {
         ResponseContent::Small(event.to_json_line())
     } else {
         // If there is no memory for the response, report a timeout. A "busy" error would wrongly tell the client that

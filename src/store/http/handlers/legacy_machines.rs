@@ -15,7 +15,7 @@ use crate::store::{Consistency, MemberInfo, StoreError};
 const LEGACY_MACHINES_DIR: &[u8] = b"/_etcd/machines";
 
 /// Whether `key` is served by this module instead of the keyspace.
-pub fn handles_key(key: &Key) -> bool {
+pub fn is_legacy_machines_key(key: &Key) -> bool {
     key.as_bytes() == LEGACY_MACHINES_DIR || key.is_below(LEGACY_MACHINES_DIR)
 }
 
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn only_the_machines_subtree_is_handled() {
-        let has = |key: &str| handles_key(&Key::parse(key.as_bytes()).unwrap());
+        let has = |key: &str| is_legacy_machines_key(&Key::parse(key.as_bytes()).unwrap());
         assert!(has("/_etcd/machines") && has("/_etcd/machines/a/b"));
         assert!(!has("/_etcd") && !has("/_etcd/machinesX") && !has("/_etcd/registry/x"));
     }

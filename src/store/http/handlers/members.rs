@@ -57,7 +57,7 @@ pub async fn handle(store: &Store, head: RequestHead<'_>, body: impl BodyStream)
 }
 
 /// Handles member, leader and version requests below `/muster/v1`.
-pub async fn handle_extension_api(store: &Store, head: RequestHead<'_>) -> Response {
+pub async fn handle_muster_api(store: &Store, head: RequestHead<'_>) -> Response {
     let RequestHead { method, path: rest, query, .. } = head;
     let parts: Vec<&[u8]> = rest.split(|byte| *byte == b'/').skip(1).collect();
     let outcome = match (method, parts.as_slice()) {

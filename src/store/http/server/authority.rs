@@ -35,7 +35,7 @@ const SCHEME_SEPARATOR_HUFFMAN_BITS: u32 = 19;
 const LETTER_X_HUFFMAN_CODE: u8 = 0xfc;
 
 /// Socket wrapper that repairs an invalid HTTP/2 `:authority` header and leaves all other data unchanged.
-pub struct AuthorityRepair<S> {
+pub struct AuthorityHeaderRewriter<S> {
     socket: S,
     held: Vec<u8>,
     /// Number of upcoming input bytes that need no further scanning. The next HTTP/2 frame starts after them.
@@ -46,7 +46,7 @@ pub struct AuthorityRepair<S> {
     checks_all_requests: bool,
 }
 
-impl<S> AuthorityRepair<S> {
+impl<S> AuthorityHeaderRewriter<S> {
     pub fn new(socket: S) -> Self {
         Self {
             socket,
@@ -139,7 +139,7 @@ fn replace_scheme_separator(value: &mut [u8], is_huffman_coded: bool) {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRepair<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for AuthorityHeaderRewriter<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -167,7 +167,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRepair<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for AuthorityRepair<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for AuthorityHeaderRewriter<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -226,7 +226,7 @@ mod tests {
         ] {
             for split in 0..sent.len() {
                 let mut received = Vec::new();
-                let mut socket = AuthorityRepair::new(sent[..split].chain(&sent[split..]));
+                let mut socket = AuthorityHeaderRewriter::new(sent[..split].chain(&sent[split..]));
                 socket.read_to_end(&mut received).await.unwrap();
                 assert_eq!(received, expected, "split at {split}");
             }
@@ -242,7 +242,7 @@ mod tests {
             [&[b'P'; HTTP2_PREFACE_BYTES][..], &frame, &frame].concat()
         };
         let (sent, mut received) = (two_requests(&[b'#'; 130]), Vec::new());
-        AuthorityRepair::new(sent.as_slice()).read_to_end(&mut received).await.unwrap();
+        AuthorityHeaderRewriter::new(sent.as_slice()).read_to_end(&mut received).await.unwrap();
         assert_eq!(received, two_requests(&[b'X'; 130]));
     }
 }

@@ -38,7 +38,7 @@ const MAX_REQUEST_HEAD_BYTES: usize = 32 << 10;
 
 /// Buffer size for the first read on a connection, which detects HTTP/2. A typical request fits, so the detection costs
 /// no extra system call.
-const FIRST_READ_BYTES: usize = 2 << 10;
+const FIRST_READ_BUFFER_BYTES: usize = 2 << 10;
 
 /// Maximum time to receive the request line and headers, measured from the first byte of the request. Idle connections
 /// do not time out.
@@ -73,7 +73,7 @@ pub async fn serve_connection(
     let revocations = router.store().node().revocations();
     if revocations.is_rejected(origin.certificate.as_deref()) {
         // Boxed, to keep the connection's future small.
-        Box::pin(trust::send_and_close(stream, refusals::CERTIFICATE_REVOKED)).await;
+        Box::pin(trust::send_and_close(stream, refusals::CERTIFICATE_REVOKED_RESPONSE)).await;
         return;
     }
     // Anonymous clients have a lower limit, so that they cannot lock out the cluster's machines.
@@ -81,7 +81,7 @@ pub async fn serve_connection(
     let anonymous_permit = is_anonymous.then(|| router.store().limits().try_acquire_anonymous_connection());
     if let Some(None) = anonymous_permit {
         router.store().metrics().http.connections_refused.inc();
-        Box::pin(trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS)).await;
+        Box::pin(trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS_RESPONSE)).await;
         return;
     }
     // Revoking the certificate closes the connection at once, including long-running requests such as watches.
@@ -92,7 +92,7 @@ pub async fn serve_connection(
     let invalidated = async {
         tokio::select! {
             () = revocations.wait_until_ca_removed(presented) => {}
-            () = wait_for_expiry(presented) => {}
+            () = wait_for_certificate_expiry(presented) => {}
         }
         shutdown.cancel();
         tokio::time::sleep(CERTIFICATE_GRACE_PERIOD).await;
@@ -110,7 +110,7 @@ pub async fn serve_connection(
 
 /// Resolves when the client's certificate expires, so that the caller can close the connection. Never resolves for a
 /// certificate that has already expired: its client needs the connection to request a renewal.
-async fn wait_for_expiry(certificate: Option<&Certificate>) {
+async fn wait_for_certificate_expiry(certificate: Option<&Certificate>) {
     let now = wall_time().as_second();
     match certificate.map(|presented| presented.not_after.saturating_sub(now)).map(u64::try_from) {
         // A certificate is valid through its last second.
@@ -123,7 +123,7 @@ async fn wait_for_expiry(certificate: Option<&Certificate>) {
 /// connection ends first.
 async fn read_first_bytes(stream: &mut MaybeTlsStream, router: &Router) -> Option<Bytes> {
     stream.readable().await.ok()?;
-    let mut bytes = Vec::with_capacity(FIRST_READ_BYTES);
+    let mut bytes = Vec::with_capacity(FIRST_READ_BUFFER_BYTES);
     while bytes.len() < HTTP2_PREFACE.len() && HTTP2_PREFACE.starts_with(&bytes) {
         let timeout = if bytes.is_empty() { Duration::MAX } else { REQUEST_HEADER_TIMEOUT };
         // Boxed, to keep the connection's future small.
@@ -226,7 +226,7 @@ async fn run_hyper(
         .serve_connection(TokioIo::new(socket), service);
     let mut cancelled = pin!(stop.cancelled());
     let mut stopping = false;
-    let (mut head, mut deferred) = (ConditionTimer::default(), ConditionTimer::default());
+    let (mut head, mut deferred) = (ResettableTimeout::default(), ResettableTimeout::default());
     let ended = poll_fn(|cx| {
         if !stopping && cancelled.as_mut().poll(cx).is_ready() {
             stopping = true;
@@ -235,15 +235,16 @@ async fn run_hyper(
         if let Poll::Ready(result) = Pin::new(&mut connection).poll(cx) {
             return Poll::Ready(Some(result));
         }
-        if exchange_state.can_send_deferred() {
+        if exchange_state.can_send_deferred_body() {
             return Poll::Ready(None);
         }
-        if head.poll(exchange_state.has_partial_head(), REQUEST_HEADER_TIMEOUT, cx).is_ready() {
+        if head.poll(exchange_state.is_receiving_request_head(), REQUEST_HEADER_TIMEOUT, cx).is_ready() {
             router.store().metrics().http.request_header_timeouts.inc();
             tracing::debug!("closing a client connection: request headers timed out");
             return Poll::Ready(Some(Ok(())));
         }
-        if deferred.poll(exchange_state.has_deferred(), RESPONSE_HEADER_FLUSH_TIMEOUT, cx).is_ready() {
+        if deferred.poll(exchange_state.has_deferred_response(), RESPONSE_HEADER_FLUSH_TIMEOUT, cx).is_ready()
+        {
             router.store().metrics().http.slow_reader_disconnects.inc();
             tracing::debug!(
                 "closing a client connection: the client did not read the response headers in time"
@@ -261,15 +262,15 @@ async fn run_hyper(
     }
     // Copy, because even an empty slice of hyper's buffer would keep the allocation alive.
     let parts = connection.into_parts();
-    let rest = parts.io.into_inner().into_unread(&parts.read_buf);
-    exchange_state.take_deferred().map(|deferred| (deferred, rest))
+    let rest = parts.io.into_inner().into_unparsed_input(&parts.read_buf);
+    exchange_state.take_deferred_response().map(|deferred| (deferred, rest))
 }
 
 /// A timer that runs while a condition holds and resets otherwise.
 #[derive(Default)]
-struct ConditionTimer(Option<Pin<Box<tokio::time::Sleep>>>);
+struct ResettableTimeout(Option<Pin<Box<tokio::time::Sleep>>>);
 
-impl ConditionTimer {
+impl ResettableTimeout {
     /// Resolves once `condition` has been true continuously for `limit`.
     fn poll(&mut self, condition: bool, limit: Duration, cx: &mut Context<'_>) -> Poll<()> {
         if !condition {
@@ -286,7 +287,7 @@ mod tests {
 
     #[tokio::test]
     async fn timer_resets_when_its_condition_is_false() {
-        let (mut countdown, limit) = (ConditionTimer::default(), Duration::from_millis(20));
+        let (mut countdown, limit) = (ResettableTimeout::default(), Duration::from_millis(20));
         poll_fn(|cx| {
             assert!(countdown.poll(false, Duration::ZERO, cx).is_pending());
             assert!(countdown.poll(true, Duration::from_secs(3600), cx).is_pending());

@@ -16,7 +16,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 
-use super::authority::AuthorityRepair;
+use super::authority::AuthorityHeaderRewriter;
 use super::service::StoreResponseBody;
 use super::streams::ConnectionStreams;
 use crate::store::http::deferred_body::DeferredBodySlot;
@@ -78,7 +78,7 @@ pub async fn serve(
             .max_header_list_size(MAX_HEADER_BYTES)
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
-            .serve_connection(TokioIo::new(AuthorityRepair::new(socket)), service)
+            .serve_connection(TokioIo::new(AuthorityHeaderRewriter::new(socket)), service)
     );
     let ended = tokio::select! {
         biased;

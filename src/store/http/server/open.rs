@@ -12,7 +12,7 @@ use super::refusals;
 use crate::repeats::LogThrottle;
 use crate::store::Store;
 use crate::store::http::origin::ClientConnectionInfo;
-use crate::trust::{self, MaybeTlsStream, TLS_HANDSHAKE_RECORD};
+use crate::trust::{self, MaybeTlsStream, TLS_HANDSHAKE_CONTENT_TYPE};
 
 /// Time that a client on a TLS port has to send its first byte. Plain connections may stay idle indefinitely.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ pub async fn open(
 ) -> Option<(MaybeTlsStream, Arc<ClientConnectionInfo>)> {
     let speaks_tls = async {
         let mut first = [0];
-        io::Result::Ok((stream.peek(&mut first).await? > 0).then_some(first[0] == TLS_HANDSHAKE_RECORD))
+        io::Result::Ok((stream.peek(&mut first).await? > 0).then_some(first[0] == TLS_HANDSHAKE_CONTENT_TYPE))
     };
     let speaks_tls = match tls {
         None => speaks_tls.await,
@@ -74,12 +74,12 @@ pub async fn open(
                 peer,
                 "the client does not use TLS, but this port requires it".into(),
             );
-            trust::send_and_close(stream, refusals::TLS_REQUIRED).await;
+            trust::send_and_close(stream, refusals::TLS_REQUIRED_RESPONSE).await;
             None
         }
         (true, None) => {
             report_failed_handshake(store, peer, "the client uses TLS, but this port does not".into());
-            trust::send_and_close(stream, refusals::TLS_NOT_ENABLED).await;
+            trust::send_and_close(stream, refusals::TLS_NOT_ENABLED_RESPONSE).await;
             None
         }
     }

@@ -46,16 +46,16 @@ impl From<io::Error> for SendBodyError {
 
 /// Guard that resets the TCP connection if a response is abandoned partway. The reset frees the kernel's buffers. It
 /// also shows the client an error, whereas a normal close could look like the end of the body.
-struct ResetOnDrop(Option<MaybeTlsStream>);
+struct TcpResetGuard(Option<MaybeTlsStream>);
 
-impl ResetOnDrop {
+impl TcpResetGuard {
     /// Disarms the guard and returns the stream, so that the TCP connection is not reset.
     fn disarm(mut self) -> Option<MaybeTlsStream> {
         self.0.take()
     }
 }
 
-impl Drop for ResetOnDrop {
+impl Drop for TcpResetGuard {
     fn drop(&mut self) {
         if let Some(stream) = &self.0
             && let Err(error) = stream.socket().set_zero_linger()
@@ -73,7 +73,7 @@ pub async fn send_large_response(
     framing: BodyFraming,
     store: Arc<Store>,
 ) -> Option<MaybeTlsStream> {
-    let mut reset_guard = ResetOnDrop(Some(stream));
+    let mut reset_guard = TcpResetGuard(Some(stream));
     let stream = reset_guard.0.as_mut()?;
     set_unsent_bytes_limit(stream, peer, MAX_UNSENT_BYTES);
     let (stall_timeout, last_memory_check) = (StallTimeout::new(READER_STALL_TIMEOUT), Instant::now());
@@ -211,7 +211,7 @@ mod tests {
             assert_eq!(stream.try_write_vectored(&[IoSlice::new(b"begun")]).unwrap(), 5);
             let mut chunk = [0; 5];
             client.read_exact(&mut chunk).unwrap();
-            let reset_guard = ResetOnDrop(Some(stream));
+            let reset_guard = TcpResetGuard(Some(stream));
             if finished {
                 drop(reset_guard.disarm());
             } else {

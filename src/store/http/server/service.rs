@@ -57,14 +57,14 @@ pub struct HttpExchangeState {
 }
 
 impl HttpExchangeState {
-    pub fn record_input(&self) {
+    pub fn record_bytes_received(&self) {
         if !self.is_handling_request.load(Ordering::Relaxed) {
             self.is_receiving_headers.store(true, Ordering::Relaxed);
         }
     }
 
     /// Records that hyper has flushed its output.
-    pub fn flushed(&self) {
+    pub fn record_flush(&self) {
         self.headers_flushed.store(self.headers_buffered.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
@@ -72,21 +72,21 @@ impl HttpExchangeState {
         self.ends_on_disconnect.load(Ordering::Relaxed)
     }
 
-    pub fn has_partial_head(&self) -> bool {
+    pub fn is_receiving_request_head(&self) -> bool {
         self.is_receiving_headers.load(Ordering::Relaxed)
     }
 
     /// Returns whether hyper has flushed the response headers, so that the body can now be written directly to the
     /// socket.
-    pub fn can_send_deferred(&self) -> bool {
+    pub fn can_send_deferred_body(&self) -> bool {
         self.headers_flushed.load(Ordering::Relaxed)
     }
 
-    pub fn has_deferred(&self) -> bool {
+    pub fn has_deferred_response(&self) -> bool {
         self.deferred_response.lock().expect("deferred response lock poisoned").is_some()
     }
 
-    pub fn take_deferred(&self) -> Option<DeferredResponse> {
+    pub fn take_deferred_response(&self) -> Option<DeferredResponse> {
         self.deferred_response.lock().expect("deferred response lock poisoned").take()
     }
 

@@ -48,7 +48,7 @@ impl<'a> HyperSocket<'a> {
 
     /// Returns all client input that hyper has not parsed: `parsed_last` (the rest of hyper's read buffer), followed by
     /// the bytes buffered in this wrapper.
-    pub fn into_unread(self, parsed_last: &[u8]) -> Vec<u8> {
+    pub fn into_unparsed_input(self, parsed_last: &[u8]) -> Vec<u8> {
         [parsed_last, &*self.rewritten_input, &*self.raw_input].concat()
     }
 
@@ -118,7 +118,7 @@ impl AsyncRead for HyperSocket<'_> {
             fill_read_buf(&mut this.rewritten_input, buffer);
         }
         if buffer.filled().len() > start {
-            this.exchange_state.record_input();
+            this.exchange_state.record_bytes_received();
         }
         Poll::Ready(Ok(()))
     }
@@ -156,7 +156,7 @@ impl AsyncWrite for HyperSocket<'_> {
     /// empty.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut *self.stream).poll_flush(cx))?;
-        self.exchange_state.flushed();
+        self.exchange_state.record_flush();
         if self.exchange_state.ends_on_disconnect() {
             self.check_connected(cx)?;
         }

@@ -49,7 +49,7 @@ pub async fn stream_events(
     let ended = loop {
         if !catch_up(&store, &mut subscription).await {
             // Close without terminating the body, so that the client sees an error.
-            log_history_cleared(&store, peer, &subscription);
+            log_watch_history_lost(&store, peer, &subscription);
             return None;
         }
         tokio::select! {
@@ -68,7 +68,7 @@ pub async fn stream_events(
             }
             queued = next_event_or_idle(&mut subscription, &mut idle_timer) => match queued {
                 Ok(queued) => {
-                    let last = subscription.is_complete();
+                    let last = subscription.should_end();
                     if let Err(error) = send_event(&mut stream, framing, &queued, last).await {
                         handle_write_error(&stream, &store, peer, &subscription, &error);
                         return None;
@@ -123,7 +123,7 @@ async fn next_event_or_idle(
             queued = subscription.next() => return queued,
             () = timer => {}
         }
-        if let Some(index) = subscription.idle_index() {
+        if let Some(index) = subscription.caught_up_index() {
             let line = format!("{{\"action\":\"idle\",\"node\":{{\"modifiedIndex\":{index}}}}}\n");
             return Ok(QueuedEvent { index, json: EventJson::Encoded(line.into()) });
         }
@@ -203,7 +203,9 @@ async fn write_all_parts(stream: &mut MaybeTlsStream, mut parts: &mut [IoSlice<'
     }
     match stream {
         MaybeTlsStream::Plain(_) => Ok(()),
-        MaybeTlsStream::Tls(_) => Box::pin(tokio::time::timeout(STALL_TIMEOUT, stream.flush_all())).await?,
+        MaybeTlsStream::Tls(_) => {
+            Box::pin(tokio::time::timeout(STALL_TIMEOUT, stream.flush_tls_buffer())).await?
+        }
     }
 }
 
@@ -228,8 +230,8 @@ async fn read_ahead(stream: &mut MaybeTlsStream, pipelined: &mut Vec<u8>) -> boo
     }
 }
 
-fn log_history_cleared(store: &Store, peer: SocketAddr, subscription: &Subscription) {
-    let why = match subscription.next_index_skipped_by_snapshot() {
+fn log_watch_history_lost(store: &Store, peer: SocketAddr, subscription: &Subscription) {
+    let why = match subscription.is_in_snapshot_gap() {
         true => "this node fell behind and caught up from a snapshot",
         false => "the client reads too slowly",
     };

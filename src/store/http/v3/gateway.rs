@@ -15,7 +15,7 @@ use super::call::V3Connection;
 use crate::proto::{Bytes, Code, V3Error};
 use crate::store::http::body::ConnectionReuse;
 use crate::store::http::response::{plain_text_error_response, with_content_type, with_cors};
-use crate::store::v3::{CallRecord, Encoding, Method, MethodKind, Reply, ReplyStream, dispatch};
+use crate::store::v3::{CallMetricsGuard, Encoding, Method, MethodKind, Reply, ReplyStream, dispatch};
 
 const JSON_CONTENT_TYPE: &str = "application/json";
 
@@ -45,7 +45,8 @@ pub async fn handle(
     method: &'static Method,
     request: Request<Incoming>,
 ) -> Response {
-    let record = CallRecord::begin(connection.store.metrics().v3.clone(), method.labels(), method.class());
+    let record =
+        CallMetricsGuard::begin(connection.store.metrics().v3.clone(), method.labels(), method.class());
     let (call, mut reader) = connection.into_call(method, Encoding::Json, request);
     let is_stream = method.kind != MethodKind::Unary;
     let error = match dispatch(method, call, &mut reader).await {
@@ -55,7 +56,7 @@ pub async fn handle(
             return with_cors(with_content_type(StatusCode::OK, JSON_CONTENT_TYPE, body));
         }
         // Send the headers only after the first chunk is ready, so that an early error can still set the HTTP status.
-        Ok(Reply::Stream(mut rest)) => match poll_fn(|context| rest.poll_piece(context)).await {
+        Ok(Reply::Stream(mut rest)) => match poll_fn(|context| rest.poll_chunk(context)).await {
             Ok(first) => {
                 let mut response =
                     warp::reply::stream(response_body_stream(first, rest, record, is_stream)).into_response();
@@ -80,14 +81,14 @@ pub async fn handle(
 fn response_body_stream(
     mut first: Option<Bytes>,
     mut rest: ReplyStream,
-    record: CallRecord,
+    record: CallMetricsGuard,
     is_stream: bool,
 ) -> impl Stream<Item = Result<Bytes, V3Error>> {
     let mut record = Some(record);
     stream::poll_fn(move |context| {
         let next = match first.take() {
             Some(piece) => Ok(Some(piece)),
-            None => ready!(rest.poll_piece(context)),
+            None => ready!(rest.poll_chunk(context)),
         };
         let error = match next {
             Ok(Some(piece)) => {

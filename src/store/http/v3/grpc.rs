@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::call::V3Connection;
 use crate::proto::{Bytes, Code, V3Error};
-use crate::store::v3::{CallRecord, Encoding, Method, Reply, dispatch};
+use crate::store::v3::{CallMetricsGuard, Encoding, Method, Reply, dispatch};
 
 const GRPC_CONTENT_TYPE: &str = "application/grpc";
 
@@ -24,7 +24,8 @@ pub async fn handle(connection: V3Connection, request: Request<Incoming>) -> Res
     let Some(method) = Method::from_grpc_path(request.uri().path()) else {
         return Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http();
     };
-    let record = CallRecord::begin(connection.store.metrics().v3.clone(), method.labels(), method.class());
+    let record =
+        CallMetricsGuard::begin(connection.store.metrics().v3.clone(), method.labels(), method.class());
     let (call, mut reader) = connection.into_call(method, Encoding::Protobuf, request);
     match dispatch(method, call, &mut reader).await {
         Ok(reply) => {
@@ -41,7 +42,7 @@ pub async fn handle(connection: V3Connection, request: Request<Incoming>) -> Res
 
 /// Body of a gRPC response: the messages, then the trailers. Holds `None` once the trailers have been returned.
 #[derive(Default)]
-pub struct GrpcBody(Option<(Reply, CallRecord)>);
+pub struct GrpcBody(Option<(Reply, CallMetricsGuard)>);
 
 impl Body for GrpcBody {
     type Data = Bytes;
@@ -54,7 +55,7 @@ impl Body for GrpcBody {
         let Some((reply, record)) = &mut self.0 else { return Poll::Ready(None) };
         let next = match reply {
             Reply::Whole(message) => Ok(Some(std::mem::take(message)).filter(|message| !message.is_empty())),
-            Reply::Stream(stream) => ready!(stream.poll_piece(context)),
+            Reply::Stream(stream) => ready!(stream.poll_chunk(context)),
         };
         let error = match next {
             Ok(Some(piece)) => {

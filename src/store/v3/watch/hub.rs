@@ -19,7 +19,7 @@ const MAX_QUEUED_BYTES: usize = 1 << 20;
 
 /// A watch with long keys counts as several watches toward `max_watchers`. It counts once more for each time that this
 /// many bytes fit into its key plus range end.
-const KEY_BYTES_COUNTED_AS_ONE_WATCH: usize = 1 << 10;
+const KEY_BYTES_PER_WATCH_SLOT: usize = 1 << 10;
 
 #[derive(Default)]
 pub struct WatchHub(Mutex<HubState>);
@@ -178,11 +178,11 @@ impl Subscription {
     /// Only later events are queued for the new watch.
     pub fn add(&mut self, watch_id: i64, range: WatchedRange) -> Result<i64, V3Error> {
         let (mut hub, limit) = (lock_hub(&self.store), self.store.v3.max_watchers);
-        if hub.weight + watch_limit_cost(&range) > limit {
+        if hub.weight + required_watch_slots(&range) > limit {
             self.store.metrics().watches_refused.inc();
             return Err(StoreError::TooManyWatches(limit).into());
         }
-        hub.weight += watch_limit_cost(&range);
+        hub.weight += required_watch_slots(&range);
         hub.catch_up(&self.store);
         hub.index.insert(&range, self.id);
         self.index.insert(&range, watch_id);
@@ -194,7 +194,7 @@ impl Subscription {
     pub fn remove(&mut self, watch_id: i64) {
         let Some(range) = self.ranges.remove(&watch_id) else { return };
         let mut hub = lock_hub(&self.store);
-        hub.weight -= watch_limit_cost(&range);
+        hub.weight -= required_watch_slots(&range);
         if self.index.remove(&range, watch_id) {
             hub.index.remove(&range, self.id);
         }
@@ -252,8 +252,8 @@ impl Drop for Subscription {
     }
 }
 
-fn watch_limit_cost(range: &WatchedRange) -> u64 {
-    1 + ((range.start.len() + range.end.len()) / KEY_BYTES_COUNTED_AS_ONE_WATCH) as u64
+fn required_watch_slots(range: &WatchedRange) -> u64 {
+    1 + ((range.start.len() + range.end.len()) / KEY_BYTES_PER_WATCH_SLOT) as u64
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use super::hub::Subscription;
 use super::index::WatchedRange;
-use super::replay::{Replay, event_revision};
+use super::replay::{ReplayCursor, event_revision};
 use crate::keyspace::v3::KeyRange;
 use crate::proto::{Bytes, Event, V3Error};
 use crate::store::v3::call::V3Call;
@@ -12,7 +12,7 @@ pub struct KeyWatch<'a> {
     subscription: Subscription,
     range: WatchedRange,
     start_revision: i64,
-    replay: Replay,
+    replay: ReplayCursor,
 }
 
 impl<'a> KeyWatch<'a> {
@@ -21,7 +21,13 @@ impl<'a> KeyWatch<'a> {
         let (mut subscription, range) =
             (Subscription::new(&call.store), WatchedRange { start: key, end: range_end });
         let last = subscription.add(0, range.clone())?;
-        Ok(Self { call, subscription, range, start_revision, replay: Replay { next: start_revision, last } })
+        Ok(Self {
+            call,
+            subscription,
+            range,
+            start_revision,
+            replay: ReplayCursor { next: start_revision, last },
+        })
     }
 
     /// Waits for the next events. Cancel-safe.
@@ -35,7 +41,7 @@ impl<'a> KeyWatch<'a> {
                 let queued = self.subscription.take();
                 if let Some(missed_from) = queued.missed_from {
                     self.replay =
-                        Replay { next: missed_from.max(self.start_revision), last: queued.revision };
+                        ReplayCursor { next: missed_from.max(self.start_revision), last: queued.revision };
                 }
                 queued.events
             } else {

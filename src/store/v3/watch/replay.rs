@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::keyspace::v3::{EventsCompacted, KeyRange, V3View};
+use crate::keyspace::v3::{EventsCompactedError, KeyRange, V3View};
 use crate::proto::{Event, KeyValue};
 
 /// Approximate size of one page of watch events. A page is read from the history in one step and sent as one message.
@@ -11,12 +11,12 @@ pub const EVENT_PAGE_BYTES: usize = 256 << 10;
 pub const ALL_KEYS: KeyRange<'static> = KeyRange { key: &[], range_end: &[0] };
 
 /// Cursor for reading past events from the history. The revisions `next..=last` have not been read yet.
-pub struct Replay {
+pub struct ReplayCursor {
     pub next: i64,
     pub last: i64,
 }
 
-impl Replay {
+impl ReplayCursor {
     pub fn is_finished(&self) -> bool {
         self.next > self.last
     }
@@ -26,7 +26,7 @@ impl Replay {
         &mut self,
         view: V3View,
         range: KeyRange<'_>,
-    ) -> Result<Vec<Arc<Event>>, EventsCompacted> {
+    ) -> Result<Vec<Arc<Event>>, EventsCompactedError> {
         let page = view.events(range, self.next, EVENT_PAGE_BYTES)?;
         self.next = page.next_revision.min(self.last + 1);
         Ok(page

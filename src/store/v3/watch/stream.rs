@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::hub::Subscription;
 use super::index::WatchedRange;
-use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, Replay, event_bytes, event_key, event_revision};
+use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, ReplayCursor, event_bytes, event_key, event_revision};
 use crate::keyspace::v3::KeyRange;
 use crate::keyspace::v3::auth::RangeAccess;
 use crate::proto::{
@@ -17,15 +17,15 @@ use crate::proto::{
     WatchOperation, WatchRequest, WatchResponse,
 };
 use crate::store::v3::call::V3Call;
-use crate::store::v3::caller::AuthChanges;
-use crate::store::v3::reply::Responses;
-use crate::store::v3::requests::Requests;
-use crate::store::v3::writer::{Field, MessageWriter, list_length};
+use crate::store::v3::caller::AuthChangeWatcher;
+use crate::store::v3::reply::ResponseSender;
+use crate::store::v3::requests::RequestStream;
+use crate::store::v3::writer::{MessageField, MessageWriter, repeated_field_encoded_len};
 
 /// Watch id of a response that belongs to no single watch.
 const NO_WATCH_ID: i64 = -1;
 
-const EVENTS_FIELD: Field = Field(11, "events");
+const EVENTS_FIELD: MessageField = MessageField(11, "events");
 
 /// A batch with more watch events than this counts as large. While a large batch is sent, a client that stops reading
 /// is disconnected, to free the batch's memory.
@@ -79,14 +79,14 @@ struct WatchStream<'a> {
     next_id: i64,
     /// Time of the next round of progress notifications; `None` if no watch wants them.
     progress_due: Option<Instant>,
-    auth: AuthChanges,
+    auth: AuthChangeWatcher,
 }
 
 /// Serves `Watch`. The watches continue after the client has finished sending.
 pub async fn serve(
     call: &V3Call,
-    mut requests: Requests<WatchRequest>,
-    out: &Responses<WatchResponse>,
+    mut requests: RequestStream<WatchRequest>,
+    out: &ResponseSender<WatchResponse>,
 ) -> Result<(), V3Error> {
     let mut stream = WatchStream {
         call,
@@ -95,7 +95,7 @@ pub async fn serve(
         watchers: BTreeMap::new(),
         next_id: 0,
         progress_due: None,
-        auth: AuthChanges::subscribe(&call.store),
+        auth: AuthChangeWatcher::subscribe(&call.store),
     };
     let mut is_receiving = true;
     loop {
@@ -140,7 +140,7 @@ impl WatchStream<'_> {
     async fn handle_ready_requests(
         &mut self,
         first: WatchRequest,
-        rest: &mut Requests<WatchRequest>,
+        rest: &mut RequestStream<WatchRequest>,
     ) -> Result<(), V3Error> {
         self.handle(first).await?;
         for _ in 1..MAX_REQUESTS_PER_FLUSH {
@@ -198,7 +198,7 @@ impl WatchStream<'_> {
             self.progress_due.get_or_insert(next_progress_time(self.call));
         }
         self.writer.write_message(&WatchResponse { watch_id, ..created }).await?;
-        self.send_history(Replay { next: first, last: queued_after }, Some((watch_id, &range))).await?;
+        self.send_history(ReplayCursor { next: first, last: queued_after }, Some((watch_id, &range))).await?;
         if let Some(watcher) = self.watchers.get_mut(&watch_id) {
             // The shared queue may hold earlier events for other watches; this watch must skip them.
             watcher.next_revision = watcher.next_revision.max(queued_after + 1);
@@ -237,10 +237,12 @@ impl WatchStream<'_> {
     async fn send_queued(&mut self) -> Result<i64, V3Error> {
         let queued = self.subscription.take();
         if let Some(next) = queued.missed_from {
-            Box::pin(self.send_history(Replay { next, last: queued.revision }, None)).await?;
+            Box::pin(self.send_history(ReplayCursor { next, last: queued.revision }, None)).await?;
         }
         let mut rest = &queued.events[..];
-        while let Some(batch) = rest.split_off(..batch_length(rest)).filter(|batch| !batch.is_empty()) {
+        while let Some(batch) =
+            rest.split_off(..next_batch_event_count(rest)).filter(|batch| !batch.is_empty())
+        {
             self.send_batch(batch, None, None).await?;
         }
         Ok(queued.revision)
@@ -250,7 +252,7 @@ impl WatchStream<'_> {
     /// needs a compacted revision.
     async fn send_history(
         &mut self,
-        mut replay: Replay,
+        mut replay: ReplayCursor,
         only: Option<(i64, &WatchedRange)>,
     ) -> Result<(), V3Error> {
         let range = only.map_or(ALL_KEYS, |(_, range)| KeyRange::new(&range.start, &range.end));
@@ -300,7 +302,7 @@ impl WatchStream<'_> {
         only: Option<i64>,
         revision: Option<i64>,
     ) -> Result<(), V3Error> {
-        if self.auth.take_change(&self.call.store) {
+        if self.auth.changed_since_last_check(&self.call.store) {
             Box::pin(self.cancel_unauthorized_watches()).await?;
         }
         let mut matches: BTreeMap<&WatchedRange, (&BTreeSet<i64>, Range<usize>)> = BTreeMap::new();
@@ -310,7 +312,7 @@ impl WatchStream<'_> {
             });
         }
         let header = self.call.header(0).unwrap_or_default();
-        self.writer.require_fast_reader(events.len() > MAX_SMALL_BATCH_EVENTS);
+        self.writer.set_stall_timeout_enabled(events.len() > MAX_SMALL_BATCH_EVENTS);
         for (range, (ids, positions)) in matches {
             for &watch_id in ids.range(only.map_or(i64::MIN..=i64::MAX, |id| id..=id)) {
                 let Some(watcher) = self.watchers.get_mut(&watch_id) else { continue };
@@ -325,7 +327,7 @@ impl WatchStream<'_> {
                 self.call.metrics().events.inc_by(wanted.len() as u64);
             }
         }
-        self.writer.require_fast_reader(false);
+        self.writer.set_stall_timeout_enabled(false);
         Ok(())
     }
 
@@ -374,7 +376,7 @@ async fn write_events(
         if watcher.wants_fragments {
             let mut bytes = response.encoded_len();
             let is_too_much = |event: &&Event| {
-                bytes += list_length(EVENTS_FIELD, std::iter::once(watcher.to_message(event)));
+                bytes += repeated_field_encoded_len(EVENTS_FIELD, std::iter::once(watcher.to_message(event)));
                 bytes >= fragment_bytes
             };
             count = events.iter().position(is_too_much).unwrap_or(count).max(1);
@@ -382,7 +384,9 @@ async fn write_events(
         let (fragment, rest) = events.split_at(count);
         (response.fragment, events) = (!rest.is_empty(), rest);
         let messages = || (0..count).map(|index| watcher.to_message(fragment[index]));
-        writer.begin_message(|| response.encoded_len() + list_length(EVENTS_FIELD, messages()))?;
+        writer.begin_message(|| {
+            response.encoded_len() + repeated_field_encoded_len(EVENTS_FIELD, messages())
+        })?;
         writer.write_fields(&response);
         writer.write_list(EVENTS_FIELD, messages()).await?;
         writer.end_message().await?;
@@ -392,7 +396,7 @@ async fn write_events(
 
 /// Returns how many of the leading `events` go into one response. Adds whole revisions until their size reaches
 /// [`EVENT_PAGE_BYTES`].
-fn batch_length(events: &[Arc<Event>]) -> usize {
+fn next_batch_event_count(events: &[Arc<Event>]) -> usize {
     let (mut length, mut bytes) = (0, 0);
     for revision in events.chunk_by(|a, b| event_revision(a) == event_revision(b)) {
         if bytes >= EVENT_PAGE_BYTES {

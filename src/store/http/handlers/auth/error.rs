@@ -3,7 +3,7 @@
 use warp::http::StatusCode;
 use warp::reply::Response;
 
-use crate::keyspace::auth::{AuthError, MAX_AUTH_BYTES};
+use crate::keyspace::auth::{AuthError, MAX_AUTH_STATE_BYTES};
 use crate::store::http::response::message_response;
 
 /// Builds etcd's response to a rejected auth change (etcd `auth/auth.go`).
@@ -41,7 +41,7 @@ fn status_and_message(error: &AuthError) -> (StatusCode, Vec<u8>) {
         E::NoRole { name } => (StatusCode::NOT_FOUND, format!("Role {name} does not exist.")),
         E::TooLarge => (
             StatusCode::BAD_REQUEST,
-            format!("Users and roles exceed the size limit of {} MiB.", MAX_AUTH_BYTES >> 20),
+            format!("Users and roles exceed the size limit of {} MiB.", MAX_AUTH_STATE_BYTES >> 20),
         ),
         E::RootRole => (StatusCode::FORBIDDEN, "Cannot modify role root: is root role.".into()),
         E::ReadGranted { pattern } => {

@@ -23,7 +23,7 @@ use crate::store::http::response::{
 use crate::store::http::{HandlerContext, body};
 
 /// A request for a single user or role.
-enum AuthEntryRequest {
+enum UserOrRoleRequest {
     Get,
     Put(body::BufferedBody),
     Delete,
@@ -80,10 +80,10 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
                 return denied;
             }
             let request = match *method {
-                Method::GET => AuthEntryRequest::Get,
-                Method::DELETE => AuthEntryRequest::Delete,
+                Method::GET => UserOrRoleRequest::Get,
+                Method::DELETE => UserOrRoleRequest::Delete,
                 _ => match body::read(body, headers, api.store.limits()).await {
-                    Ok(body) => AuthEntryRequest::Put(body),
+                    Ok(body) => UserOrRoleRequest::Put(body),
                     Err(error) => return with_cluster_id(api, input::body_error_response(&error)),
                 },
             };

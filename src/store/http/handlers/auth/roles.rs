@@ -7,7 +7,7 @@ use warp::reply::Response;
 use super::input;
 use super::input::RoleRequestBody;
 use super::{
-    AuthEntryRequest, AuthRequestError, count_auth_lookups, propose_auth_command, read_barrier, render,
+    AuthRequestError, UserOrRoleRequest, count_auth_lookups, propose_auth_command, read_barrier, render,
 };
 use crate::keyspace::auth::{AuthChange, AuthCommand, Permissions, ROOT, StoredRole};
 use crate::store::http::HandlerContext;
@@ -30,12 +30,12 @@ pub fn list_roles(api: &HandlerContext) -> Bytes {
 pub async fn handle(
     api: &HandlerContext,
     name: &[u8],
-    request: AuthEntryRequest,
+    request: UserOrRoleRequest,
 ) -> Result<Response, AuthRequestError> {
     match request {
-        AuthEntryRequest::Get => get_role(api, name).await,
-        AuthEntryRequest::Put(body) => put_role(api, name, &body.bytes).await,
-        AuthEntryRequest::Delete => {
+        UserOrRoleRequest::Get => get_role(api, name).await,
+        UserOrRoleRequest::Put(body) => put_role(api, name, &body.bytes).await,
+        UserOrRoleRequest::Delete => {
             propose_auth_command(api, AuthCommand::DeleteRole { name: name.into() }).await?;
             Ok(json(StatusCode::OK, Bytes::new()))
         }

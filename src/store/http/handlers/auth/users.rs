@@ -7,7 +7,7 @@ use warp::reply::Response;
 use super::input;
 use super::input::UserRequestBody;
 use super::{
-    AuthEntryRequest, AuthRequestError, count_auth_lookups, hash_password, propose_auth_command,
+    AuthRequestError, UserOrRoleRequest, count_auth_lookups, hash_password, propose_auth_command,
     read_barrier, render,
 };
 use crate::keyspace::auth::{AuthChange, AuthCommand, AuthState, ROOT, StoredUser};
@@ -31,13 +31,13 @@ pub fn list_users(api: &HandlerContext) -> Bytes {
 pub async fn handle(
     api: &HandlerContext,
     name: &[u8],
-    request: AuthEntryRequest,
+    request: UserOrRoleRequest,
     query: &str,
 ) -> Result<Response, AuthRequestError> {
     match request {
-        AuthEntryRequest::Get => get_user(api, name, query).await,
-        AuthEntryRequest::Put(body) => put_user(api, name, &body.bytes).await,
-        AuthEntryRequest::Delete => {
+        UserOrRoleRequest::Get => get_user(api, name, query).await,
+        UserOrRoleRequest::Put(body) => put_user(api, name, &body.bytes).await,
+        UserOrRoleRequest::Delete => {
             count_auth_lookups(api, [api.store.auth().borrow().is_initialized()]);
             propose_auth_command(api, AuthCommand::DeleteUser { name: name.into() }).await?;
             Ok(json(StatusCode::OK, Bytes::new()))
