@@ -27,7 +27,7 @@ impl UnitDriver {
         }
         tracing::warn!(
             units = missing.len(),
-            "store unreachable; starting the units that ran before the boot"
+            "store unreachable; starting the units that were running before this machine rebooted"
         );
         let mut desired = BTreeMap::new();
         for (unit, SavedUnit { assignment: assigned, text }) in missing {
@@ -76,7 +76,7 @@ impl UnitDriver {
                 return false;
             }
             let read = |(unit, assigned): (UnitName, AssignmentRecord)| {
-                let text = self.context.files.read_source(&unit).ok()?;
+                let text = self.context.files.read_unit_source(&unit).ok()?;
                 Some((unit, SavedUnit { assignment: assigned, text }))
             };
             saved.units = assigned.into_iter().filter_map(read).collect();

@@ -9,8 +9,8 @@ use crate::timeline::PointInTime;
 /// Consistency of a read.
 #[derive(clap::Args, Debug)]
 struct QuorumArgs {
-    /// Require a quorum read; =false reads the node's local copy, which works without a quorum but may be stale
-    /// [default: the store's default]
+    /// Require a quorum for the read. With --quorum=false, read the node's local copy, which may be stale
+    /// [default: true on a Muster store]
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     quorum: Option<bool>,
 }
@@ -22,7 +22,7 @@ pub(super) struct GetKeyArgs {
     key: String,
 
     /// Print the value at a past store index, or at a time such as 2h or '2026-12-24 18:00'
-    #[arg(long, value_name = "TIME|INDEX", value_parser = history::parse_point, conflicts_with = "quorum")]
+    #[arg(long, value_name = "TIME|INDEX", value_parser = history::parse_point_in_time, conflicts_with = "quorum")]
     at: Option<PointInTime>,
 
     #[command(flatten)]

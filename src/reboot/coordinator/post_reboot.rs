@@ -91,7 +91,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(argv) = &self.settings.notify_command
             && let Err(failure) = self.run_configured_command("notify", argv, failure_reason).await
         {
-            tracing::error!(error = %failure, "notify_command failed; no alert was sent that this machine blocks further reboots");
+            tracing::error!(error = %failure, "notify_command failed; this machine blocks its group's reboots, but no alert was sent");
         }
         Ok(())
     }
@@ -185,7 +185,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Finishes a reboot: records which triggers it has handled, deletes the request, releases the lock and deletes the
     /// reboot record. The record is deleted last, so that a restarted coordinator can repeat the other steps.
     pub(super) async fn release_and_clean_up(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
-        self.verify_machine_id_owner().await?;
+        self.wait_until_machine_id_available().await?;
         self.record_handled_triggers(reboot).await?;
         if reboot.record.phase == RebootPhase::Releasing
             && let Some(shutdown_at) = reboot.record.shutdown_started_at

@@ -23,7 +23,7 @@ use crate::store::http::response::{
 use crate::store::http::{HandlerContext, body};
 
 /// A request for a single user or role.
-enum AuthEntryRequest {
+enum UserOrRoleRequest {
     Get,
     Put(body::BufferedBody),
     Delete,
@@ -80,10 +80,10 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
                 return denied;
             }
             let request = match *method {
-                Method::GET => AuthEntryRequest::Get,
-                Method::DELETE => AuthEntryRequest::Delete,
+                Method::GET => UserOrRoleRequest::Get,
+                Method::DELETE => UserOrRoleRequest::Delete,
                 _ => match body::read(body, headers, api.store.limits()).await {
-                    Ok(body) => AuthEntryRequest::Put(body),
+                    Ok(body) => UserOrRoleRequest::Put(body),
                     Err(error) => return with_cluster_id(api, input::body_error_response(&error)),
                 },
             };
@@ -150,7 +150,7 @@ async fn read_barrier(api: &HandlerContext, query: &str) -> Result<(), AuthReque
         RequestForm::parse(None, query).is_ok_and(|form| form.get(FormField::QUORUM) == Some(b"false"));
     let consistency = if local { Consistency::Local } else { Consistency::Linearizable };
     api.store.wait_for_consistency(consistency).await.map_err(|error| {
-        tracing::info!(%error, "cannot catch up with the leader to read users and roles; the request fails");
+        tracing::info!(%error, "request for users or roles failed: this node cannot catch up with the leader");
         AuthRequestError::Server
     })
 }
@@ -160,7 +160,7 @@ async fn propose_auth_command(
     command: AuthCommand,
 ) -> Result<AuthChange, AuthRequestError> {
     let applied = api.store.propose(Command::Auth(Box::new(command))).await.map_err(|error| {
-        tracing::info!(%error, "cannot commit a change of users, roles or auth state; after a timeout it may still take effect");
+        tracing::info!(%error, "cannot commit a change to users, roles or auth settings; if the error is a timeout, the change may still take effect");
         AuthRequestError::Server
     })?;
     Ok((*applied.auth.ok_or(AuthRequestError::Server)?)?)
