@@ -164,7 +164,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 27] = [
         ],
     ),
     ("overview", &["client", "clock", "ids", "model", "reboot", "registry", "schedule"]),
-    ("schedule", &["claim", "client", "clock", "ids", "model"]),
+    ("schedule", &["claim", "client", "clock", "ids", "model", "repeats"]),
     (
         "reboot",
         &["chain", "claim", "client", "clock", "config", "ids", "model", "schedule", "serve", "systemd"],

@@ -1,9 +1,6 @@
 //! Caches the parsed cluster state between scheduling rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
-use tokio::time::Instant;
 
 use super::changed_units::ChangedUnits;
 use super::cluster::{ClusterState, MachineState, RawClusterEntries, RebootingMachine};
@@ -18,9 +15,6 @@ use crate::model::{self, MachineKey};
 
 /// Maximum number of changed units that are parsed individually. Above it, the whole cluster is parsed again.
 const MAX_INCREMENTAL_UNITS: usize = 100;
-
-/// Time after which a round that plans all units also parses them again, instead of relying on incremental updates.
-pub(super) const FULL_PARSE_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) struct ClusterCache {
     /// The parsed cluster state, including the placements that the scheduler has just written.
@@ -41,8 +35,6 @@ pub(super) struct ClusterCache {
     is_stale: bool,
     /// The next refresh must report [`ChangeScope::Everything`], even if it parses nothing.
     needs_full_round: bool,
-    /// Time of the last full parse.
-    parsed_at: Instant,
 }
 
 /// The part of the cluster state that has changed since the cache was last refreshed.
@@ -69,7 +61,6 @@ impl ClusterCache {
             uncached_dir_feeds: other_feeds,
             is_stale: true,
             needs_full_round: false,
-            parsed_at: Instant::now(),
         }
     }
 
@@ -78,11 +69,9 @@ impl ClusterCache {
         self.is_stale = true;
     }
 
-    /// Makes the scheduler plan all units in its next round. Parsing costs more than planning, so the cached state is
-    /// kept unless it is older than [`FULL_PARSE_INTERVAL`].
+    /// Makes the scheduler plan all units in its next round, without parsing the unchanged ones again.
     pub fn request_full_round(&mut self) {
         self.needs_full_round = true;
-        self.is_stale |= self.parsed_at.elapsed() >= FULL_PARSE_INTERVAL;
     }
 
     /// Updates the cached cluster state from `mirrors`, the local copies of the store directories. Returns which parts
@@ -121,7 +110,6 @@ impl ClusterCache {
 
     fn rebuild_cluster_state(&mut self, entries: &RawClusterEntries<'_>) {
         (self.cluster, self.record_errors) = ClusterState::read(entries);
-        self.parsed_at = Instant::now();
         self.modified_indexes =
             entries.assignments.iter().chain(entries.placements).map(key_and_modified_index).collect();
         let reboots = entries.reboots.iter();

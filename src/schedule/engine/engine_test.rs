@@ -125,7 +125,7 @@ async fn timers_and_adoptions_cause_a_plan_but_no_full_parse() {
     assert_eq!((plan_count(&registry) - before, active.cache.cluster.adopted.len()), (2, 1));
     assert_eq!(active.cache.cluster.rebooting.len(), 1);
 
-    active.cache.invalidate();
+    (active.next_full_plan_at, active.next_full_parse_at) = (Some(Instant::now()), Instant::now());
     active.schedule_once().await;
     assert!(active.cache.cluster.rebooting.is_empty());
 }

@@ -29,7 +29,7 @@ use super::assignments::{self, AssignmentChange, AssignmentChanges};
 use super::balance;
 use super::changed_units::ChangedUnits;
 use super::cluster::{ClusterState, UnitFailure};
-use super::cluster_cache::{ChangeScope, ClusterCache, FULL_PARSE_INTERVAL};
+use super::cluster_cache::{ChangeScope, ClusterCache};
 use super::first_seen::FirstSeenTracker;
 use super::incremental::IncrementalPlanner;
 use super::lease::{self, LeaseReceiver, wait_for_lease_loss};
@@ -54,7 +54,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time for which the scheduler plans only the changed units. After this time, it parses and plans all units
 /// again.
-const FULL_PLAN_INTERVAL: Duration = FULL_PARSE_INTERVAL;
+const FULL_PLAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The scheduler, which places units on machines. It acts only while this machine holds the scheduler lease.
 #[derive(Clone)]
@@ -123,6 +123,8 @@ struct ActiveScheduler<'a> {
     incremental_planner: Option<IncrementalPlanner>,
     /// Time at which all units must be planned again even if nothing changes.
     next_full_plan_at: Option<Instant>,
+    /// Time before which a plan that is due uses the cached state. Parsing all records costs more than planning.
+    next_full_parse_at: Instant,
     /// Units whose invalid records have already been logged.
     logged_unreadable_units: BTreeSet<UnitName>,
     /// Tracks how long each machine's lease key has been missing.
@@ -162,6 +164,7 @@ impl<'a> ActiveScheduler<'a> {
             mirrors,
             incremental_planner: None,
             next_full_plan_at: None,
+            next_full_parse_at: Instant::now() + FULL_PLAN_INTERVAL,
             logged_unreadable_units: BTreeSet::new(),
             missing_lease_ages: FirstSeenTracker::default(),
             failure_ages: FirstSeenTracker::default(),
@@ -198,8 +201,13 @@ impl<'a> ActiveScheduler<'a> {
     /// Runs one scheduling round. Returns the time at which to run the next one even if nothing changes.
     async fn schedule_once(&mut self) -> Option<Instant> {
         let (may_declare_dead, recheck_at) = self.may_declare_dead();
-        if self.next_full_plan_at.is_some_and(|due| due <= Instant::now()) {
+        let now = Instant::now();
+        if self.next_full_plan_at.is_some_and(|due| due <= now) {
             self.cache.request_full_round();
+            if self.next_full_parse_at <= now {
+                self.cache.invalidate();
+                self.next_full_parse_at = now + FULL_PLAN_INTERVAL;
+            }
         }
         let Some((scope, index)) = self.cache.refresh(&self.mirrors) else { return recheck_at };
         if scope == ChangeScope::Nothing && may_declare_dead == self.cache.cluster.may_declare_dead {
