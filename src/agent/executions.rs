@@ -196,7 +196,7 @@ impl RunExecution {
         let took = match is_new_claim {
             true => u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX),
             // An earlier task started the command, so use the stored start time.
-            false => execution.since.seconds_until(wall_time()) * 1000,
+            false => execution.since.age_seconds(wall_time()) * 1000,
         };
         self.write_outcome(
             ExecutionRecord {

@@ -224,7 +224,7 @@ fn reserved_slot_row(slot: &BudgetSlot, machines: &MachineLookup) -> Vec<String>
             .as_ref()
             .map_or_else(|| "run".to_string(), |id| format!("run on {}", machines.display_name(id))),
     };
-    let time = table::format_duration(slot.since.seconds_until(wall_time()));
+    let time = table::format_duration(slot.since.age_seconds(wall_time()));
     vec![
         machines.replace_ids_with_names(&slot.unit_or_machine),
         cause,

@@ -209,8 +209,8 @@ async fn list_tokens(client: &Client, format: Format) -> Result<(), Failure> {
         let state = match token.expires_at {
             _ if token.revoked => "revoked".into(),
             None => "never".into(),
-            Some(until) if until.seconds_until(now) > 0 => "expired".into(),
-            Some(until) => table::format_duration(RecordTime::new(now).seconds_until(until.into())),
+            Some(until) if until.age_seconds(now) > 0 => "expired".into(),
+            Some(until) => table::format_duration(RecordTime::new(now).age_seconds(until.into())),
         };
         let users: Vec<String> = token.uses.iter().map(|user| user.hostname.clone()).collect();
         vec![id.get(..ID_PREFIX_LEN).unwrap_or(id).into(), role.into(), uses_left, state, users.join(",")]

@@ -39,13 +39,13 @@ pub struct DashboardTables {
     reboots: Table<RebootGroupRow>,
     events: Vec<EventRow>,
     #[serde(skip)]
-    sources: LatestTableInputs,
+    sources: TableSourceData,
 }
 
 /// Latest results of the tasks that watch or poll the store. The health summary and the machine rows are computed from
 /// these results. Each `*_problems` field is `None` until its task has first reported.
 #[derive(Default)]
-struct LatestTableInputs {
+struct TableSourceData {
     /// Machine rows before the reboot state is merged in.
     machines: Table<MachineRow>,
     cluster_problems: Option<Vec<DashboardProblem>>,
@@ -120,7 +120,7 @@ impl DashboardTables {
 
     /// Returns whether the first snapshot can be sent: all sources have reported, or an error explains what is missing.
     pub fn is_ready(&self) -> bool {
-        let LatestTableInputs { cluster_problems, member_problems, reboot_problems, quorum_error, .. } =
+        let TableSourceData { cluster_problems, member_problems, reboot_problems, quorum_error, .. } =
             &self.sources;
         quorum_error.is_some()
             || cluster_problems.is_some() && member_problems.is_some() && reboot_problems.is_some()
@@ -138,7 +138,7 @@ impl DashboardTables {
     }
 }
 
-impl LatestTableInputs {
+impl TableSourceData {
     fn summary(&self) -> HealthSummary {
         let store_problem = match (&self.quorum_error, &self.cluster_problems) {
             (Some(error), _) => Some(DashboardProblem {

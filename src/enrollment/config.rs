@@ -56,8 +56,8 @@ pub struct JoiningMemberConfig {
     pub host: String,
     /// Client URLs of the other members.
     pub join_urls: Vec<String>,
-    /// Whether this node joins as a non-voting read replica. `muster join` sets this flag. It is cleared once the store
-    /// has three members.
+    /// Whether this node joins as a non-voting read replica. `muster join` sets this flag. Once the store has three
+    /// members, the configuration is rewritten without it, so that the node would rejoin as a voter.
     pub is_read_replica: bool,
 }
 

@@ -138,8 +138,9 @@ impl AdmissionRecord {
     }
 }
 
-/// The CAs that one machine or user trusts, has certificates from, and holds private keys of. CAs are identified by
-/// SHA-256 fingerprint. A field is `None` if unknown. This is also the body of `POST /muster/v1/certificates`.
+/// Three sets of CAs for one machine or user: the trusted ones, the issuers of its certificates, and those whose private
+/// key it holds. Each CA is named by its SHA-256 fingerprint, and an unknown set is `None`. This is also the body of
+/// `POST /muster/v1/certificates`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CaFingerprints {

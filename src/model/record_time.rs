@@ -21,7 +21,7 @@ impl RecordTime {
     }
 
     /// Returns the seconds from this time to `now`, or 0 if clock skew makes `now` earlier.
-    pub fn seconds_until(self, now: Timestamp) -> u64 {
+    pub fn age_seconds(self, now: Timestamp) -> u64 {
         u64::try_from(now.as_second() - self.0.as_second()).unwrap_or(0)
     }
 }
@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn an_age_is_never_negative() {
         let moment = RecordTime::new(at("2026-01-31T12:00:00Z"));
-        assert_eq!(moment.seconds_until(at("2026-01-31T12:01:30Z")), 90);
-        assert_eq!(moment.seconds_until(at("2026-01-31T11:00:00Z")), 0);
+        assert_eq!(moment.age_seconds(at("2026-01-31T12:01:30Z")), 90);
+        assert_eq!(moment.age_seconds(at("2026-01-31T11:00:00Z")), 0);
     }
 }

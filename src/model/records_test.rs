@@ -210,8 +210,8 @@ proptest! {
         prop_assert_eq!(serde_json::from_str::<RecordTime>(&text).expect("the moment again"), moment);
         prop_assert!(!text.contains('.'), "{}", text);
         let after = jiff::Timestamp::from_second(at.as_second() + later).expect("a time");
-        prop_assert_eq!(moment.seconds_until(after), later.unsigned_abs());
-        prop_assert_eq!(RecordTime::new(after).seconds_until(at), 0);
+        prop_assert_eq!(moment.age_seconds(after), later.unsigned_abs());
+        prop_assert_eq!(RecordTime::new(after).age_seconds(at), 0);
     }
 }
 

@@ -43,7 +43,7 @@ pub fn run_machine_name(start: &RunStartInfo) -> String {
 }
 
 pub fn run_cause_text(start: &RunStartInfo) -> String {
-    match (start.cause.retry, start.cause.due.map(|due| due.seconds_until(start.started.into()))) {
+    match (start.cause.retry, start.cause.due.map(|due| due.age_seconds(start.started.into()))) {
         (Some(retry), _) => format!("retry {retry}"),
         (_, Some(delay)) if delay >= LATE_RUN_THRESHOLD_SECONDS => {
             format!("schedule, {} late", format_duration(delay))
@@ -72,10 +72,7 @@ pub fn next_run_text(view: &ClusterView, unit: &UnitName, now: Timestamp) -> Str
     let is_started = view.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Launched);
     match (next, job.and_then(|job| job.schedule.as_ref())) {
         (Some(next), _) if next >= RecordTime::new(now) => {
-            format!(
-                "next run {next} (in {})",
-                format_duration(RecordTime::new(now).seconds_until(next.into()))
-            )
+            format!("next run {next} (in {})", format_duration(RecordTime::new(now).age_seconds(next.into())))
         }
         (Some(_), _) if job.is_some_and(|job| job.current.is_some()) => "next run when this one ends".into(),
         (Some(next), _) => format!("next run due since {next}"),
@@ -102,7 +99,7 @@ pub fn job_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     let (job, now) = (job_state(view, unit)?, wall_time());
     let last = job.history.last().filter(|run| run.outcome != RunOutcome::Succeeded);
     let run = match (&job.current, last) {
-        (Some(run), _) => format!("running for {}; ", format_duration(run.start.started.seconds_until(now))),
+        (Some(run), _) => format!("running for {}; ", format_duration(run.start.started.age_seconds(now))),
         (None, Some(run)) => format!("last run {}; ", result_text(run)),
         (None, None) => String::new(),
     };

@@ -110,7 +110,7 @@ impl RebootGroupSnapshot<'_> {
     fn is_within_expected_downtime(&self, record: &RebootRecord, usual_duration: Duration) -> bool {
         let limit = usual_duration.saturating_add(REBOOT_GRACE_PERIOD).as_secs();
         record.method != Some(RebootMethod::PowerOff)
-            && record.shutdown_started_at.is_some_and(|left| left.seconds_until(self.now) <= limit)
+            && record.shutdown_started_at.is_some_and(|left| left.age_seconds(self.now) <= limit)
     }
 }
 

@@ -46,7 +46,7 @@ pub trait RebootHost: Send + Sync {
     fn inhibitors(&self) -> impl Future<Output = Result<Vec<String>, RebootError>> + Send;
 
     /// Returns the names of logged-in users.
-    fn users(&self) -> impl Future<Output = Result<BTreeSet<String>, RebootError>> + Send;
+    fn logged_in_users(&self) -> impl Future<Output = Result<BTreeSet<String>, RebootError>> + Send;
 
     /// Runs a command and waits for it to exit. The command does not inherit rebootd's environment.
     fn run(
@@ -137,7 +137,7 @@ impl RebootHost for SystemdRebootHost {
         Ok(login1::shutdown_inhibitors(&self.bus).await?.iter().map(ToString::to_string).collect())
     }
 
-    async fn users(&self) -> Result<BTreeSet<String>, RebootError> {
+    async fn logged_in_users(&self) -> Result<BTreeSet<String>, RebootError> {
         Ok(login1::logged_in_users(&self.bus).await?)
     }
 

@@ -23,7 +23,7 @@ pub fn render(
     let required = overview.required_reboots.get(local_id);
     let first_seen = pending.and_then(|status| status.since).or(required.map(|required| required.since));
     let since = first_seen.map_or(0, |since| Timestamp::from(since).as_second());
-    let waited_seconds = first_seen.map_or(0, |since| since.seconds_until(now));
+    let waited_seconds = first_seen.map_or(0, |since| since.age_seconds(now));
     let count = |predicate: fn(&super::overview::MachineRebootStatus) -> bool| {
         i64::try_from(overview.machines.iter().filter(|status| predicate(status)).count()).unwrap_or(i64::MAX)
     };

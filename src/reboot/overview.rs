@@ -111,7 +111,7 @@ impl MachineRebootStatus {
     /// Returns whether the machine's reboot request is so recent that rebootd may not have seen it yet.
     pub fn is_newly_requested(&self, now: Timestamp) -> bool {
         self.phase == PHASE_REQUESTED
-            && self.since.is_some_and(|since| since.seconds_until(now) < REQUEST_PICKUP_GRACE_SECONDS)
+            && self.since.is_some_and(|since| since.age_seconds(now) < REQUEST_PICKUP_GRACE_SECONDS)
     }
 
     /// Whether a reboot is requested or in progress.

@@ -297,7 +297,7 @@ impl RebootRecords {
         let key = id.map_or_else(|| self.group.pause_key(), |id| self.group.machine_pause_key(id));
         let text =
             serde_json::to_string(pause).map_err(|cause| RebootError::Record { key: key.clone(), cause })?;
-        let ttl = pause.until.map(|until| pause.since.seconds_until(until.into()).max(1));
+        let ttl = pause.until.map(|until| pause.since.age_seconds(until.into()).max(1));
         let options = PutOptions { value: Some(text), ttl, ..PutOptions::default() };
         self.client.put(&key, &options).await.map(drop).map_err(RebootError::store("pause reboots"))
     }

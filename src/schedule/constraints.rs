@@ -33,7 +33,7 @@ pub enum UnmetConstraint {
     },
     /// The machine's metadata has none of the values that `MachineMetadata=` accepts for a key.
     MissingMetadata {
-        /// The key and its accepted values, as `key=a or b`.
+        /// The required metadata, formatted for display, such as `region=east or west`.
         wanted: String,
     },
     /// The unit is a Quadlet file, and the machine lacks podman's Quadlet generator.

@@ -240,7 +240,7 @@ impl JobPlanner<'_> {
 
     /// Returns the result of `run`, or `None` while it is in progress.
     fn result_if_finished(&self, run: &CurrentRun) -> Option<FinishedRun> {
-        let elapsed = run.start.started.seconds_until(self.now);
+        let elapsed = run.start.started.age_seconds(self.now);
         let ended = |outcome, problem: &str| FinishedRun {
             start: run.start.clone(),
             seconds: elapsed,
@@ -308,8 +308,7 @@ fn is_idle(state: &UnitState) -> bool {
 fn with_reported_result(mut run: FinishedRun, state: &UnitState) -> FinishedRun {
     // Prefer the end time that the machine reports, because an agent or scheduler outage may have delayed the report.
     let reported_end = state.since.parse::<Timestamp>().ok().filter(|end| *end >= run.start.started.into());
-    run.seconds =
-        reported_end.map_or(run.seconds, |end| run.start.started.seconds_until(end).min(run.seconds));
+    run.seconds = reported_end.map_or(run.seconds, |end| run.start.started.age_seconds(end).min(run.seconds));
     let mut bytes = 0;
     let fitting = state.log.iter().rev().take_while(|line| {
         bytes += line.len();

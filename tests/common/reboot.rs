@@ -156,7 +156,7 @@ impl RebootHost for Boot {
         RebootCapabilities::default()
     }
 
-    async fn users(&self) -> Result<BTreeSet<String>, RebootError> {
+    async fn logged_in_users(&self) -> Result<BTreeSet<String>, RebootError> {
         Ok(BTreeSet::new())
     }
 

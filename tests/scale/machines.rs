@@ -253,7 +253,7 @@ impl RebootHost for FakeHost {
         Ok(Vec::new())
     }
 
-    async fn users(&self) -> Result<BTreeSet<String>, RebootError> {
+    async fn logged_in_users(&self) -> Result<BTreeSet<String>, RebootError> {
         Ok(BTreeSet::new())
     }
 

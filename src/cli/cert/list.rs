@@ -42,7 +42,7 @@ pub(super) async fn list_certificates(client: &Client, format: Format) -> Result
     let rows: Vec<Vec<String>> = all
         .iter()
         .map(|(admission, issued, revoked)| {
-            let remaining = match now.seconds_until(issued.expires_at.into()) {
+            let remaining = match now.age_seconds(issued.expires_at.into()) {
                 _ if *revoked => "revoked".into(),
                 0 => "expired".into(),
                 remaining => table::format_duration(remaining),

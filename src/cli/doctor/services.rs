@@ -20,7 +20,7 @@ const CHECKED_SERVICES: [(&str, &str, &str); 3] = [
 
 /// Key under which `muster doctor` adds a service's last logged error to the map of that service's systemd properties.
 /// systemd itself has no such property.
-const LAST_ERROR_PROPERTY: &str = "reason";
+const LAST_LOGGED_ERROR_KEY: &str = "reason";
 
 const QUERIED_PROPERTIES: [&str; 10] = [
     "LoadState",
@@ -67,7 +67,7 @@ pub(super) async fn check_services() -> Vec<Finding> {
                     || unit_properties.get("ActiveState").is_some_and(|state| state == "failed"))
                     && let Some(reason) = last_error_line(unit).await
                 {
-                    unit_properties.insert(LAST_ERROR_PROPERTY.into(), reason);
+                    unit_properties.insert(LAST_LOGGED_ERROR_KEY.into(), reason);
                 }
                 check_unit(check, &unit_properties, text)
             }
@@ -113,11 +113,11 @@ fn check_unit(check: &'static str, unit_properties: &BTreeMap<String, String>, t
     match active {
         // `muster leave` can leave a unit disabled and failed.
         "failed" if !is_enabled => return vec![Finding::ok(check, "not enabled on this machine")],
-        "failed" if !property(LAST_ERROR_PROPERTY).is_empty() => {
+        "failed" if !property(LAST_LOGGED_ERROR_KEY).is_empty() => {
             let fix = format!(
                 "fix the error, then run `systemctl restart {check}` (details: `journalctl -u {check}`)"
             );
-            findings.push(failed(&format!("has failed: {}", property(LAST_ERROR_PROPERTY)), fix));
+            findings.push(failed(&format!("has failed: {}", property(LAST_LOGGED_ERROR_KEY)), fix));
         }
         "failed" => findings.push(failed(
             &format!("has failed ({})", property("Result")),
@@ -126,10 +126,10 @@ fn check_unit(check: &'static str, unit_properties: &BTreeMap<String, String>, t
         // The service is in a restart loop.
         _ if is_starting(unit_properties)
             && !matches!(property("NRestarts"), "" | "0")
-            && !property(LAST_ERROR_PROPERTY).is_empty() =>
+            && !property(LAST_LOGGED_ERROR_KEY).is_empty() =>
         {
             findings.push(failed(
-                &format!("fails to start: {}", property(LAST_ERROR_PROPERTY)),
+                &format!("fails to start: {}", property(LAST_LOGGED_ERROR_KEY)),
                 format!("fix the error (details: `journalctl -u {check}`)"),
             ));
         }
@@ -227,7 +227,7 @@ mod tests {
         let joining = [
             ("StatusText", StoreNodePhase::Joining.systemd_status_line()),
             ("NRestarts", "2"),
-            (LAST_ERROR_PROPERTY, "unknown member"),
+            (LAST_LOGGED_ERROR_KEY, "unknown member"),
         ];
         assert_eq!(findings_with(&joining), ["fails to start: unknown member"]);
         let both = findings_with(&[

@@ -68,7 +68,7 @@ pub(in crate::cli) fn table_row(line: &HeartbeatStatus, now: Timestamp) -> Vec<S
         },
         line.state.to_string(),
         beat.map(|beat| format!("{left} of {}", table::format_duration(beat.ttl))).unwrap_or(left),
-        beat.map(|beat| table::format_duration(beat.since.seconds_until(now))).unwrap_or_default(),
+        beat.map(|beat| table::format_duration(beat.since.age_seconds(now))).unwrap_or_default(),
         beat.map(|beat| beat.source.to_string()).unwrap_or_default(),
         beat.and_then(|beat| beat.pid).map(|pid| pid.to_string()).unwrap_or_default(),
     ]

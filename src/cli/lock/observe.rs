@@ -37,7 +37,7 @@ pub(super) fn list_locks(name: Option<String>, context: &Context) -> Result<(), 
             if is_holder { "holding" } else { "waiting" }.into(),
             ticket.hostname.clone(),
             ticket.pid.to_string(),
-            table::format_duration(ticket.since.seconds_until(now)),
+            table::format_duration(ticket.since.age_seconds(now)),
             ticket.value.clone().unwrap_or_default(),
         ]
     };

@@ -92,7 +92,7 @@ pub(in crate::cli) fn format_machine_table(
                 known.display_name(&line.machine),
                 if line.holds_lock { "held".into() } else { String::new() },
                 line.phase.clone(),
-                line.since.map(|since| table::format_duration(since.seconds_until(now))).unwrap_or_default(),
+                line.since.map(|since| table::format_duration(since.age_seconds(now))).unwrap_or_default(),
                 line.reason.clone().unwrap_or_default(),
                 line.wait_reason.as_deref().map(|why| known.replace_ids_with_names(why)).unwrap_or_default(),
                 note_cell(line, overview.external_holders.contains(&line.machine)).into(),

@@ -23,7 +23,7 @@ pub(super) struct Args {
     #[command(flatten)]
     whom: RebootTargetArgs,
 
-    /// Every present machine of the group
+    /// Request a reboot of every online machine in the group
     #[arg(long, conflicts_with = "machines")]
     all: bool,
 

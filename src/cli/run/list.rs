@@ -58,7 +58,7 @@ pub(super) async fn list_runs(client: &Client, format: Format) -> Result<(), Fai
             count(|execution| execution.outcome.as_ref().is_some_and(|outcome| !outcome.is_success()));
         vec![
             id.to_string(),
-            format!("{} ago", table::format_duration(run.since.seconds_until(wall_time()))),
+            format!("{} ago", table::format_duration(run.since.age_seconds(wall_time()))),
             state.into(),
             format!("{done}/{}", run.machines.len()),
             if failed == 0 { String::new() } else { failed.to_string() },

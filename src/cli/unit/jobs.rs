@@ -115,7 +115,7 @@ fn runs_table(job: &JobState, format: Format) -> String {
     let current = job
         .current
         .iter()
-        .map(|run| row(&run.start, run.start.started.seconds_until(wall_time()), "running".into(), None));
+        .map(|run| row(&run.start, run.start.started.age_seconds(wall_time()), "running".into(), None));
     let rows: Vec<Vec<String>> = finished.chain(current).collect();
     let header = ["RUN", "STARTED", "MACHINE", "TOOK", "CAUSE", "RESULT", "LAST LINE"];
     if !is_wide {
@@ -137,7 +137,7 @@ pub(super) async fn run_now(client: &Client, args: &RunNowArgs, format: Format) 
         return Err(Failure::new(format!(
             "{unit} is already running: run {number} started on {} {} ago; follow it with `muster unit logs -f {unit}`",
             run_machine_name(&run.start),
-            format_duration(started.seconds_until(wall_time()))
+            format_duration(started.age_seconds(wall_time()))
         )));
     }
     let request_run = |record: &mut UnitRecord| {

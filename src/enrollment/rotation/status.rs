@@ -207,7 +207,7 @@ fn certificate_holders(
             Some(id) => builtin_roles::machine_user_name(id),
             None => admitted.common_names.first().cloned().unwrap_or_default(),
         };
-        if admitted.machine.is_none() && admitted.expires_at.seconds_until(now) > 0 {
+        if admitted.machine.is_none() && admitted.expires_at.age_seconds(now) > 0 {
             continue;
         }
         let key = (admitted.machine.is_none(), name);

@@ -29,12 +29,12 @@ impl EntryCache {
         }
     }
 
-    /// Evicts the oldest entries until the cache is within its size limits. Entries at or after index `durable_until`
+    /// Evicts the oldest entries until the cache is within its size limits. Entries at or after index `first_unflushed_index`
     /// are never evicted, because they are not on disk yet.
-    pub(super) fn shrink(&mut self, durable_until: u64) {
+    pub(super) fn shrink(&mut self, first_unflushed_index: u64) {
         while (self.bytes > MAX_CACHE_BYTES || self.entries.len() > MAX_CACHE_ENTRIES)
             && let Some(first) = self.entries.first_entry()
-            && *first.key() < durable_until
+            && *first.key() < first_unflushed_index
         {
             self.bytes -= approximate_bytes(&first.remove());
         }

@@ -261,7 +261,7 @@ impl LogStore {
             let found = match cached {
                 Some(found) => found,
                 None => {
-                    let durable = until.min(self.0.wal.durable_until());
+                    let durable = until.min(self.0.wal.first_unflushed_index());
                     let found = self.0.wal.read(next, durable, remaining_bytes)?;
                     found.iter().map(|bytes| decode(bytes, "entry")).collect::<io::Result<_>>()?
                 }
@@ -421,7 +421,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             encoded.push((entry.log_id.index, bytes));
             cache.push(entry);
         }
-        cache.shrink(self.0.wal.durable_until());
+        cache.shrink(self.0.wal.first_unflushed_index());
         drop(cache);
         self.record_growth(bytes_in);
         let metrics = self.0.metrics.clone();

@@ -198,7 +198,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let until = Instant::now() + timeout;
         let mut warned = false;
         while Instant::now() < until {
-            let users = self.host.users().await?;
+            let users = self.host.logged_in_users().await?;
             if users.is_empty() {
                 return Ok(None);
             }

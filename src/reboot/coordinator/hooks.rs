@@ -77,7 +77,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         self.records.put_request(&self.id, &request).await?;
         tracing::warn!(
             reason,
-            "rescheduled the aborted reboot with a reboot request, because its original trigger is gone"
+            "the trigger of an aborted reboot no longer exists; created a reboot request to retry it"
         );
         Ok(())
     }

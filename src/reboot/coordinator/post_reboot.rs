@@ -190,7 +190,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if reboot.record.phase == RebootPhase::Releasing
             && let Some(shutdown_at) = reboot.record.shutdown_started_at
         {
-            let reboot_seconds = Some(shutdown_at.seconds_until(wall_time()));
+            let reboot_seconds = Some(shutdown_at.age_seconds(wall_time()));
             self.publish_rebootd_info(reboot_seconds).await?;
         }
         if let Some(index) = reboot.record.request_index {

@@ -266,7 +266,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 /// Returns the times of this machine's automatic reboots in the last 24 hours.
 fn recent_reboots(last: &HandledTriggers) -> impl Iterator<Item = RecordTime> {
     let now = wall_time();
-    last.recent_reboot_times.iter().copied().filter(move |time| time.seconds_until(now) < SECONDS_PER_DAY)
+    last.recent_reboot_times.iter().copied().filter(move |time| time.age_seconds(now) < SECONDS_PER_DAY)
 }
 
 /// Reads up to `MAX_SENTINEL_FILE_BYTES` of a file.

@@ -252,6 +252,6 @@ impl JoinSigningRequests {
 
 fn check_clock_skew(theirs: RecordTime, now: Timestamp) -> Result<(), AdmissionError> {
     let ours = RecordTime::new(now);
-    let skew = theirs.seconds_until(now).max(ours.seconds_until(theirs.into()));
+    let skew = theirs.age_seconds(now).max(ours.age_seconds(theirs.into()));
     if skew > MAX_CLOCK_SKEW.as_secs() { Err(AdmissionError::ClockSkew { theirs, ours }) } else { Ok(()) }
 }

@@ -52,7 +52,7 @@ pub struct FlushThread {
     /// Sequence number of the last durable record.
     pub last_durable_record: Arc<AtomicU64>,
     /// Index after the last durable entry.
-    pub durable_until: Arc<AtomicU64>,
+    pub first_unflushed_index: Arc<AtomicU64>,
     pub watermark: FlushWatermark,
     pub metrics: Arc<RaftLayerMetrics>,
 }
@@ -119,7 +119,7 @@ impl FlushThread {
     fn mark_durable(&self, jobs: &[WriteJob]) {
         for job in jobs {
             self.last_durable_record.fetch_max(job.last_record, Ordering::AcqRel);
-            self.durable_until.fetch_max(job.next_entry, Ordering::AcqRel);
+            self.first_unflushed_index.fetch_max(job.next_entry, Ordering::AcqRel);
         }
     }
 

@@ -39,7 +39,7 @@ pub struct Wal(Arc<WalInner>);
 struct WalInner {
     state: Mutex<WalState>,
     /// Entries before this index are durable.
-    durable_until: Arc<AtomicU64>,
+    first_unflushed_index: Arc<AtomicU64>,
     files: SegmentFiles,
     segment_bytes: u64,
     disk_limit: Arc<LogDiskLimit>,
@@ -188,7 +188,7 @@ impl Wal {
             disk_limit.add(file.length()?);
         }
         let last_durable_record = Arc::new(AtomicU64::new(log.next_record - 1));
-        let durable_until = Arc::new(AtomicU64::new(log.next_entry()));
+        let first_unflushed_index = Arc::new(AtomicU64::new(log.next_entry()));
         let flusher = FlushThread {
             filesystem: fs.clone(),
             files: files.clone(),
@@ -196,7 +196,7 @@ impl Wal {
             current_segment: None,
             obsolete_segments: std::mem::take(&mut log.obsolete).into(),
             last_durable_record: last_durable_record.clone(),
-            durable_until: durable_until.clone(),
+            first_unflushed_index: first_unflushed_index.clone(),
             disk_limit: disk_limit.clone(),
             watermark,
             metrics,
@@ -205,7 +205,7 @@ impl Wal {
         let committed = log.committed;
         let state = Mutex::new(WalState { log, jobs, last_durable_record, committed });
         let segment_bytes = sizes.segment;
-        let wal = Self(Arc::new(WalInner { state, durable_until, files, segment_bytes, disk_limit }));
+        let wal = Self(Arc::new(WalInner { state, first_unflushed_index, files, segment_bytes, disk_limit }));
         if fresh {
             wal.create_first_segment()?;
         }
@@ -232,8 +232,8 @@ impl Wal {
     }
 
     /// Returns the index after the last durable entry. Only durable entries can be read.
-    pub fn durable_until(&self) -> u64 {
-        self.0.durable_until.load(Ordering::Acquire)
+    pub fn first_unflushed_index(&self) -> u64 {
+        self.0.first_unflushed_index.load(Ordering::Acquire)
     }
 
     /// Raises the commit index to `index`. The new value reaches the disk with the next log record.
@@ -268,9 +268,9 @@ impl Wal {
         pending.add_record(RecordKind::Truncate, from, &[]);
         let log = &mut pending.state.log;
         recover::truncate(&mut log.entries, log.first_index, from);
-        let durable_until = self.0.durable_until.clone();
+        let first_unflushed_index = self.0.first_unflushed_index.clone();
         let done: DurableCallback = Box::new(move |result| {
-            durable_until.fetch_min(from, Ordering::AcqRel);
+            first_unflushed_index.fetch_min(from, Ordering::AcqRel);
             on_durable(result);
         });
         pending.send(0, done)

@@ -17,8 +17,8 @@ use crate::store::{Store, StoreError};
 /// revision may exceed this size.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 
-/// A watch with long keys counts as several watches toward `max_watchers`. It counts once more for each time that this
-/// many bytes fit into its key plus range end.
+/// A watch with long keys counts as several watches toward `max_watchers`. Its count is
+/// `1 + (key bytes + range end bytes) / KEY_BYTES_PER_WATCH_SLOT`.
 const KEY_BYTES_PER_WATCH_SLOT: usize = 1 << 10;
 
 #[derive(Default)]
