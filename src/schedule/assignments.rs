@@ -11,12 +11,14 @@ use std::time::Duration;
 use crate::ids::{MachineId, UnitName};
 use crate::model::partition;
 use crate::model::trigger::is_trigger_unit;
-use crate::model::unit::{AssignmentRecord, DesiredUnitState, PartitionPolicy, UnitJobType, UnitRecord};
+use crate::model::unit::{
+    AssignmentRecord, DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord,
+};
 use crate::model::update::replaced_file_hash;
 
 use super::claims::{self, StartResourceCheck};
 use super::cluster::ClusterState;
-use super::constraints::{self, UnitConstraints, UnitsOnMachine};
+use super::constraints::global_unit_copies;
 use super::jobs::assignment_for_scheduled_job;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,10 +102,7 @@ pub fn plan_assignments_for_units<'a>(
         if let Some((placement, id)) =
             placement.and_then(|placement| Some((placement, placement.machine.as_ref()?)))
         {
-            wanted.insert(
-                (id, unit),
-                assignment_for_placement(cluster, unit, record, placement.generation, &triggered),
-            );
+            wanted.insert((id, unit), assignment_for_placement(cluster, unit, record, placement, &triggered));
             pairs.insert((id, unit));
         }
     }
@@ -128,13 +127,13 @@ fn diff_assignments(
     let mut change = |(id, unit): (&MachineId, &UnitName)| {
         let before = cluster.assignments.get(id).and_then(|units| units.get(unit)).map(Option::as_ref);
         let mut evidence = Vec::new();
-        let record = match wanted.get(&(id, unit)) {
+        let desired = wanted.get(&(id, unit));
+        let record = match desired {
             // Keep an absent machine's assignment: it records what may still run there. It is updated when the machine
             // returns.
             Some(_) if before.flatten().is_some() && !cluster.machines.contains_key(id) => {
                 return None;
             }
-            Some(record) if gate.must_delay_start(id, unit, record) => return None,
             Some(record) => Some(match before.flatten() {
                 Some(before) => record.clone().with_previous_stop_time(before),
                 None => record.clone(),
@@ -153,7 +152,7 @@ fn diff_assignments(
             (Some(record), Some(before)) => before.is_some_and(|before| before == record),
             (record, before) => record.is_none() && before.is_none(),
         };
-        if is_unchanged {
+        if is_unchanged || desired.is_some_and(|record| gate.must_delay_start(id, unit, record)) {
             return None;
         }
         let is_start = record.as_ref().is_some_and(|record| {
@@ -216,45 +215,31 @@ fn stop_status(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> StopS
 
 /// Returns the assignments that follow from the placements and global units.
 fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
-    let rules: BTreeMap<&UnitName, UnitConstraints<'_>> = cluster
-        .units_to_schedule()
-        .map(|(unit, record)| (unit, UnitConstraints::new(&record.options)))
-        .collect();
-    let mut wanted = BTreeMap::new();
+    // Sorting a list once is much faster than inserting its items into a map.
+    let (mut wanted, mut has_globals) = (Vec::new(), false);
     let triggered = OnceCell::new();
-    let mut units_by_machine: BTreeMap<&MachineId, UnitsOnMachine<'_>> = BTreeMap::new();
-    for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| !record.options.global) {
+    for (unit, record) in cluster.units_to_schedule() {
+        if record.options.global {
+            has_globals = true;
+            continue;
+        }
         let Some(placement) = cluster.placements.get(unit) else { continue };
         let Some(id) = &placement.machine else { continue };
-        wanted.insert(
-            (id, unit),
-            assignment_for_placement(cluster, unit, record, placement.generation, &triggered),
-        );
+        wanted.push(((id, unit), assignment_for_placement(cluster, unit, record, placement, &triggered)));
         let template =
             record.service_template.as_ref().and_then(|template| cluster.units.get_key_value(template));
         if let Some((template, record)) = template {
             let assigned = new_assignment(record, record.generation);
-            wanted.insert((id, template), AssignmentRecord { desired: DesiredUnitState::Loaded, ..assigned });
-        }
-        if let Some(rules) = rules.get(unit) {
-            units_by_machine.entry(id).or_default().insert(unit, rules);
+            wanted.push(((id, template), AssignmentRecord { desired: DesiredUnitState::Loaded, ..assigned }));
         }
     }
-    let globals: UnitsOnMachine<'_> =
-        rules.iter().filter(|(_, rules)| rules.options.global).map(|(unit, rules)| (*unit, rules)).collect();
-    if globals.is_empty() {
-        return wanted;
-    }
-    let no_units = UnitsOnMachine::new();
-    for (id, machine) in &cluster.machines {
-        let placed_here = units_by_machine.get(id).unwrap_or(&no_units);
-        for unit in constraints::global_units_on(id, machine, placed_here, &globals).into_keys() {
-            if let Some((unit, record)) = cluster.units.get_key_value(unit) {
-                wanted.insert((id, unit), new_assignment(record, record.generation));
-            }
+    if has_globals {
+        for (id, unit) in global_unit_copies(cluster) {
+            let record = &cluster.units[unit];
+            wanted.push(((id, unit), new_assignment(record, record.generation)));
         }
     }
-    wanted
+    wanted.into_iter().collect()
 }
 
 /// Builds the record that tells a unit's machine to load or start the unit. `triggered` caches the set of units that a
@@ -263,20 +248,23 @@ fn assignment_for_placement(
     cluster: &ClusterState,
     unit: &UnitName,
     record: &UnitRecord,
-    generation: u64,
+    placement: &PlacementRecord,
     triggered: &OnceCell<BTreeSet<UnitName>>,
 ) -> AssignmentRecord {
-    let assigned = new_assignment(record, generation);
-    if let Some(placement) = cluster.placements.get(unit).filter(|_| record.options.job.is_scheduled()) {
+    let assigned = new_assignment(record, placement.generation);
+    if record.options.job.is_scheduled() {
         return assignment_for_scheduled_job(placement, assigned);
     }
     // A finished unit stays loaded, and must not start again after a reboot.
-    let desired = if cluster.is_finished(unit) { DesiredUnitState::Loaded } else { assigned.desired };
+    let desired = if cluster.is_placement_finished(unit, record, placement) {
+        DesiredUnitState::Loaded
+    } else {
+        assigned.desired
+    };
     let triggered = desired == DesiredUnitState::Loaded
         && assigned.stop_seconds.is_some()
         && triggered.get_or_init(|| triggered_units(cluster)).contains(unit);
-    let withdrawn =
-        cluster.placements.get(unit).and_then(|placement| replaced_file_hash(record, placement)).cloned();
+    let withdrawn = replaced_file_hash(record, placement).cloned();
     AssignmentRecord { desired, may_be_triggered: triggered, withdrawn, ..assigned }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cluster::{ClusterState, RawClusterEntries};
+use super::cluster::{ClusterState, MachineState, RawClusterEntries};
 use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::model::tree::VersionedValue;
@@ -11,6 +11,23 @@ use crate::model::tree::VersionedValue;
 pub type ChangedUnits = BTreeMap<UnitName, BTreeSet<MachineId>>;
 
 impl ClusterState {
+    /// Parses the machines and their reboots again. Returns the units that the caller must then pass to
+    /// [`Self::reread_units`], because the agent of their machine has started or stopped.
+    pub fn reread_machines(&mut self, entries: &RawClusterEntries<'_>) -> Vec<UnitName> {
+        let with_agent = |machines: &BTreeMap<MachineId, MachineState>| -> BTreeSet<MachineId> {
+            machines.iter().filter(|(_, machine)| !machine.agent_stopped).map(|(id, _)| id.clone()).collect()
+        };
+        let before = with_agent(&std::mem::take(&mut self.machines));
+        self.rebooting.clear();
+        self.read_machines(entries);
+        let changed = &before ^ &with_agent(&self.machines);
+        let placed = self
+            .placements
+            .iter()
+            .filter(|(_, it)| it.machine.as_ref().is_some_and(|id| changed.contains(id)));
+        placed.map(|(unit, _)| unit.clone()).collect()
+    }
+
     /// Updates the cluster state by parsing only the store keys of the `changed` units. `changed` must not contain a
     /// template, a timer or a service that a timer activates; those need a full parse.
     pub fn reread_units(
@@ -139,14 +156,17 @@ mod tests {
     }
 
     prop_compose! {
-        /// Generates a unit's key and its new value; `None` deletes the key.
-        fn some_change()(kind in 0..5, name in 0..NAMES.len(), machine in 1..4, number in 1..4u64, word in 0..6usize) -> (String, Option<String>) {
+        /// Generates the key of a unit or machine, and its new value; `None` deletes the key.
+        fn some_change()(kind in 0..7, name in 0..NAMES.len(), machine in 1..4, number in 1..4u64, word in 0..6usize) -> (String, Option<String>) {
             let (unit, id): (UnitName, MachineId) = (NAMES[name].parse().unwrap(), format!("m{machine}").parse().unwrap());
             let active = ["active", "failed", "activating", "inactive", "active", "active"][word];
             let (key, value) = match kind {
                 0 => (model::unit_record_key(&unit), format!(r#"{{"hash":"h","options":{{"replicas":{number}}},"desired":"launched","generation":{number}}}"#)),
                 1 => (model::placement_key(&unit), format!(r#"{{"machine":"{id}","generation":{number},"reason":"","since":"","request":{number}}}"#)),
                 2 => (model::unit_assignment_key(&id, &unit), format!(r#"{{"hash":"h","desired":"launched","generation":{number},"request":{number},"earlier":5}}"#)),
+                5 => (model::machine_info_key(&id), format!(r#"{{"id":"{id}","hostname":"{id}","boot_id":"b","agent_stopped":{}}}"#, word == 3)),
+                6 => (format!("{REBOOT_DIR}/default/holders/{id}"), format!(
+                    r#"{{"since":"2026-01-31T12:00:00Z","boot_id":"b","reason":"","drains":true,"phase":"{}"}}"#, ["waiting-for-lock", "draining", "back"][word % 3])),
                 _ => (model::unit_state_key(&id, &unit), format!(
                     r#"{{"load":"loaded","active":"{active}","sub":"x","hash":"h","generation":{number},"request":{number},"finished":{}}}"#, word == 3)),
             };
@@ -179,15 +199,19 @@ mod tests {
                     Some((id, model::MachineKey::Unit(unit))) => Some((id, unit)),
                     _ => model::parse_assignment_key(&key),
                 };
-                let (unit, machines) = match at {
-                    Some((id, unit)) => (unit, BTreeSet::from([id])),
-                    None => (model::parse_unit_key(&key).expect("a unit"), BTreeSet::new()),
+                let changed: ChangedUnits = match (at, model::parse_unit_key(&key)) {
+                    (Some((id, unit)), _) => [(unit, BTreeSet::from([id]))].into(),
+                    (None, Some(unit)) => [(unit, BTreeSet::new())].into(),
+                    (None, None) => {
+                        let units = read(&store, |entries| kept.reread_machines(entries));
+                        units.into_iter().map(|unit| (unit, BTreeSet::new())).collect()
+                    }
                 };
-                if unit.is_template() {
+                if changed.keys().any(UnitName::is_template) {
                     (kept, errors) = read(&store, ClusterState::read);
                     continue;
                 }
-                read(&store, |entries| kept.reread_units(entries, &[(unit, machines)].into(), &mut errors));
+                read(&store, |entries| kept.reread_units(entries, &changed, &mut errors));
                 let (whole, reporting) = read(&store, ClusterState::read);
                 prop_assert_eq!(&kept, &whole);
                 prop_assert_eq!(&errors, &reporting);

@@ -8,7 +8,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::cluster::ClusterState;
-use super::constraints::{self, UnitConstraints, UnitsOnMachine};
+use super::constraints::global_unit_copies;
 use crate::ids::{MachineId, UnitName};
 use crate::model::resources::{Resource, ResourceAmounts};
 use crate::model::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
@@ -69,7 +69,8 @@ pub fn total_claims_per_machine(cluster: &ClusterState) -> BTreeMap<MachineId, R
     let mut claims: Vec<_> =
         cluster.units_to_schedule().flat_map(|(unit, _)| claims_of_unit(cluster, unit)).collect();
     if claiming().any(|(_, record)| record.options.global) {
-        claims.extend(claims_of_global_units(cluster));
+        let copies = global_unit_copies(cluster).into_iter();
+        claims.extend(copies.map(|(id, unit)| (id.clone(), cluster.units[unit].options.resources.claim)));
     }
     let mut sums: BTreeMap<MachineId, ResourceAmounts> = BTreeMap::new();
     for (id, claim) in claims {
@@ -77,28 +78,6 @@ pub fn total_claims_per_machine(cluster: &ClusterState) -> BTreeMap<MachineId, R
         *sum = ResourceAmounts::from_fn(|resource| sum.get(resource).saturating_add(claim.get(resource)));
     }
     sums
-}
-
-fn claims_of_global_units(cluster: &ClusterState) -> Vec<(MachineId, ResourceAmounts)> {
-    let rules: Vec<_> = cluster
-        .units_to_schedule()
-        .map(|(unit, record)| (unit, UnitConstraints::new(&record.options)))
-        .collect();
-    let (mut globals, mut placed) = (UnitsOnMachine::new(), BTreeMap::<_, UnitsOnMachine<'_>>::new());
-    for (unit, rules) in &rules {
-        if rules.options.global {
-            globals.insert(unit, rules);
-        } else if let Some(id) = cluster.placements.get(*unit).and_then(|record| record.machine.as_ref()) {
-            placed.entry(id).or_default().insert(unit, rules);
-        }
-    }
-    let mut claims = Vec::new();
-    for (id, machine) in &cluster.machines {
-        let here =
-            constraints::global_units_on(id, machine, &placed.remove(id).unwrap_or_default(), &globals);
-        claims.extend(here.values().map(|rules| (id.clone(), rules.options.resources.claim)));
-    }
-    claims
 }
 
 /// Returns whether the unit has been preempted on machine `id`, and must therefore stop there.

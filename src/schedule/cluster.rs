@@ -104,9 +104,17 @@ pub struct MachineState {
 impl ClusterState {
     /// Returns whether a `oneshot` service has run to completion since a user last started it.
     pub fn is_finished(&self, unit: &UnitName) -> bool {
-        let (Some(record), Some(placement)) = (self.units.get(unit), self.placements.get(unit)) else {
-            return false;
-        };
+        let known = self.units.get(unit).zip(self.placements.get(unit));
+        known.is_some_and(|(record, placement)| self.is_placement_finished(unit, record, placement))
+    }
+
+    /// Same as [`Self::is_finished`], for a caller that has already looked up the unit's record and placement.
+    pub(super) fn is_placement_finished(
+        &self,
+        unit: &UnitName,
+        record: &UnitRecord,
+        placement: &PlacementRecord,
+    ) -> bool {
         // A completion that the machine reports counts even before the scheduler records it in the placement.
         let is_reported = self.finished.get(unit).is_some_and(|(machine, unit_generation)| {
             *unit_generation == record.generation && placement.machine.as_ref() == Some(machine)
@@ -180,7 +188,7 @@ impl ClusterState {
     }
 
     /// Parses machine infos, settings and reboot records.
-    fn read_machines(&mut self, entries: &RawClusterEntries<'_>) {
+    pub(super) fn read_machines(&mut self, entries: &RawClusterEntries<'_>) {
         for key in entries.machines.keys() {
             if let Some((id, MachineKey::Info)) = model::parse_machine_key(key)
                 && let Some(machine) = MachineState::read(entries, &id)

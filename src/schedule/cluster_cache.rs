@@ -79,31 +79,20 @@ impl ClusterCache {
     pub fn refresh(&mut self, mirrors: &StoreMirrors) -> Option<(ChangeScope, u64)> {
         // Drain the feeds first, so that a concurrent change is read twice rather than missed.
         let keys = take_changed_keys(&self.cluster_feeds).filter(|_| !self.is_stale);
-        let has_adoption_changed = keys.iter().flatten().any(|key| is_adoption_key(key));
         let was_requested = std::mem::take(&mut self.needs_full_round);
         let needs_full_round = take_changed_keys(&self.uncached_dir_feeds)
             .is_none_or(|keys| !keys.is_empty())
             || was_requested
-            || has_adoption_changed
             || keys.iter().flatten().any(|key| parse_run_assignment_key(key).is_some());
-        let result = mirrors.read_entries(|entries| {
-            let Some(touched) = keys.and_then(|keys| self.changed_units(entries, &keys)) else {
-                self.rebuild_cluster_state(entries);
-                return ChangeScope::Everything;
-            };
-            self.cluster.reread_units(entries, &touched, &mut self.record_errors);
-            update_modified_indexes(&mut self.modified_indexes, entries, &touched);
-            if has_adoption_changed {
-                self.cluster.adopted = adopted_units(entries.settings, entries.machines);
-            }
-            if needs_full_round {
-                ChangeScope::Everything
-            } else if touched.is_empty() {
-                ChangeScope::Nothing
-            } else {
-                ChangeScope::Units(touched)
-            }
-        });
+        let result =
+            mirrors.read_entries(|entries| match keys.and_then(|keys| self.reread(entries, &keys)) {
+                Some(_) if needs_full_round => ChangeScope::Everything,
+                Some(scope) => scope,
+                None => {
+                    self.rebuild_cluster_state(entries);
+                    ChangeScope::Everything
+                }
+            });
         self.is_stale = result.is_none();
         result
     }
@@ -112,36 +101,19 @@ impl ClusterCache {
         (self.cluster, self.record_errors) = ClusterState::read(entries);
         self.modified_indexes =
             entries.assignments.iter().chain(entries.placements).map(key_and_modified_index).collect();
-        let reboots = entries.reboots.iter();
-        self.reboots = reboots
-            .filter_map(|(key, file)| Some((key.clone(), RebootingMachine::parse(key, file)?)))
-            .collect();
+        self.reboots = reboots_in_progress(entries);
     }
 
-    /// Returns the units that the changed `keys` belong to, or `None` if the whole cluster must be parsed again. Ignores
-    /// changes that do not affect scheduling, such as heartbeats and the status texts of waiting reboots.
-    fn changed_units(
-        &self,
-        entries: &RawClusterEntries<'_>,
-        keys: &BTreeSet<String>,
-    ) -> Option<ChangedUnits> {
-        let mut touched = ChangedUnits::new();
-        for key in keys {
-            let (machine, unit_on_machine) = match model::parse_machine_key(key) {
-                Some((id, MachineKey::Info)) => (Some(id), None),
-                Some((id, MachineKey::Unit(unit))) => (None, Some((id, unit))),
-                None => (model::parse_machine_settings_key(key), model::parse_assignment_key(key)),
-            };
-            let reboot = entries.reboots.get(key).and_then(|file| RebootingMachine::parse(key, file));
-            if reboot.as_ref() != self.reboots.get(key)
-                || model::update::parse_progress_key(key).is_some()
-                || machine.is_some_and(|id| self.has_machine_changed(entries, &id))
-            {
-                return None;
-            }
-            if let Some((id, unit)) = unit_on_machine {
-                touched.entry(unit).or_default().insert(id);
-            } else if let Some(unit) = model::parse_unit_key(key) {
+    /// Parses only what the changed `keys` affect. Returns `None` if the whole cluster must be parsed instead.
+    fn reread(&mut self, entries: &RawClusterEntries<'_>, keys: &BTreeSet<String>) -> Option<ChangeScope> {
+        if keys.iter().any(|key| model::update::parse_progress_key(key).is_some()) {
+            return None;
+        }
+        let mut touched = units_of_keys(keys);
+        let have_machines_changed = keys.iter().any(|key| self.changes_a_machine(entries, key));
+        if have_machines_changed {
+            self.reboots = reboots_in_progress(entries);
+            for unit in self.cluster.reread_machines(entries) {
                 touched.entry(unit).or_default();
             }
         }
@@ -150,7 +122,29 @@ impl ClusterCache {
             || !touched.is_empty()
                 && timers_with_services(&self.cluster.units)
                     .any(|(_, service)| touched.contains_key(service));
-        (touched.len() <= MAX_INCREMENTAL_UNITS && !affects_others).then_some(touched)
+        if affects_others || touched.len() > MAX_INCREMENTAL_UNITS {
+            return None;
+        }
+        self.cluster.reread_units(entries, &touched, &mut self.record_errors);
+        update_modified_indexes(&mut self.modified_indexes, entries, &touched);
+        // A report on an adopted unit is valid only while its agent runs.
+        if have_machines_changed || keys.iter().any(|key| is_adoption_key(key)) {
+            self.cluster.adopted = adopted_units(entries.settings, entries.machines);
+            return Some(ChangeScope::Everything);
+        }
+        Some(if touched.is_empty() { ChangeScope::Nothing } else { ChangeScope::Units(touched) })
+    }
+
+    /// Returns whether the changed `key` changes what the scheduler knows of a machine or its reboot. Heartbeats and the
+    /// status texts of waiting reboots do not.
+    fn changes_a_machine(&self, entries: &RawClusterEntries<'_>, key: &str) -> bool {
+        let machine = match model::parse_machine_key(key) {
+            Some((id, MachineKey::Info)) => Some(id),
+            _ => model::parse_machine_settings_key(key),
+        };
+        let reboot = entries.reboots.get(key).and_then(|file| RebootingMachine::parse(key, file));
+        reboot.as_ref() != self.reboots.get(key)
+            || machine.is_some_and(|id| self.has_machine_changed(entries, &id))
     }
 
     fn has_machine_changed(&self, entries: &RawClusterEntries<'_>, id: &MachineId) -> bool {
@@ -158,6 +152,28 @@ impl ClusterCache {
         cached.map(|machine| MachineState { will_reboot: false, ..machine.clone() })
             != MachineState::read(entries, id)
     }
+}
+
+fn reboots_in_progress(entries: &RawClusterEntries<'_>) -> BTreeMap<String, RebootingMachine> {
+    let reboots = entries.reboots.iter();
+    reboots.filter_map(|(key, file)| Some((key.clone(), RebootingMachine::parse(key, file)?))).collect()
+}
+
+/// Returns the units whose record, placement, assignment or state is among `keys`.
+fn units_of_keys(keys: &BTreeSet<String>) -> ChangedUnits {
+    let mut units = ChangedUnits::new();
+    for key in keys {
+        let unit_on_machine = match model::parse_machine_key(key) {
+            Some((id, MachineKey::Unit(unit))) => Some((id, unit)),
+            _ => model::parse_assignment_key(key),
+        };
+        if let Some((id, unit)) = unit_on_machine {
+            units.entry(unit).or_default().insert(id);
+        } else if let Some(unit) = model::parse_unit_key(key) {
+            units.entry(unit).or_default();
+        }
+    }
+    units
 }
 
 /// Takes all pending change notifications from `feeds` and returns the changed store keys. Returns `None` if a whole

@@ -7,7 +7,7 @@ use crate::model::lookup;
 use crate::model::options::{UnitOptions, UnitPatterns};
 use crate::model::resources::Resource;
 
-use super::cluster::MachineState;
+use super::cluster::{ClusterState, MachineState};
 
 /// A unit's options with their patterns compiled.
 #[derive(Clone, Debug)]
@@ -143,6 +143,28 @@ pub fn global_units_on<'a>(
         }
     }
     chosen
+}
+
+/// Returns each machine with each global unit that should run on it, given the current placements.
+pub(super) fn global_unit_copies(cluster: &ClusterState) -> Vec<(&MachineId, &UnitName)> {
+    let rules: Vec<_> = cluster
+        .units_to_schedule()
+        .map(|(unit, record)| (unit, UnitConstraints::new(&record.options)))
+        .collect();
+    let (mut globals, mut placed) = (UnitsOnMachine::new(), BTreeMap::<_, UnitsOnMachine<'_>>::new());
+    for (unit, rules) in &rules {
+        if rules.options.global {
+            globals.insert(unit, rules);
+        } else if let Some(id) = cluster.placements.get(*unit).and_then(|record| record.machine.as_ref()) {
+            placed.entry(id).or_default().insert(unit, rules);
+        }
+    }
+    let mut copies = Vec::new();
+    for (id, machine) in &cluster.machines {
+        let here = global_units_on(id, machine, &placed.remove(id).unwrap_or_default(), &globals);
+        copies.extend(here.keys().filter_map(|unit| Some((id, cluster.units.get_key_value(*unit)?.0))));
+    }
+    copies
 }
 
 #[cfg(test)]

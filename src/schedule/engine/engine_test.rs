@@ -107,12 +107,12 @@ fn change_key(active: &ActiveScheduler<'_>, key: &str, value: &serde_json::Value
 }
 
 #[tokio::test]
-async fn timers_and_adoptions_cause_a_plan_but_no_full_parse() {
+async fn timers_adoptions_and_machines_cause_a_plan_but_no_full_parse() {
     let registry = prometheus::Registry::new();
     let scheduler = test_scheduler(&registry).await;
     let mut active = activate(&scheduler).await;
     // Only a full parse removes this entry, which the store lacks.
-    active.cache.cluster.rebooting.insert("m9".parse().unwrap());
+    active.cache.cluster.unreadable_units.insert("marker.service".parse().unwrap());
     let before = plan_count(&registry);
 
     active.next_full_plan_at = Some(Instant::now());
@@ -123,11 +123,15 @@ async fn timers_and_adoptions_cause_a_plan_but_no_full_parse() {
     change_key(&active, key.strip_prefix("/muster/").unwrap(), &json!({}), 2);
     active.schedule_once().await;
     assert_eq!((plan_count(&registry) - before, active.cache.cluster.adopted.len()), (2, 1));
-    assert_eq!(active.cache.cluster.rebooting.len(), 1);
+
+    change_key(&active, "machines/m1/info", &json!({"id": "m1", "hostname": "m1", "boot_id": "a"}), 3);
+    active.schedule_once().await;
+    assert_eq!((plan_count(&registry) - before, active.cache.cluster.machines.len()), (3, 1));
+    assert_eq!(active.cache.cluster.unreadable_units.len(), 1);
 
     (active.next_full_plan_at, active.next_full_parse_at) = (Some(Instant::now()), Instant::now());
     active.schedule_once().await;
-    assert!(active.cache.cluster.rebooting.is_empty());
+    assert!(active.cache.cluster.unreadable_units.is_empty());
 }
 
 #[tokio::test]
