@@ -17,7 +17,7 @@ pub fn timers_with_services(
     })
 }
 
-/// Maps each service that a loaded or started timer starts to the first such timer.
+/// Maps each service to the first loaded or started timer that starts it.
 pub fn timers_by_service(units: &BTreeMap<UnitName, UnitRecord>) -> BTreeMap<UnitName, UnitName> {
     let mut timers = BTreeMap::new();
     for (timer, service) in timers_with_services(units) {

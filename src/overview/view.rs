@@ -29,7 +29,7 @@ pub struct ClusterView {
     /// Records of timers and their services, exactly as stored. The copies in `units` differ: [`timer_services`] adds
     /// constraints that place a timer and its service on the same machine.
     pub unlinked_records: BTreeMap<UnitName, UnitRecord>,
-    /// For each service that a loaded or started timer starts, that timer.
+    /// Maps each service to the first loaded or started timer that starts it.
     pub timers_by_service: BTreeMap<UnitName, UnitName>,
     /// Locally installed units that the cluster observes but never starts, stops or moves.
     pub adopted: Vec<AdoptedUnit>,

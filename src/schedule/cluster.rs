@@ -187,6 +187,13 @@ impl ClusterState {
         (cluster, errors)
     }
 
+    /// Derives the replicas' records again, after the version in a placement has changed.
+    pub(super) fn reselect_replica_versions(&mut self) {
+        update::select_replica_versions(&mut self.units, &self.placements, &self.updates);
+        // The new records lack the links to their timers.
+        timer_services::colocate_with_timers(&mut self.units);
+    }
+
     /// Parses machine infos, settings and reboot records.
     pub(super) fn read_machines(&mut self, entries: &RawClusterEntries<'_>) {
         for key in entries.machines.keys() {
@@ -553,6 +560,24 @@ mod tests {
         assert_eq!(cluster.running, BTreeMap::from([(unit("a.service"), BTreeSet::from([m1.clone()]))]));
         assert_eq!(cluster.reported_by[&unit("a.service")].len(), 2);
         assert_eq!(cluster.assignments[&m1][&unit("a.service")], None);
+    }
+
+    #[test]
+    fn a_replica_keeps_the_link_to_its_timer_when_versions_are_selected_again() {
+        let (mut cluster, _) = read(&[
+            (
+                "/muster/units/web@.service",
+                r#"{"hash":"h","options":{"replicas":2},"desired":"launched","generation":1,"update":{"id":1}}"#,
+            ),
+            (
+                "/muster/units/poke.timer",
+                r#"{"hash":"h","options":{"machine_id":"m1","job":{"service":"web@1.service"}},"desired":"launched","generation":1}"#,
+            ),
+        ]);
+        let parsed = cluster.clone();
+        assert_eq!(parsed.units[&"web@1.service".parse::<UnitName>().unwrap()].options.machine_of.len(), 1);
+        cluster.reselect_replica_versions();
+        assert_eq!(cluster, parsed);
     }
 
     #[test]

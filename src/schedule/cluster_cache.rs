@@ -127,7 +127,7 @@ impl ClusterCache {
         }
         self.cluster.reread_units(entries, &touched, &mut self.record_errors);
         update_modified_indexes(&mut self.modified_indexes, entries, &touched);
-        // A report on an adopted unit is valid only while its agent runs.
+        // Machines and adoptions need a full round. A machine change can also invalidate its reports on adopted units.
         if have_machines_changed || keys.iter().any(|key| is_adoption_key(key)) {
             self.cluster.adopted = adopted_units(entries.settings, entries.machines);
             return Some(ChangeScope::Everything);
@@ -135,8 +135,7 @@ impl ClusterCache {
         Some(if touched.is_empty() { ChangeScope::Nothing } else { ChangeScope::Units(touched) })
     }
 
-    /// Returns whether the changed `key` changes what the scheduler knows of a machine or its reboot. Heartbeats and the
-    /// status texts of waiting reboots do not.
+    /// Returns whether `key` alters a cached machine or reboot. Heartbeats and the status texts of reboots do not.
     fn changes_a_machine(&self, entries: &RawClusterEntries<'_>, key: &str) -> bool {
         let machine = match model::parse_machine_key(key) {
             Some((id, MachineKey::Info)) => Some(id),

@@ -145,7 +145,7 @@ pub fn global_units_on<'a>(
     chosen
 }
 
-/// Returns each machine with each global unit that should run on it, given the current placements.
+/// Returns a (machine, unit) pair for each copy of a global unit that should run, given the current placements.
 pub(super) fn global_unit_copies(cluster: &ClusterState) -> Vec<(&MachineId, &UnitName)> {
     let rules: Vec<_> = cluster
         .units_to_schedule()

@@ -259,6 +259,9 @@ fn idle_service_is_available_while_its_timer_runs() {
     sim.write(format!("{UNITS_DIR}/b.service"), Some(service));
     let budget: Budget = serde_json::from_str(r#"{"units":["b.service"],"max_unavailable":1}"#).unwrap();
     let mut cluster = sim.cluster();
+    // An idle timer must not hide a running one.
+    let timer = cluster.units[&"b.timer".parse::<UnitName>().unwrap()].clone();
+    cluster.units.insert("a.timer".parse().unwrap(), timer);
     assert_eq!(budget_members(&cluster, "b", &budget).down.len(), 1);
     cluster.running.insert("b.timer".parse().unwrap(), BTreeSet::from(["m1".parse().unwrap()]));
     assert_eq!(budget_members(&cluster, "b", &budget).down.len(), 0);

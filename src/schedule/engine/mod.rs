@@ -21,7 +21,6 @@ use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::budget::BudgetSlot;
 use crate::model::unit::PlacementRecord;
-use crate::model::update::select_replica_versions;
 use crate::model::{self, REBALANCE_REQUEST_KEY};
 
 use super::StoreReachability;
@@ -52,8 +51,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Interval at which the scheduler reads the store's member list during a `muster run` with `--max-away` or `--budget`.
 /// The list is needed to check that the command does not endanger the quorum.
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum time for which the scheduler plans only the changed units. After this time, it parses and plans all units
-/// again.
+/// Maximum time for which the scheduler plans only the changed units. After this time, it plans all units again.
 const FULL_PLAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The scheduler, which places units on machines. It acts only while this machine holds the scheduler lease.
@@ -123,7 +121,7 @@ struct ActiveScheduler<'a> {
     incremental_planner: Option<IncrementalPlanner>,
     /// Time at which all units must be planned again even if nothing changes.
     next_full_plan_at: Option<Instant>,
-    /// Time before which a plan that is due uses the cached state. Parsing all records costs more than planning.
+    /// Earliest time at which a timed round parses all records again. Parsing costs more than planning.
     next_full_parse_at: Instant,
     /// Units whose invalid records have already been logged.
     logged_unreadable_units: BTreeSet<UnitName>,
@@ -380,7 +378,7 @@ impl<'a> ActiveScheduler<'a> {
             }
         }
         if has_versions {
-            select_replica_versions(&mut cluster.units, &cluster.placements, &cluster.updates);
+            cluster.reselect_replica_versions();
         }
         all_ok
     }
