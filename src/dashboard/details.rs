@@ -28,7 +28,8 @@ use crate::schedule::budget;
 
 /// How far the reboot plan looks ahead, as in `muster reboot plan`.
 const REBOOT_PLAN_LOOKAHEAD: Duration = Duration::from_secs(7 * 86_400);
-/// Number of upcoming reboots for which the plan lists the units that move. Each costs a plan of the whole cluster.
+/// Number of upcoming reboots for which the dashboard shows the units that would move. Each such reboot needs a
+/// simulated scheduling round over the whole cluster.
 const MAX_SIMULATED_DRAINS: usize = 10;
 /// Time that an agent has to report its machine's usage.
 const USAGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -46,7 +46,7 @@ fn is_at_or_below(path: &str, ancestor: &str) -> bool {
 
 impl DirectoryTree {
     /// Applies a key change to this local copy of the store directory `dir`, and returns whether the copy changed. The
-    /// key may be inside `dir`, `dir` itself, or a parent directory. A change is ignored if the copy already has a newer
+    /// key may be `dir` itself, a key below it, or an ancestor. A change is ignored if the copy already has a newer
     /// version of the key.
     pub fn apply(&mut self, dir: &str, change: &KeyChange) -> bool {
         self.apply_and_notify(dir, change, |_| {})

@@ -141,7 +141,7 @@ struct ActiveScheduler<'a> {
     /// Local copy of the store's heartbeat directory. It exists only while the scheduler waits for a moved replica's
     /// heartbeat in order to release a disruption budget slot.
     slot_heartbeats: Option<Mirror>,
-    /// Running replicas that count as starting in the current round only, because they have sent no heartbeat yet.
+    /// Running replicas that have sent no heartbeat yet. They count as starting until the end of the current round.
     replicas_without_heartbeat: Vec<(UnitName, MachineId)>,
 }
 

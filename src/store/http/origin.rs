@@ -29,8 +29,8 @@ impl LastTtlRefreshTime {
 
     /// Returns the time since the last TTL refresh on this connection, or zero if there was none.
     ///
-    /// The store delays a refresh for batching by at most this time. The first refresh on a connection is therefore
-    /// never delayed, which helps clients that reconnect for every request.
+    /// The store may delay a refresh to batch it, but never by more than the returned time. The first refresh on a
+    /// connection is therefore never delayed, which helps clients that reconnect for every request.
     pub fn elapsed(&self) -> Duration {
         self.0.lock().expect("last refresh lock poisoned").map_or(Duration::ZERO, |at| at.elapsed())
     }
