@@ -116,13 +116,20 @@ pub(super) fn moved_units_needing_heartbeat(cluster: &ClusterState) -> Vec<(Unit
 
 /// Returns the services that have the desired state `loaded` and a running timer. Disruption budgets count such a
 /// service as available even while it is idle.
-pub(super) fn services_with_running_timer(cluster: &ClusterState) -> BTreeSet<&UnitName> {
-    let is_loaded =
-        |unit| cluster.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Loaded);
+fn services_with_running_timer(cluster: &ClusterState) -> BTreeSet<&UnitName> {
     timers_with_services(&cluster.units)
-        .filter(|(timer, service)| is_loaded(*service) && is_unit_running(cluster, timer))
+        .filter(|(timer, service)| is_only_loaded(cluster, service) && is_unit_running(cluster, timer))
         .map(|(_, service)| service)
         .collect()
+}
+
+/// Returns whether `unit` is among [`services_with_running_timer`]. Searches the timers only for a loaded unit.
+pub(super) fn has_running_timer(cluster: &ClusterState, unit: &UnitName) -> bool {
+    is_only_loaded(cluster, unit) && services_with_running_timer(cluster).contains(unit)
+}
+
+fn is_only_loaded(cluster: &ClusterState, unit: &UnitName) -> bool {
+    cluster.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Loaded)
 }
 
 /// Returns the machines that match a disruption budget but are not in its `known_machines` yet.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::budget::{budget_members, is_unit_running, newly_covered_machines, services_with_running_timer};
+use super::budget::{budget_members, has_running_timer, is_unit_running, newly_covered_machines};
 use super::cluster::ClusterState;
 use super::plan::PlacementAction;
 use super::runs::{self, RunStep, RunsSnapshot};
@@ -186,7 +186,7 @@ fn can_release_slot(
             let is_alone = running.is_some_and(|all| all.len() == 1 && all.first() == placed);
             !cluster.units.contains_key(&unit)
                 || is_alone && is_unit_running(cluster, &unit)
-                || running.is_none() && services_with_running_timer(cluster).contains(&unit)
+                || running.is_none() && has_running_timer(cluster, &unit)
         }
         DisruptionCause::Stop => slot_age >= STOP_GRACE_PERIOD,
         DisruptionCause::Run => {
@@ -206,7 +206,7 @@ fn can_release_slot(
                     is_unit_running(cluster, &unit)
                         || cluster.is_finished(&unit)
                         || cluster.is_loaded_job(&unit)
-                        || services_with_running_timer(cluster).contains(&unit)
+                        || has_running_timer(cluster, &unit)
                 })
         }
     }

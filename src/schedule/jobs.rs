@@ -82,7 +82,8 @@ pub(super) fn plan_jobs(cluster: &ClusterState, replanned: &BTreeSet<UnitName>, 
     plan
 }
 
-/// Returns a copy of `previous` with `step` applied. If the step starts a run, the copy's generation is raised to at least `generation`.
+/// Returns a copy of `previous` with `step` applied. If the step starts a run, the copy's generation is raised to at
+/// least `generation`.
 pub(super) fn apply_step(previous: &PlacementRecord, step: JobStep, generation: u64) -> PlacementRecord {
     match step {
         JobStep::Clear => PlacementRecord { job: None, ..previous.clone() },

@@ -22,7 +22,8 @@ const IMMEDIATE_WRITE_THRESHOLD_BYTES: u64 = 4 << 20;
 /// Maximum time that an event stays queued, so that several events can be written to the journal together.
 const WRITE_DELAY: Duration = Duration::from_millis(500);
 
-/// Maximum time that a cluster event or a change to Muster's own keys stays queued. Shorter than [`WRITE_DELAY`], because the timeline shows these live.
+/// Maximum time that a cluster event or a change to Muster's own keys stays queued. Shorter than [`WRITE_DELAY`],
+/// because the timeline shows these live.
 const TIMELINE_EVENT_WRITE_DELAY: Duration = Duration::from_millis(50);
 
 /// The journal entry for a directory's removal lists the removed keys, up to this total length.
