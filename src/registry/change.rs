@@ -135,6 +135,7 @@ pub(super) async fn update_record(
     mut cached: Option<StoredUnit>,
     mut update: impl FnMut(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
+    let mut maybe_written = Vec::new();
     for _ in 0..MAX_CAS_ATTEMPTS {
         let stored = match cached.take() {
             Some(stored) => Some(stored),
@@ -143,6 +144,10 @@ pub(super) async fn update_record(
         let Some(StoredUnit { mut record, index }) = stored else {
             return Err(missing_record_error(client, unit).await?);
         };
+        // A second update would be a new request, which restarts a unit or runs a job again.
+        if maybe_written.contains(&record) {
+            return Ok(record.generation);
+        }
         update(&mut record);
         let put = PutOptions {
             value: Some(record_to_json(&record)?),
@@ -152,8 +157,7 @@ pub(super) async fn update_record(
         match client.put(&model::unit_record_key(unit), &put).await {
             Ok(_) => return Ok(record.generation),
             Err(error) if error.is_compare_failed() || error.is_not_found() => {}
-            // Retry: raising the generation twice is harmless, because agents act only on the latest one.
-            Err(ClientError::UnknownOutcome { .. }) => {}
+            Err(ClientError::UnknownOutcome { .. }) => maybe_written.push(record),
             Err(error) => return Err(error.into()),
         }
     }

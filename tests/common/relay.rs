@@ -1,6 +1,7 @@
 //! A TCP proxy in front of a store that can delay requests, drop connections and simulate a partition.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,6 +16,8 @@ pub enum RelayAction {
     Delay(Duration),
     /// Closes the connection without forwarding the request.
     Disconnect,
+    /// Forwards the request and closes the connection instead of returning the response.
+    DropResponse,
 }
 
 /// A relay on its own port. Stops listening on drop.
@@ -71,6 +74,7 @@ async fn relay(client: TcpStream, store: &str, act: &(impl Fn(&str) -> RelayActi
     let Ok(store) = TcpStream::connect(store).await else { return };
     let ((mut from_client, mut to_client), (mut from_store, mut to_store)) =
         (client.into_split(), store.into_split());
+    let drops_response = AtomicBool::new(false);
     let requests = async {
         let mut buffer = vec![0; 64 * 1024];
         while let Ok(length @ 1..) = from_client.read(&mut buffer).await {
@@ -79,14 +83,24 @@ async fn relay(client: TcpStream, store: &str, act: &(impl Fn(&str) -> RelayActi
                 RelayAction::Forward => {}
                 RelayAction::Delay(delay) => tokio::time::sleep(delay).await,
                 RelayAction::Disconnect => return,
+                RelayAction::DropResponse => drops_response.store(true, Ordering::SeqCst),
             }
             if to_store.write_all(&buffer[..length]).await.is_err() {
                 return;
             }
         }
     };
+    let responses = async {
+        let mut buffer = vec![0; 64 * 1024];
+        while let Ok(length @ 1..) = from_store.read(&mut buffer).await {
+            if drops_response.load(Ordering::SeqCst) || to_client.write_all(&buffer[..length]).await.is_err()
+            {
+                return;
+            }
+        }
+    };
     tokio::select! {
-        _ = tokio::io::copy(&mut from_store, &mut to_client) => {}
+        () = responses => {}
         () = requests => {}
     }
 }

@@ -1,9 +1,11 @@
 //! Commands of the program when another writer interferes, a read fails, or a record holds escape sequences.
 
 use std::process::Output;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use muster::model::run::RunId;
+use muster::model::update::{UpdateProgress, progress_key};
 use serde_json::{Value, json};
 
 use crate::common::etcd::Etcd;
@@ -66,6 +68,64 @@ async fn attach_again_keeps_an_execution_that_another_retry_has_completed() {
         _ = until("the command to exit", async || read::<Value>(&client, EXECUTION).await.is_none()) => {}
     }
     assert_eq!(read(&client, EXECUTION).await, Some(exited(0)), "the command would run again");
+}
+
+#[tokio::test]
+async fn run_now_makes_one_request_even_if_the_response_is_lost() {
+    let Some(etcd) = Etcd::start() else { return };
+    let (client, is_dropped) = (client(&etcd), AtomicBool::new(false));
+    let job = "[Service]\nType=oneshot\nExecStart=/bin/true\n[X-Muster]\nSchedule=2199-01-01\n";
+    launch(&client, "job.service", job).await;
+    let relay = Relay::start(&etcd.url(), move |line| {
+        let is_first_write = line.starts_with("PUT ") && !is_dropped.swap(true, Ordering::SeqCst);
+        if is_first_write { RelayAction::DropResponse } else { RelayAction::Forward }
+    });
+    let output = muster(&relay.url, &["unit", "run-now", "--no-block", "job"]).await;
+    assert!(output.status.success(), "{output:?}");
+    let record = read::<Value>(&client, "/muster/units/job.service").await.expect("the record");
+    assert_eq!((&record["run_now"], &record["generation"]), (&json!(2), &json!(2)));
+}
+
+#[test]
+fn an_update_does_not_fail_while_the_store_cannot_confirm_a_quorum() {
+    with_etcd(async |etcd| {
+        let (client, has_quorum) = (client(&etcd), Arc::new(AtomicBool::new(true)));
+        let refused_reads = Arc::new(AtomicUsize::new(0));
+        let (flag, counter) = (has_quorum.clone(), refused_reads.clone());
+        let relay = Relay::start(&etcd.url(), move |line| {
+            if line.starts_with("GET /v2/keys/muster/units/web") && !flag.load(Ordering::SeqCst) {
+                counter.fetch_add(1, Ordering::SeqCst);
+                return RelayAction::Disconnect;
+            }
+            RelayAction::Forward
+        });
+        let mut machine = Machine::new("m1");
+        machine.start_agent_at(&relay.url);
+        let file = machine.disk.path().join("web@.service");
+        for seconds in [100, 200] {
+            let options = "Replicas=1\nUpdateHealthy=1h\nUpdateDrain=0s";
+            let text = format!("[Service]\nExecStart=/bin/sleep {seconds}\n[X-Muster]\n{options}\n");
+            std::fs::write(&file, text).expect("write the unit file");
+            let start = ["unit", "start", "--replace", "--no-block", file.to_str().expect("UTF-8")];
+            let output = muster(&etcd.url(), &start).await;
+            assert!(output.status.success(), "{output:?}");
+            until("the replica", async || machine.is_active("web@1.service")).await;
+        }
+        let key = progress_key(&name("web@.service"));
+        let progress = async || read::<UpdateProgress>(&client, &key).await;
+        until("the new replica", async || {
+            progress().await.is_some_and(|it| it.waiting_for.contains("healthy"))
+        })
+        .await;
+        let has_failed = async || progress().await.is_some_and(|it| !it.failure.is_empty());
+
+        has_quorum.store(false, Ordering::SeqCst);
+        machine.systemd.set_active_state(&name("web@1.service"), "failed");
+        until("a decision", async || refused_reads.load(Ordering::SeqCst) > 1 || has_failed().await).await;
+        assert!(!has_failed().await, "the update failed without a quorum");
+        has_quorum.store(true, Ordering::SeqCst);
+        until("the failure", has_failed).await;
+    });
 }
 
 /// Writes `key` after the agent has read the run and before its claim reaches the store.

@@ -7,10 +7,10 @@ use tokio::time::Instant;
 
 use super::ActiveScheduler;
 use super::heartbeats::read_replica_report;
-use crate::client::Mirror;
+use crate::client::{GetOptions, Mirror};
 use crate::ids::UnitName;
-use crate::model::HEARTBEATS_DIR;
 use crate::model::update::{UpdateProgress, progress_key};
+use crate::model::{HEARTBEATS_DIR, unit_record_key};
 use crate::schedule::cluster::ClusterState;
 use crate::schedule::plan::PlacementAction;
 use crate::schedule::updates::{self, ReplicaReport, ReplicaTimers, UpdatePlan};
@@ -19,6 +19,8 @@ use crate::schedule::updates::{self, ReplicaReport, ReplicaTimers, UpdatePlan};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two checks of updates while all of them wait for a user. It is used instead of [`POLL_INTERVAL`].
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A linearizable read that takes longer than this has probably waited for a quorum.
+const MAX_HEALTHY_READ_TIME: Duration = Duration::from_secs(2);
 
 /// State that the scheduler keeps only while an update is unfinished.
 #[derive(Default)]
@@ -27,6 +29,8 @@ pub(super) struct RunningUpdates {
     timers: BTreeMap<(UnitName, u64), ReplicaTimers>,
     /// Local copy of `/muster/heartbeats`, which holds the heartbeats that have their own TTL.
     heartbeats: Option<Mirror>,
+    /// The store's Raft term when the timers started.
+    raft_term: Option<u64>,
 }
 
 impl ActiveScheduler<'_> {
@@ -36,7 +40,8 @@ impl ActiveScheduler<'_> {
         cluster: &ClusterState,
         actions: &mut Vec<PlacementAction>,
     ) -> Option<Instant> {
-        let is_unfinished = !updates::unfinished_updates(cluster).is_empty();
+        let unfinished = updates::unfinished_updates(cluster);
+        let is_unfinished = !unfinished.is_empty();
         let retry_at = Some(Instant::now() + POLL_INTERVAL);
         // Pause updates after a store outage, because healthy replicas may then lack states and heartbeats.
         if !is_unfinished || !cluster.may_declare_dead {
@@ -46,6 +51,14 @@ impl ActiveScheduler<'_> {
             }
         }
         let Some(plan) = self.plan_updates(cluster, is_unfinished) else { return retry_at };
+        // During an election or without a quorum, a healthy replica cannot report its state or heartbeat in time.
+        if let Some(template) = unfinished.first()
+            && (self.updates.raft_term.is_none() || plan.has_new_failure(cluster))
+            && !self.is_store_stable(template).await
+        {
+            self.updates = RunningUpdates::default();
+            return retry_at;
+        }
         plan.add_steps_to(actions);
         let UpdatePlan { progress, is_advancing, .. } = plan;
         let write = |(template, progress): (&UnitName, &Option<UpdateProgress>)| {
@@ -67,9 +80,18 @@ impl ActiveScheduler<'_> {
         is_unfinished.then(|| Instant::now() + IDLE_POLL_INTERVAL)
     }
 
+    /// Returns whether the store has a quorum and has had no election since the timers started. It reads the record of
+    /// `template` to find out.
+    async fn is_store_stable(&mut self, template: &UnitName) -> bool {
+        let (key, options) = (unit_record_key(template), GetOptions::linearizable());
+        let read = tokio::time::timeout(MAX_HEALTHY_READ_TIME, self.scheduler.client.get(&key, &options));
+        let Ok(Ok(response)) = read.await else { return false };
+        *self.updates.raft_term.get_or_insert(response.raft_term) == response.raft_term
+    }
+
     /// Plans the next steps of all updates. Returns `None` if the heartbeats are needed but have not loaded yet.
     fn plan_updates(&mut self, cluster: &ClusterState, needs_heartbeats: bool) -> Option<UpdatePlan> {
-        let RunningUpdates { timers, heartbeats } = &mut self.updates;
+        let RunningUpdates { timers, heartbeats, .. } = &mut self.updates;
         let now = self.scheduler.epoch.elapsed();
         if !needs_heartbeats {
             return Some(updates::plan_updates(cluster, timers, |_, _| ReplicaReport::default(), now));

@@ -23,6 +23,15 @@ pub(in crate::schedule) struct UpdatePlan {
 }
 
 impl UpdatePlan {
+    /// Returns whether this plan fails an update that has not failed in `cluster`.
+    pub fn has_new_failure(&self, cluster: &ClusterState) -> bool {
+        let has_failed =
+            |progress: Option<&UpdateProgress>| progress.is_some_and(|it| !it.failure.is_empty());
+        let mut progress = self.progress.iter();
+        progress
+            .any(|(template, next)| has_failed(next.as_ref()) && !has_failed(cluster.updates.get(template)))
+    }
+
     /// Appends this plan's update steps to `actions`. Skips a replica if `actions` already has an action for it.
     pub fn add_steps_to(&self, actions: &mut Vec<PlacementAction>) {
         if self.steps.is_empty() {
