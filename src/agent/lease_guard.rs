@@ -17,6 +17,8 @@ use crate::model::partition::{LEASE_REFRESH_INTERVAL, LEASE_TTL, WATCHDOG_TIMEOU
 use crate::systemd::notify;
 
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for creating the lease key, which takes five requests with the v3 API. It leaves time for the first refresh.
+const CREATE_TIMEOUT: Duration = WATCHDOG_TIMEOUT.saturating_sub(REFRESH_TIMEOUT);
 /// Timeout of a lease refresh at a single store endpoint. It is shorter than `REFRESH_TIMEOUT`, so that the client
 /// switches to another endpoint before the whole refresh is cancelled.
 const PER_ENDPOINT_TIMEOUT: Duration = REFRESH_TIMEOUT.saturating_sub(Duration::from_millis(100));
@@ -52,7 +54,7 @@ pub async fn run(
         let sent = Instant::now();
         let deadline = confirmed.map(|confirmed| confirmed + WATCHDOG_TIMEOUT);
         let refreshed = async {
-            let time_left = deadline.map_or(REFRESH_TIMEOUT, |deadline| {
+            let time_left = deadline.map_or(CREATE_TIMEOUT, |deadline| {
                 REFRESH_TIMEOUT.min(deadline.saturating_duration_since(sent))
             });
             timeout(time_left, refresh_key(client, me, boot_id, confirmed.is_some())).await.ok()?.ok()

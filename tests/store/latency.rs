@@ -1,7 +1,9 @@
 //! Members with default settings on a network that delays, drops and throttles packets.
 
+use std::process::Command;
 use std::time::Duration;
 
+use crate::common::daemon::Daemon;
 use crate::common::network::{Loss, Network};
 use crate::common::store::{Cluster, Node};
 use crate::common::wait_for;
@@ -62,6 +64,21 @@ fn a_distant_member_takes_over_and_removes_a_near_one_that_died() {
     let removed = near.muster(&["--timeout", "30s", "member", "remove", dead.name()]);
     assert!(!near.muster(&["member", "ls"]).contains(&dead.peer_url()), "{removed}");
     write_and_read(distant, near, "three");
+}
+
+#[test]
+fn the_lease_guard_restarts_through_a_distant_follower_with_the_v3_api() {
+    let Some(mut network) = Network::enter_new(2) else { return };
+    let cluster = Cluster::start_on(&network, &[]);
+    let follower = 1 - cluster.leader();
+    let mut guard = Command::new(env!("CARGO_BIN_EXE_muster"));
+    guard.args(["--endpoints", &cluster.nodes[follower].url(), "guard"]);
+    guard.env("MUSTER_CONFIG", "/dev/null").env("MUSTER_CLIENT_API", "3");
+    // The second guard finds the key of the first one, and must also revoke its lease.
+    for (log, round_trip) in [("first.log", Duration::ZERO), ("second.log", MAX_ROUND_TRIP)] {
+        network.delay(&[follower], round_trip);
+        Daemon::start(&mut guard, &cluster.directory().join(log)).wait_for_log("lease guard is active");
+    }
 }
 
 #[test]
