@@ -42,6 +42,8 @@ pub(in crate::agent) struct AdoptedUnitObserver {
     stored_reports: Option<BTreeMap<String, String>>,
     /// Limits the warning about failed systemd queries to one until a query succeeds.
     query_log_throttle: LogThrottle,
+    /// Whether systemd did not answer the latest query.
+    pub(super) has_query_failed: bool,
 }
 
 #[derive(Default)]
@@ -98,6 +100,7 @@ impl AdoptedUnitObserver {
             reports: BTreeMap::new(),
             stored_reports: None,
             query_log_throttle: LogThrottle::log_once_until_reset(),
+            has_query_failed: false,
         }
     }
 
@@ -118,6 +121,7 @@ impl AdoptedUnitObserver {
             }
         }
         self.reports.clear();
+        self.has_query_failed = false;
         if records.is_empty() {
             return true;
         }
@@ -130,6 +134,7 @@ impl AdoptedUnitObserver {
             }
             Err(_) => {}
         }
+        self.has_query_failed = statuses.is_err();
         let statuses = statuses.unwrap_or_default();
         for (unit, observed) in &mut self.units {
             let mut state = match statuses.iter().find(|status| status.name == *unit) {

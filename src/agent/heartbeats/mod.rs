@@ -271,25 +271,27 @@ impl UnitHeartbeatSender {
         }
     }
 
-    /// Returns the states of the local, non-cluster units that have heartbeats. If systemd does not answer, returns the
-    /// last known states (`before`), but marks each unit's active state as unknown.
-    async fn host_unit_states(&self, before: UnitStates) -> UnitStates {
+    /// Updates the states of the local, non-cluster units that have heartbeats. If systemd does not answer, marks each
+    /// unit's active state as unknown and returns false.
+    async fn update_host_unit_states(&self, states: &mut UnitStates) -> bool {
         if self.host_units.is_empty() {
-            return UnitStates::new();
+            return true;
         }
         match self.systemd.status(&self.host_units).await {
             Ok(statuses) => {
                 let state = |status: crate::systemd::UnitStatus| {
                     (status.name.clone(), report::unit_state(&status, None, None, ""))
                 };
-                statuses.into_iter().map(state).collect()
+                *states = statuses.into_iter().map(state).collect();
+                true
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot read the state of local units; their heartbeats may expire");
                 // With an unknown active state, a heartbeat key is left to expire and is not deleted at once.
                 let unknown = |(unit, state)| (unit, UnitState { active: String::new(), ..state });
                 let all = self.host_units.iter().map(|unit| (unit.clone(), report::unknown_state("")));
-                all.chain(before.into_iter().map(unknown)).collect()
+                *states = all.chain(std::mem::take(states).into_iter().map(unknown)).collect();
+                false
             }
         }
     }
@@ -434,10 +436,10 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
     async fn update_heartbeats(&mut self) -> Instant {
         let Self { sender, adopted, heartbeats, host_states, keys, keys_loaded, backoff } = self;
         let states = sender.states.borrow_and_update().clone();
-        let is_complete = sender.load_unit_options(&states, heartbeats).await;
-        *host_states = sender.host_unit_states(std::mem::take(host_states)).await;
+        let has_options = sender.load_unit_options(&states, heartbeats).await;
+        let has_host_states = sender.update_host_unit_states(host_states).await;
         let mut wanted = BTreeMap::new();
-        let mut interval = if is_complete { MAX_UPDATE_INTERVAL } else { sender.presence_ttl / 3 };
+        let mut interval = MAX_UPDATE_INTERVAL;
         let withdrawn =
             sender.assignments.read(withdrawn::units_withdrawn_from_discovery).unwrap_or_default();
         let is_listed = |(unit, state): &(&UnitName, &UnitState)| withdrawn.get(*unit) != Some(&state.hash);
@@ -456,6 +458,9 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
             wanted.insert(key, entry);
         }
         let has_adoptions_loaded = adopted.observe(&mut wanted, sender.epoch.elapsed()).await;
+        if !has_options || !has_host_states || adopted.has_query_failed {
+            interval = interval.min(sender.presence_ttl / 3);
+        }
         let next = Instant::now() + interval.min(sender.report_lost_heartbeats(&states, heartbeats));
         // Contact the store only while this machine owns its machine id. Until then, each retry only checks for that
         // ownership.

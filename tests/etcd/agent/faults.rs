@@ -242,6 +242,42 @@ fn failed_first_status_query_keeps_units_and_heartbeats() {
     });
 }
 
+/// Fails systemd's queries until the heartbeat of `host.service` is expiring. No event announces that systemd is back.
+async fn assert_heartbeat_recovers_after_failed_query(etcd: &Etcd, settings: &str) {
+    let (client, mut machine) = (client(etcd), Machine::new("m1"));
+    let key = "/muster/machines/m1/beats/host.service";
+    machine.systemd.set_active_state(&name("host.service"), "active");
+    start_with_settings(&mut machine, &etcd.url(), settings);
+    until("the heartbeat", async || exists(&client, key).await).await;
+    machine.stop_agent().await.expect("a clean stop");
+    machine.systemd.set_status_query_error(Some("reexecuting"));
+    start_with_settings(&mut machine, &etcd.url(), settings);
+    let ttl = async || client.get(key, &GetOptions::linearizable()).await.expect("the heartbeat").node.ttl;
+    // After two of the ten seconds, the events of the agent's start are over.
+    until("the TTL to run down", async || ttl().await.is_some_and(|seconds| seconds <= 8)).await;
+    machine.systemd.set_status_query_error(None);
+    until("the heartbeat to lose its TTL", async || {
+        ttl().await.inspect(|seconds| assert!(*seconds > 1, "the heartbeat is about to expire")).is_none()
+    })
+    .await;
+}
+
+#[test]
+fn a_failed_query_for_a_host_unit_is_repeated_before_its_heartbeat_expires() {
+    with_etcd(async |etcd| {
+        assert_heartbeat_recovers_after_failed_query(&etcd, "beats = ['host.service']").await
+    });
+}
+
+#[test]
+fn a_failed_query_for_an_adopted_unit_is_repeated_before_its_heartbeat_expires() {
+    with_etcd(async |etcd| {
+        let record = r#"{"since":"2026-01-31T12:00:00Z"}"#;
+        set(&client(&etcd), "/muster/settings/adopted/m1/host.service", record).await;
+        assert_heartbeat_recovers_after_failed_query(&etcd, "").await;
+    });
+}
+
 #[test]
 fn a_unit_whose_job_panics_is_retried() {
     with_machine(async |_etcd, machine, client| {
