@@ -251,7 +251,7 @@ async fn start_raft_node(
         dialer: listeners.dialer.clone(),
     };
     let node = RaftNode::start(storage, &raft_settings, pending.clone()).await.map_err(data_dir_error)?;
-    tokio::spawn(record_elections(pending.clone(), node.clone()));
+    node.spawn_supervised("the election recorder", record_elections(pending.clone(), node.clone()));
     Ok(StartedNode { pending, node, start_epoch })
 }
 
