@@ -73,7 +73,10 @@ fn unit_lifecycle_works_through_fleet_api() {
         machine.start_agent(&etcd);
         let url = &serve(&etcd).await;
         until("the machine", async || get(url, "/fleet/v1/machines").await != json!({})).await;
-        assert_eq!(get(url, "/fleet/v1/machines").await, json!({ "machines": [{ "id": "m1" }] }));
+        let mut machines = get(url, "/fleet/v1/machines").await;
+        // The agent adds this computer's address when it first refreshes its registration.
+        machines["machines"][0].as_object_mut().expect("a machine").remove("primaryIP");
+        assert_eq!(machines, json!({ "machines": [{ "id": "m1" }] }));
         for nothing in ["/fleet/v1/units", "/fleet/v1/state", "/v1-alpha/units"] {
             assert_eq!(get(url, nothing).await, json!({}), "{nothing}");
         }
@@ -243,7 +246,7 @@ fn patched_metadata_affects_placement() {
         };
         let set = json!([{ "op": "add", "path": "/m2/metadata/role", "value": { "value": "db" } }]);
         assert_eq!(patch(set).await.status, 204);
-        assert_eq!(machine(1).await, json!({ "id": "m2", "metadata": { "role": "db" } }));
+        assert_eq!(machine(1).await["metadata"], json!({ "role": "db" }));
         let wants = options(&[("X-Fleet", "MachineMetadata", "role=db")]);
         assert_eq!(
             put(url, UNIT_PATH, json!({ "desiredState": "launched", "options": wants })).await.status,
@@ -258,6 +261,6 @@ fn patched_metadata_affects_placement() {
         assert_eq!(patch(half).await.status, 400);
         assert_eq!(machine(1).await["metadata"]["role"], "db", "all or nothing");
         assert_eq!(patch(json!([{ "op": "remove", "path": "/m2/metadata/role" }])).await.status, 204);
-        assert_eq!(machine(1).await, json!({ "id": "m2" }));
+        assert_eq!(machine(1).await.get("metadata"), None);
     });
 }
