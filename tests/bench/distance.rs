@@ -10,9 +10,16 @@ use crate::common::store::{Cluster, Node};
 
 const CLIENTS_PER_MEMBER: usize = 4;
 
-/// Round trip in milliseconds, percent of packets lost in each direction, number of busy processes.
-const CONDITIONS: [(u64, u32, usize); 6] =
-    [(120, 0, 0), (200, 0, 0), (400, 0, 0), (0, 5, 0), (400, 5, 0), (0, 0, 40)];
+/// Default of `MUSTER_BENCH_CONDITIONS`. Each word has the round trip in milliseconds, the percentage of packets lost in
+/// each direction, and the number of busy processes.
+const CONDITIONS: &str = "120,0,0 200,0,0 400,0,0 0,5,0 400,5,0 0,0,40";
+
+fn parse_condition(word: &str) -> [u32; 3] {
+    let numbers: Option<Vec<u32>> = word.split(',').map(|number| number.parse().ok()).collect();
+    let condition = numbers.and_then(|numbers| numbers.try_into().ok());
+    condition
+        .unwrap_or_else(|| panic!("MUSTER_BENCH_CONDITIONS: expected ROUND_TRIP,LOSS,BUSY, not {word:?}"))
+}
 
 /// A process that spins until it is dropped or this one ends.
 struct BusyProcess(Child);
@@ -67,10 +74,11 @@ pub fn run() {
     println!(
         "| round trip | loss | busy | store | writes/s | longest gap | failed | reads/s | longest gap | failed |"
     );
-    for (round_trip_ms, loss, busy) in CONDITIONS {
+    let conditions = std::env::var("MUSTER_BENCH_CONDITIONS").unwrap_or_else(|_| CONDITIONS.into());
+    for [round_trip_ms, loss, busy] in conditions.split_whitespace().map(parse_condition) {
         for store in ["Muster", "etcd"] {
             let mut network = Network::enter_new(3).expect("network namespaces");
-            network.delay(&[0, 1, 2], Duration::from_millis(round_trip_ms));
+            network.delay(&[0, 1, 2], Duration::from_millis(round_trip_ms.into()));
             let mut cluster = Cluster::prepare(3, &[]);
             if store == "etcd" {
                 cluster
