@@ -67,7 +67,19 @@ fn release_build_uses_matching_profile() {
 }
 
 #[test]
-fn non_release_builds_are_unchanged() {
+fn debug_builds_optimize_no_test_program_and_link_programs_at_a_fixed_address() {
+    let directory = WrapperFixture::new("9.9.9");
+    for (args, added) in [
+        ("--crate-type lib -C opt-level=1 -C lto=off", ""),
+        ("--crate-type bin -C opt-level=1 -C lto=off", " -C relocation-model=static"),
+        ("-C opt-level=1 -C lto=off --test", " -C opt-level=0 -C relocation-model=static"),
+    ] {
+        assert_eq!(directory.arguments(&args.split(' ').collect::<Vec<_>>(), None), format!("{args}{added}"));
+    }
+}
+
+#[test]
+fn other_builds_are_unchanged() {
     let other = ["-C", "embed-bitcode=no", "-C", "opt-level=3"];
     assert_eq!(WrapperFixture::new("9.9.9").arguments(&other, Some("/counts")), other.join(" "));
 }

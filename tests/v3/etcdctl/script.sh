@@ -6,14 +6,15 @@ input=
 
 # Runs etcdctl with $input as standard input, and prints its output, exit status and error output.
 t() {
-    echo "\$ $*${input:+ <<< $input}" | cat -v | tr -d '\n' && echo
+    local line="\$ $*${input:+ <<< $input}"
+    echo "${line//$'\n'/}"
     printf "$input" | timeout 60 etcdctl "$@" >out 2>err
     report "${PIPESTATUS[1]}"
 }
 report() {
-    cat -v out | sed '/^NAME:/,$d'
+    [ ! -s out ] || sed '/^NAME:/,$d' out
     echo "[exit $1]"
-    grep -av '^{"level"' err | sed -E '/^$/,$d; s/^[0-9: .-]+ C . pkg.flags:/Error:/; s/^/! /'
+    [ ! -s err ] || sed -E '/^\{"level"/d; /^$/,$d; s/^[0-9: .-]+ C . pkg.flags:/Error:/; s/^/! /' err
 }
 # Runs etcdctl in each format that is text.
 all() {
@@ -372,4 +373,4 @@ mask() {
         s/\b(default|n0)\b/NAME/g'
 }
 
-for part in ${@:-keys transactions watches leases locks cluster settings access}; do $part; done 2>&1 | mask
+for part in ${@:-keys transactions watches leases locks cluster settings access}; do $part; done 2>&1 | cat -v | mask
