@@ -354,9 +354,15 @@ fn start_web_cluster() -> Lab {
 #[test]
 fn rollout_causes_no_downtime() {
     let lab = start_web_cluster();
-    let rollout = roll_out(&lab, "night", || {});
-    rollout.assert_invariants(&lab, 2, &lab.machines().collect::<Vec<_>>());
-    rollout.timelines(&lab, 2);
+    step!(two_reboot_at_a_time(&lab));
+    step!(sequential_reboots_hand_over_quickly(&lab));
+    step!(machine_reboots_out_of_turn(&lab));
+}
+
+fn two_reboot_at_a_time(lab: &Lab) {
+    let rollout = roll_out(lab, "night", || {});
+    rollout.assert_invariants(lab, 2, &lab.machines().collect::<Vec<_>>());
+    rollout.timelines(lab, 2);
     let gap = rollout.written.longest_gap();
     assert!(gap < MAX_WRITE_GAP, "the store had no quorum for {gap:?}");
 }
@@ -487,8 +493,6 @@ fn cloned_machine_is_rejected(lab: &Lab) {
 #[test]
 fn rollout_completes_without_downtime_under_faults() {
     let lab = start_web_cluster();
-    step!(sequential_reboots_hand_over_quickly(&lab));
-    step!(machine_reboots_out_of_turn(&lab));
     step!(store_outage_during_rollout(&lab));
     step!(coordinators_are_killed_in_each_phase(&lab));
     step!(machine_returns_unhealthy(&lab));

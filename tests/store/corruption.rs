@@ -229,7 +229,9 @@ fn start_on_corrupted_copy(
     }
     let log = node.read_log();
     let last = log.lines().rfind(|line| line.starts_with("muster:")).unwrap_or_default();
-    if !last.contains(&data.display().to_string()) || !last.contains("damaged") {
+    // A changed format number cannot be told from a file of another version.
+    let is_named = last.contains("damaged") || file == Path::new("version") && last.contains(" format ");
+    if !last.contains(&data.display().to_string()) || !is_named {
         return Err(format!("the damage is not named:\n{log}"));
     }
     let mut again = Node::launch(&data, &directory.path().join("log"));
