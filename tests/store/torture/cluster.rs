@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::OpenOptions;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -224,10 +225,10 @@ impl Cluster {
         self.nodes[node].child.is_some()
     }
 
-    /// Returns the exit code of a node that exited on its own.
+    /// Returns the exit code of a node that exited on its own. As in a shell, a signal gives 128 plus its number.
     pub fn exit_code(&mut self, node: usize) -> Option<i32> {
         let status = self.nodes[node].child.as_mut()?.try_wait().expect("poll the node process")?;
-        status.code()
+        status.code().or(status.signal().map(|signal| 128 + signal))
     }
 
     /// Removes a rejected member, retrying as needed, and rejoins it with an empty data directory.

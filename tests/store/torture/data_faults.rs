@@ -90,6 +90,10 @@ pub fn replace_rejected_nodes(cluster: &mut Cluster) -> Result<(), String> {
 
 /// Waits for a node with a wrong data directory to exit.
 fn wait_for_rejection(cluster: &mut Cluster, node: usize) -> Result<(), String> {
+    // A node with a failing disk may end before it learns of the rejection.
+    if std::mem::take(&mut cluster.nodes[node].may_fail) {
+        cluster.kill(node);
+    }
     let mut watch = Stopwatch::start();
     loop {
         // Another fault may have killed the node.

@@ -5,10 +5,13 @@ use crate::common;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
+
+use super::cluster::Cluster;
 use super::driver::{TortureConfig, history_file, run};
 use super::history::{Operation, Outcome, Record, VersionedValue};
 use super::v3::{WatchedChange, check_watch};
-use super::{checker, env_number};
+use super::{checker, data_faults, env_number};
 use crate::common::network::Network;
 
 const SHORT_RUN_DURATION: Duration = Duration::from_secs(40);
@@ -47,6 +50,21 @@ fn a_long_torture() {
     let directory =
         std::env::var_os("MUSTER_TORTURE_FOLDER").expect("MUSTER_TORTURE_FOLDER names a folder").into();
     assert!(run_torture(seed, nodes, Duration::from_secs(60 * minutes), directory), "FAILED");
+}
+
+#[test]
+fn a_wiped_node_whose_disk_fails_is_still_rejected_and_replaced() {
+    if let Some(reason) = Network::missing_prerequisite() {
+        return common::skip(&reason);
+    }
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let mut cluster = Cluster::start(3, directory.path());
+    data_faults::wipe(&mut cluster, 0);
+    cluster.inject_disk_failure(0);
+    // This ends the node, as a write beyond the limit does before the node has installed its signal handlers.
+    cluster.signal(0, Signal::SIGKILL);
+    assert_eq!(data_faults::replace_rejected_nodes(&mut cluster), Ok(()));
+    cluster.wait_until_healthy();
 }
 
 /// Builds the record of an answered operation.
