@@ -3,6 +3,8 @@
 
 #![allow(dead_code)] // the tests use the rest
 
+#[path = "../common/busy.rs"]
+pub mod busy;
 #[path = "../common/certs.rs"]
 pub mod certs;
 #[path = "../common/http.rs"]

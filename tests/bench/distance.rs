@@ -1,9 +1,9 @@
 //! `contrib/bench distance`: three members of Muster and three of etcd, with default settings, under delay, packet loss
 //! and processor load.
 
-use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
+use crate::common::busy::BusyProcess;
 use crate::common::http::Connection;
 use crate::common::network::Network;
 use crate::common::store::{Cluster, Node};
@@ -19,22 +19,6 @@ fn parse_condition(word: &str) -> [u32; 3] {
     let condition = numbers.and_then(|numbers| numbers.try_into().ok());
     condition
         .unwrap_or_else(|| panic!("MUSTER_BENCH_CONDITIONS: expected ROUND_TRIP,LOSS,BUSY, not {word:?}"))
-}
-
-/// A process that spins until it is dropped or this one ends.
-struct BusyProcess(Child);
-
-impl BusyProcess {
-    fn start() -> Self {
-        let spin = ["--pdeathsig", "KILL", "sh", "-c", "while :; do :; done"];
-        Self(Command::new("setpriv").args(spin).spawn().expect("setpriv (util-linux)"))
-    }
-}
-
-impl Drop for BusyProcess {
-    fn drop(&mut self) {
-        self.0.kill().and_then(|()| self.0.wait()).expect("a busy process can be killed");
-    }
 }
 
 /// Sends one request after the other until `end`. Returns when each ended, and whether it succeeded.

@@ -101,7 +101,9 @@ fn a_panic_in_a_task_of_the_store_ends_the_node_and_names_the_task() {
     let node = &mut cluster.nodes[0];
     node.environment.push(("MUSTER_TEST_PANIC_FILE".into(), request.display().to_string()));
     node.environment.push(("RUST_BACKTRACE".into(), "0".into()));
-    for task in ["the write batcher", "the read batcher", "key expiry", "the election timer"] {
+    for task in
+        ["the write batcher", "the read batcher", "key expiry", "the election timer", "the election recorder"]
+    {
         node.start();
         std::fs::write(&request, task).unwrap();
         assert_eq!(node.wait_for_exit(TIMEOUT).code(), Some(1));

@@ -1,8 +1,9 @@
-//! Members with default settings on a network that delays, drops and throttles packets.
+//! Members with default settings on a busy computer, or on a network that delays, drops and throttles packets.
 
 use std::process::Command;
 use std::time::Duration;
 
+use crate::common::busy::BusyProcess;
 use crate::common::daemon::Daemon;
 use crate::common::network::{Loss, Network};
 use crate::common::store::{Cluster, Node};
@@ -27,6 +28,20 @@ fn wait_until_listed(node: &Node, text: &str) {
     wait_for(&format!("member ls to say {text:?}"), TIMEOUT, || {
         node.muster(&["member", "ls"]).contains(text)
     });
+}
+
+#[test]
+fn a_cluster_forms_and_fails_over_beside_forty_busy_processes() {
+    let _busy: Vec<_> = (0..40).map(|_| BusyProcess::start()).collect();
+    let mut cluster = Cluster::start(3, &[]);
+    for round in 0..30 {
+        write_and_read(&cluster.nodes[round % 3], &cluster.nodes[(round + 1) % 3], &round.to_string());
+    }
+    let leader = cluster.leader();
+    cluster.nodes[leader].kill();
+    let [one, other] = [1, 2].map(|offset| &cluster.nodes[(leader + offset) % 3]);
+    wait_for("a new leader", TIMEOUT, || one.is_healthy());
+    write_and_read(one, other, "after");
 }
 
 #[test]

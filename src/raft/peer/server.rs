@@ -558,6 +558,20 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn concurrent_calls_share_one_attempt_and_do_not_wait_for_a_silent_address() {
+        let server = TestServer::start().await;
+        let silent = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
+        let addresses = vec![silent.local_addr().unwrap().to_string(), server.address.clone()];
+        let versions = server.node.state().cluster_version().clone();
+        let channel = PeerChannel::with_handshake(member_hello(), addresses, versions);
+        let calls = (0..8).map(|_| channel.call(&PeerRequest::Belong, CONNECT_TIMEOUT));
+        futures_util::future::try_join_all(calls).await.unwrap();
+        silent.set_nonblocking(true).unwrap();
+        assert_eq!(silent.incoming().take_while(Result::is_ok).count(), 1);
+        server.shutdown().await;
+    }
+
+    #[tokio::test]
     async fn call_for_a_former_member_is_not_counted_as_a_rejection() {
         let server = TestServer::start().await;
         let old = HandshakeRequest { target_id: 77, ..member_hello() };
