@@ -27,19 +27,23 @@ pub async fn update_unit_records(
             update_and_bump_generation(&mut record, &update);
             let value = serde_json::to_string(&record).ok();
             let put = PutOptions { value, prev_index: Some(index), ..Default::default() };
-            pending.push((unit, record.generation, WriteOp::Put(model::unit_record_key(unit), put)));
+            pending.push((unit, record, WriteOp::Put(model::unit_record_key(unit), put)));
         }
     }
     let writes: Vec<WriteOp> = pending.iter().map(|(.., write)| write.clone()).collect();
-    let outcomes = client.write_all(&writes).await;
-    let done = pending.into_iter().zip(outcomes).filter(|(_, outcome)| outcome.is_ok());
-    let done: BTreeMap<&UnitName, u64> = done.map(|((unit, generation, _), _)| (unit, generation)).collect();
+    let outcomes = pending.into_iter().zip(client.write_all(&writes).await);
+    let attempts: BTreeMap<_, _> =
+        outcomes.map(|((unit, record, _), outcome)| (unit, (record, outcome))).collect();
     let mut results = Vec::new();
     for unit in units {
-        let generation = match done.get(unit) {
-            Some(generation) => Ok(*generation),
+        let bump = |record: &mut UnitRecord| update_and_bump_generation(record, &update);
+        let generation = match attempts.get(unit) {
+            Some((record, Ok(_))) => Ok(record.generation),
+            Some((record, Err(ClientError::UnknownOutcome { .. }))) => {
+                update_unless_written(client, unit, None, vec![record.clone()], bump).await
+            }
             // The batch did not update this unit. Retry it alone, which either succeeds or yields a specific error.
-            None => update_unit_record(client, unit, &update).await,
+            _ => update_record(client, unit, None, bump).await,
         };
         results.push((unit.clone(), generation));
     }
@@ -132,10 +136,20 @@ pub async fn set_replica_count(
 pub(super) async fn update_record(
     client: &Client,
     unit: &UnitName,
+    cached: Option<StoredUnit>,
+    update: impl FnMut(&mut UnitRecord),
+) -> Result<u64, RegistryError> {
+    update_unless_written(client, unit, cached, Vec::new(), update).await
+}
+
+/// Like [`update_record`]. `maybe_written` has the records of earlier attempts whose outcome is unknown.
+async fn update_unless_written(
+    client: &Client,
+    unit: &UnitName,
     mut cached: Option<StoredUnit>,
+    mut maybe_written: Vec<UnitRecord>,
     mut update: impl FnMut(&mut UnitRecord),
 ) -> Result<u64, RegistryError> {
-    let mut maybe_written = Vec::new();
     for _ in 0..MAX_CAS_ATTEMPTS {
         let stored = match cached.take() {
             Some(stored) => Some(stored),

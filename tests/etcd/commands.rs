@@ -71,23 +71,26 @@ async fn attach_again_keeps_an_execution_that_another_retry_has_completed() {
 }
 
 #[tokio::test]
-async fn run_now_makes_one_request_even_if_the_response_is_lost() {
+async fn a_unit_command_makes_one_request_even_if_the_response_is_lost() {
     let Some(etcd) = Etcd::start() else { return };
-    let (client, is_dropped) = (client(&etcd), AtomicBool::new(false));
     let job = "[Service]\nType=oneshot\nExecStart=/bin/true\n[X-Muster]\nSchedule=2199-01-01\n";
-    launch(&client, "job.service", job).await;
-    let relay = Relay::start(&etcd.url(), move |line| {
-        let is_first_write = line.starts_with("PUT ") && !is_dropped.swap(true, Ordering::SeqCst);
-        if is_first_write { RelayAction::DropResponse } else { RelayAction::Forward }
-    });
-    let output = muster(&relay.url, &["unit", "run-now", "--no-block", "job"]).await;
-    assert!(output.status.success(), "{output:?}");
-    let record = read::<Value>(&client, "/muster/units/job.service").await.expect("the record");
-    assert_eq!((&record["run_now"], &record["generation"]), (&json!(2), &json!(2)));
+    for (command, text) in [("run-now", job), ("restart", PLAIN_UNIT)] {
+        let (client, is_dropped) = (client(&etcd), AtomicBool::new(false));
+        launch(&client, "a.service", text).await;
+        let relay = Relay::start(&etcd.url(), move |line| {
+            let is_write = line.starts_with("PUT /v2/keys/muster/units/");
+            let is_first_write = is_write && !is_dropped.swap(true, Ordering::SeqCst);
+            if is_first_write { RelayAction::DropResponse } else { RelayAction::Forward }
+        });
+        let output = muster(&relay.url, &["unit", command, "--no-block", "a"]).await;
+        assert!(output.status.success(), "{output:?}");
+        let record = read::<Value>(&client, "/muster/units/a.service").await.expect("the record");
+        assert_eq!(record["generation"], 2, "{command}");
+    }
 }
 
 #[test]
-fn an_update_does_not_fail_while_the_store_cannot_confirm_a_quorum() {
+fn an_update_does_not_time_out_while_the_store_cannot_confirm_a_quorum() {
     with_etcd(async |etcd| {
         let (client, has_quorum) = (client(&etcd), Arc::new(AtomicBool::new(true)));
         let refused_reads = Arc::new(AtomicUsize::new(0));
@@ -102,26 +105,24 @@ fn an_update_does_not_fail_while_the_store_cannot_confirm_a_quorum() {
         let mut machine = Machine::new("m1");
         machine.start_agent_at(&relay.url);
         let file = machine.disk.path().join("web@.service");
-        for seconds in [100, 200] {
-            let options = "Replicas=1\nUpdateHealthy=1h\nUpdateDrain=0s";
+        let start = async |seconds: u32| {
+            let options = "Replicas=1\nUpdateHealthy=1s\nUpdateDeadline=2s\nUpdateDrain=0s";
             let text = format!("[Service]\nExecStart=/bin/sleep {seconds}\n[X-Muster]\n{options}\n");
             std::fs::write(&file, text).expect("write the unit file");
-            let start = ["unit", "start", "--replace", "--no-block", file.to_str().expect("UTF-8")];
-            let output = muster(&etcd.url(), &start).await;
+            let arguments = ["unit", "start", "--replace", "--no-block", file.to_str().expect("UTF-8")];
+            let output = muster(&etcd.url(), &arguments).await;
             assert!(output.status.success(), "{output:?}");
-            until("the replica", async || machine.is_active("web@1.service")).await;
-        }
+        };
+        start(100).await;
+        until("the replica", async || machine.is_active("web@1.service")).await;
         let key = progress_key(&name("web@.service"));
-        let progress = async || read::<UpdateProgress>(&client, &key).await;
-        until("the new replica", async || {
-            progress().await.is_some_and(|it| it.waiting_for.contains("healthy"))
-        })
-        .await;
-        let has_failed = async || progress().await.is_some_and(|it| !it.failure.is_empty());
+        let has_failed =
+            async || read::<UpdateProgress>(&client, &key).await.is_some_and(|it| !it.failure.is_empty());
 
         has_quorum.store(false, Ordering::SeqCst);
-        machine.systemd.set_active_state(&name("web@1.service"), "failed");
-        until("a decision", async || refused_reads.load(Ordering::SeqCst) > 1 || has_failed().await).await;
+        machine.systemd.block_jobs(&name("web@1.service"));
+        start(200).await;
+        until("the deadline", async || refused_reads.load(Ordering::SeqCst) > 1 || has_failed().await).await;
         assert!(!has_failed().await, "the update failed without a quorum");
         has_quorum.store(true, Ordering::SeqCst);
         until("the failure", has_failed).await;

@@ -19,8 +19,8 @@ use crate::schedule::updates::{self, ReplicaReport, ReplicaTimers, UpdatePlan};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two checks of updates while all of them wait for a user. It is used instead of [`POLL_INTERVAL`].
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// A linearizable read that takes longer than this has probably waited for a quorum.
-const MAX_HEALTHY_READ_TIME: Duration = Duration::from_secs(2);
+/// Time for reports that an election or a lost quorum has delayed to reach the scheduler.
+const LATE_REPORT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// State that the scheduler keeps only while an update is unfinished.
 #[derive(Default)]
@@ -29,8 +29,8 @@ pub(super) struct RunningUpdates {
     timers: BTreeMap<(UnitName, u64), ReplicaTimers>,
     /// Local copy of `/muster/heartbeats`, which holds the heartbeats that have their own TTL.
     heartbeats: Option<Mirror>,
-    /// The store's Raft term when the timers started.
-    raft_term: Option<u64>,
+    /// When the store showed a quorum after an update had exceeded a time limit.
+    quorum_confirmed_at: Option<Instant>,
 }
 
 impl ActiveScheduler<'_> {
@@ -40,8 +40,7 @@ impl ActiveScheduler<'_> {
         cluster: &ClusterState,
         actions: &mut Vec<PlacementAction>,
     ) -> Option<Instant> {
-        let unfinished = updates::unfinished_updates(cluster);
-        let is_unfinished = !unfinished.is_empty();
+        let is_unfinished = !updates::unfinished_updates(cluster).is_empty();
         let retry_at = Some(Instant::now() + POLL_INTERVAL);
         // Pause updates after a store outage, because healthy replicas may then lack states and heartbeats.
         if !is_unfinished || !cluster.may_declare_dead {
@@ -51,13 +50,9 @@ impl ActiveScheduler<'_> {
             }
         }
         let Some(plan) = self.plan_updates(cluster, is_unfinished) else { return retry_at };
-        // During an election or without a quorum, a healthy replica cannot report its state or heartbeat in time.
-        if let Some(template) = unfinished.first()
-            && (self.updates.raft_term.is_none() || plan.has_new_failure(cluster))
-            && !self.is_store_stable(template).await
-        {
-            self.updates = RunningUpdates::default();
-            return retry_at;
+        match &plan.timed_out {
+            Some(template) if !self.may_fail_by_timeout(template).await => return retry_at,
+            _ => self.updates.quorum_confirmed_at = None,
         }
         plan.add_steps_to(actions);
         let UpdatePlan { progress, is_advancing, .. } = plan;
@@ -80,13 +75,20 @@ impl ActiveScheduler<'_> {
         is_unfinished.then(|| Instant::now() + IDLE_POLL_INTERVAL)
     }
 
-    /// Returns whether the store has a quorum and has had no election since the timers started. It reads the record of
-    /// `template` to find out.
-    async fn is_store_stable(&mut self, template: &UnitName) -> bool {
-        let (key, options) = (unit_record_key(template), GetOptions::linearizable());
-        let read = tokio::time::timeout(MAX_HEALTHY_READ_TIME, self.scheduler.client.get(&key, &options));
-        let Ok(Ok(response)) = read.await else { return false };
-        *self.updates.raft_term.get_or_insert(response.raft_term) == response.raft_term
+    /// Returns whether the store has had a quorum long enough for a healthy replica to report. If it has none, the timers
+    /// of `template` start again.
+    async fn may_fail_by_timeout(&mut self, template: &UnitName) -> bool {
+        if let Some(confirmed_at) = self.updates.quorum_confirmed_at {
+            return confirmed_at.elapsed() >= LATE_REPORT_GRACE_PERIOD;
+        }
+        match self.scheduler.client.get(&unit_record_key(template), &GetOptions::linearizable()).await {
+            Ok(_) => self.updates.quorum_confirmed_at = Some(Instant::now()),
+            Err(error) => {
+                tracing::warn!(unit = %template, %error, "cannot confirm that an update timed out; restarting its timers");
+                self.updates.timers.retain(|(unit, _), _| unit != template);
+            }
+        }
+        false
     }
 
     /// Plans the next steps of all updates. Returns `None` if the heartbeats are needed but have not loaded yet.

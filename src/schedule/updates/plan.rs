@@ -20,18 +20,11 @@ pub(in crate::schedule) struct UpdatePlan {
     steps: Vec<(UnitName, UpdateStep)>,
     /// At least one update is neither finished nor waiting for a user.
     pub is_advancing: bool,
+    /// A template whose update this plan fails while one of its replicas has exceeded a time limit.
+    pub timed_out: Option<UnitName>,
 }
 
 impl UpdatePlan {
-    /// Returns whether this plan fails an update that has not failed in `cluster`.
-    pub fn has_new_failure(&self, cluster: &ClusterState) -> bool {
-        let has_failed =
-            |progress: Option<&UpdateProgress>| progress.is_some_and(|it| !it.failure.is_empty());
-        let mut progress = self.progress.iter();
-        progress
-            .any(|(template, next)| has_failed(next.as_ref()) && !has_failed(cluster.updates.get(template)))
-    }
-
     /// Appends this plan's update steps to `actions`. Skips a replica if `actions` already has an action for it.
     pub fn add_steps_to(&self, actions: &mut Vec<PlacementAction>) {
         if self.steps.is_empty() {
@@ -105,10 +98,14 @@ pub(in crate::schedule) fn plan_updates(
         let mut own_timers = earlier_timers.remove(&key).unwrap_or_default();
         let observed = own_timers.evaluate_replicas(cluster, &request.policy, &reports, now);
         timers.insert(key, own_timers);
+        let has_exceeded_limit = observed.iter().any(|replica| replica.exceeded_limit.is_some());
         let (extra, regular): (Vec<_>, Vec<_>) =
             observed.into_iter().partition(|replica| update::is_surge_replica(&cluster.units, &replica.name));
         let update = TemplateUpdate { record, request, progress, regular, extra };
         let (next, steps) = update.plan_next_steps();
+        if has_exceeded_limit && progress.failure.is_empty() && !next.failure.is_empty() {
+            plan.timed_out = Some(template.clone());
+        }
         plan.is_advancing |= next.phase != UpdatePhase::Canary
             && !request.paused
             && record.desired == DesiredUnitState::Launched;
