@@ -139,6 +139,15 @@ fn stop_deadline_overrides_longer_stop_timeouts() {
     }
     two.heal();
     wait_for("the machine", TIMEOUT, || one.sees("m2"));
+    // The agent can return before its store member, without which no other member may be removed.
+    wait_for("its store member", TIMEOUT, || {
+        let members = |machine: Machine<'_>| machine.run(&["muster", "-o", "json", "member", "ls"]).stdout;
+        let running = |machine| {
+            let list: Vec<serde_json::Value> = serde_json::from_slice(&members(machine)).unwrap_or_default();
+            list.iter().filter(|member| member["running"] == true).count()
+        };
+        lab.machines().all(|machine| running(machine) == 3)
+    });
 
     // The deadline also holds on a machine that is removed without being notified.
     let removed = now();
