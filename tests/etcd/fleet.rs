@@ -66,6 +66,15 @@ fn options(more: &[(&str, &str, &str)]) -> Value {
     first.iter().chain(more).map(option).collect()
 }
 
+/// Lists the machines without `primaryIP`, which an agent adds when it first refreshes its registration.
+async fn machines_without_addresses(url: &str) -> Value {
+    let mut list = get(url, "/fleet/v1/machines").await;
+    for machine in list.get_mut("machines").and_then(Value::as_array_mut).into_iter().flatten() {
+        machine.as_object_mut().expect("a machine").remove("primaryIP");
+    }
+    list
+}
+
 #[test]
 fn unit_lifecycle_works_through_fleet_api() {
     with_etcd(async |etcd| {
@@ -73,10 +82,7 @@ fn unit_lifecycle_works_through_fleet_api() {
         machine.start_agent(&etcd);
         let url = &serve(&etcd).await;
         until("the machine", async || get(url, "/fleet/v1/machines").await != json!({})).await;
-        let mut machines = get(url, "/fleet/v1/machines").await;
-        // The agent adds this computer's address when it first refreshes its registration.
-        machines["machines"][0].as_object_mut().expect("a machine").remove("primaryIP");
-        assert_eq!(machines, json!({ "machines": [{ "id": "m1" }] }));
+        assert_eq!(machines_without_addresses(url).await, json!({ "machines": [{ "id": "m1" }] }));
         for nothing in ["/fleet/v1/units", "/fleet/v1/state", "/v1-alpha/units"] {
             assert_eq!(get(url, nothing).await, json!({}), "{nothing}");
         }
@@ -239,14 +245,14 @@ fn patched_metadata_affects_placement() {
         let mut machines = ["m1", "m2"].map(Machine::new);
         machines.iter_mut().for_each(|machine| machine.start_agent(&etcd));
         let url = &serve(&etcd).await;
-        let machine = async |index: usize| get(url, "/fleet/v1/machines").await["machines"][index].clone();
+        let machine = async |index: usize| machines_without_addresses(url).await["machines"][index].clone();
         until("both machines", async || machine(1).await["id"] == "m2").await;
         let patch = async |operations: Value| {
             send_request(url, "PATCH", "/fleet/v1/machines", "", &operations.to_string()).await
         };
         let set = json!([{ "op": "add", "path": "/m2/metadata/role", "value": { "value": "db" } }]);
         assert_eq!(patch(set).await.status, 204);
-        assert_eq!(machine(1).await["metadata"], json!({ "role": "db" }));
+        assert_eq!(machine(1).await, json!({ "id": "m2", "metadata": { "role": "db" } }));
         let wants = options(&[("X-Fleet", "MachineMetadata", "role=db")]);
         assert_eq!(
             put(url, UNIT_PATH, json!({ "desiredState": "launched", "options": wants })).await.status,
@@ -261,6 +267,6 @@ fn patched_metadata_affects_placement() {
         assert_eq!(patch(half).await.status, 400);
         assert_eq!(machine(1).await["metadata"]["role"], "db", "all or nothing");
         assert_eq!(patch(json!([{ "op": "remove", "path": "/m2/metadata/role" }])).await.status, 204);
-        assert_eq!(machine(1).await.get("metadata"), None);
+        assert_eq!(machine(1).await, json!({ "id": "m2" }));
     });
 }
