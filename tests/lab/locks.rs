@@ -10,6 +10,9 @@ use common::seeded_rng::SeededRng;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
+/// Shorter than the time after which systemd kills a service that does not stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(45);
+
 /// Script that logs its fencing token and the lab's shared clock every 20 ms for two seconds.
 const WORKER: &str = "#!/bin/bash\nfor n in $(seq 100); do echo \"$MUSTER_FENCING_TOKEN $(date +%s%N)\" >>/root/worked; sleep 0.02; done";
 const CONTENDER_UNIT: &str = "[Service]\nExecStart=/bin/sh -c 'muster lock job --ttl 15s -- /usr/local/bin/worker; true'\nRestart=always\nRestartSec=0.1\n";
@@ -99,4 +102,46 @@ fn assert_no_overlap(spans: &BTreeMap<u64, (u64, u64)>) {
     for pair in in_order.windows(2) {
         assert!(pair[0].1.1 < pair[1].1.0, "overlapping lock holders: {pair:?}");
     }
+}
+
+/// A `systemctl` whose first call dies of SIGTERM, as it does if systemd is just stopping the calling service.
+const INTERRUPTED_SYSTEMCTL: &str =
+    "#!/bin/sh\nmkdir /root/interrupted && kill $$\nexec /usr/bin/systemctl \"$@\"";
+
+/// A `systemd-run` that waits for the file `/root/go` before it creates the unit.
+const SLOW_SYSTEMD_RUN: &str = "#!/bin/sh\ntouch /root/waiting\nuntil test -e /root/go; do sleep 0.1; done\nexec /usr/bin/systemd-run \"$@\"";
+
+/// A `systemctl` that creates `/root/go` after it has run.
+const REPORTING_SYSTEMCTL: &str =
+    "#!/bin/sh\n/usr/bin/systemctl \"$@\"\nstatus=$?\ntouch /root/go\nexit $status";
+
+#[test]
+fn a_signal_ends_the_command_even_if_the_first_stop_fails() {
+    let lab = Lab::up(1);
+    let machine = lab.machine(1);
+    let start_holder = |name: &str, programs: &[(&str, &str)]| {
+        for (program, script) in programs {
+            machine.write(&format!("/root/{name}/{program}"), script);
+            machine.ok(&["chmod", "+x", &format!("/root/{name}/{program}")]);
+        }
+        let options = format!("--unit={name} --setenv=PATH=/root/{name}:/usr/bin --property=KillMode=mixed");
+        machine.ok(&["sh", "-c", &format!("systemd-run {options} muster lock {name} -- sleep infinity")]);
+    };
+    let stop_holder = |name: &str| {
+        machine.ok(&["systemctl", "stop", "--no-block", name]);
+        wait_for("the holder to end", STOP_TIMEOUT, || {
+            !machine.ok(&["systemctl", "list-jobs"]).contains(name)
+        });
+        assert_eq!(machine.ok(&["systemctl", "list-units", "--no-legend", "muster-lock-*"]), "", "{name}");
+        machine.ok(&["muster", "lock", name, "--wait", "10s", "--", "true"]);
+    };
+
+    start_holder("interrupted", &[("systemctl", INTERRUPTED_SYSTEMCTL)]);
+    wait_for("the lock", TIMEOUT, || machine.ok(&["muster", "lock", "ls"]).contains("holding"));
+    stop_holder("interrupted");
+
+    // The signal arrives before the unit exists.
+    start_holder("early", &[("systemd-run", SLOW_SYSTEMD_RUN), ("systemctl", REPORTING_SYSTEMCTL)]);
+    wait_for("systemd-run to start", TIMEOUT, || machine.succeeds(&["test", "-e", "/root/waiting"]));
+    stop_holder("early");
 }

@@ -4,7 +4,8 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
 
 use tokio::process::Command;
 
@@ -15,6 +16,11 @@ use crate::cli::{Failure, block_on};
 
 /// Directory that exists only if the machine was booted with systemd (sd_booted(3)).
 const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
+
+/// Exit status of `systemctl stop` if the unit does not exist.
+const UNIT_NOT_LOADED_EXIT_STATUS: i32 = 5;
+
+const STOP_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Runs the current `muster` command again in a transient systemd unit and propagates its exit status. The added flag
 /// `--inside` tells the new process that it already runs in that unit.
@@ -72,29 +78,44 @@ pub(super) fn run(request: &LockRequest) -> Result<(), Failure> {
 fn run_unit(mut command: Command, unit: &str) -> Result<(), Failure> {
     let status = block_on(async {
         let mut signals = ShutdownSignals::listen_with_hup_and_quit()?;
-        let stop = async || {
-            // Stop the unit explicitly, because it keeps running if systemd-run is killed.
-            let stopped = Command::new("systemctl").args(["stop", unit]).status().await;
-            stopped.map(drop).map_err(|error| Failure::new(format!("cannot stop {unit}: {error}")))
-        };
         let mut child = command
             .stdin(Stdio::inherit())
             .spawn()
             .map_err(|error| Failure::with_code(127, format!("cannot run systemd-run: {error}")))?;
+        let mut is_stop_pending = false;
         loop {
             tokio::select! {
                 status = child.wait() => {
                     let status = status?;
+                    // The unit keeps running if systemd-run is killed.
                     if status.signal().is_some() {
-                        stop().await?;
+                        stop_unit(unit).await?;
                     }
                     return Ok(status);
                 }
-                _ = signals.recv() => stop().await?,
+                _ = signals.recv() => {}
+                () = tokio::time::sleep(STOP_RETRY_DELAY), if is_stop_pending => {}
             }
+            // A signal can arrive before systemd-run has created the unit.
+            is_stop_pending = stop_unit(unit).await?.code() == Some(UNIT_NOT_LOADED_EXIT_STATUS);
         }
     })?;
     propagate_exit_status(status)
+}
+
+/// Runs `systemctl stop` and returns its exit status.
+///
+/// Runs it again if a signal kills it. When systemd stops the service that this process belongs to, it also signals the
+/// processes that start at that moment.
+async fn stop_unit(unit: &str) -> Result<ExitStatus, Failure> {
+    loop {
+        let status = Command::new("systemctl").args(["stop", unit]).status().await;
+        let status = status.map_err(|error| Failure::new(format!("cannot stop {unit}: {error}")))?;
+        if status.signal().is_none() {
+            return Ok(status);
+        }
+        tokio::time::sleep(STOP_RETRY_DELAY).await;
+    }
 }
 
 /// Doubles each `$` so that systemd does not expand variables (systemd.service(5)).
