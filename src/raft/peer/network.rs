@@ -14,7 +14,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{RaftNetworkFactory, RaftNetworkV2};
+use openraft::{LogIdOptionExt, RaftNetworkFactory, RaftNetworkV2};
 use tokio::sync::watch;
 
 use super::channel::{PeerChannel, PeerConnection, transfer_time};
@@ -289,12 +289,18 @@ impl PeerClient {
         }
     }
 
-    async fn connection(&self) -> Result<PeerConnection, RpcError> {
-        self.channel
-            .get_or_connect()
-            .await
-            .inspect_err(|_| self.append_statistics.record_send_failure())
-            .map_err(|e| to_rpc_error(&e))
+    /// Returns the connection on which to send `request`. Stops waiting for it if the request's entries are to be
+    /// purged, because connecting to a member that hangs takes until the timeout.
+    async fn connection(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Result<PeerConnection, RpcError> {
+        let connection = tokio::select! {
+            biased;
+            connection = self.channel.get_or_connect() => connection,
+            error = self.wait_for_purge(request.prev_log_id.next_index()), if self.class == TrafficClass::Log => Err(error),
+        };
+        connection.inspect_err(|_| self.append_statistics.record_send_failure()).map_err(|e| to_rpc_error(&e))
     }
 
     /// Sends an AppendEntries request immediately. Returns the request's size in bytes and a future for the reply. The
@@ -400,7 +406,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
-        self.send_append(self.connection().await?, request).1.await
+        self.send_append(self.connection(&request).await?, request).1.await
     }
 
     fn stream_append<'s, S>(
@@ -417,7 +423,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let mut input = input;
             let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
             let client = &*self;
-            let connection = client.connection().await?;
+            let connection = client.connection(&first).await?;
             let input = coalesce_commit_updates(
                 stream::iter([first]).chain(input),
                 client.target,
@@ -538,12 +544,19 @@ mod tests {
     }
 
     fn test_client(directory: &std::path::Path, listener: &TcpListener) -> PeerClient {
+        client_with_compaction(directory, listener, watch::channel(0).1)
+    }
+
+    fn client_with_compaction(
+        directory: &std::path::Path,
+        listener: &TcpListener,
+        first_kept_index: watch::Receiver<u64>,
+    ) -> PeerClient {
         let metrics = RaftLayerMetrics::new().unwrap();
         let snapshots = SnapshotDir::open(directory.to_path_buf()).unwrap();
         let state =
             StateMachine::open(snapshots, HistoryLimits::from(10), Arc::new(NoopObserver), metrics.clone())
                 .unwrap();
-        let (_, announced_purge) = watch::channel(0);
         let store = MetadataStore::open(&directory.join("state")).unwrap();
         let card = PeerIdentity { cluster: 1, member: 1, incarnation: 1, folder: 1, run: 1, previous: 0 };
         let registry = PeerRegistry::open(card, BTreeMap::from([(2, 1)]), state.clone(), store).unwrap();
@@ -551,7 +564,7 @@ mod tests {
             Arc::new(registry),
             Arc::new(RaftStatistics::new(metrics)),
             state,
-            announced_purge,
+            first_kept_index,
             &test_raft_settings(),
         );
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -605,6 +618,25 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn connecting_to_a_member_that_hangs_does_not_delay_a_purge() {
+        let directory = tempfile::tempdir().unwrap();
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let (compaction, first_kept_index) = watch::channel(8);
+        let mut link = client_with_compaction(directory.path(), &listener, first_kept_index);
+        let request = AppendEntriesRequest {
+            vote: RaftVote::new_committed(1, 1),
+            prev_log_id: Some(RaftLogId::new(CommittedLeader::new(1), 7)),
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let mut streaming = link.stream_append(stream::iter([request]), RPCOption::new(APPEND_TIMEOUT));
+        assert!((&mut streaming).now_or_never().is_none(), "entry 8 is kept");
+        compaction.send_replace(9);
+        let error = streaming.await.err().unwrap();
+        assert!(error.to_string().contains("needs a snapshot"), "{error}");
+    }
+
+    #[tokio::test]
     async fn an_overdue_reply_is_followed_by_a_ping_so_that_tcp_notices_a_loss() {
         let directory = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
@@ -625,7 +657,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let link = test_client(directory.path(), &listener);
-        let (connection, mut follower) = tokio::join!(link.connection(), FakeFollower::accept(&listener));
+        let (connection, mut follower) =
+            tokio::join!(link.channel.get_or_connect(), FakeFollower::accept(&listener));
         let connection = connection.unwrap();
         let request = AppendEntriesRequest {
             vote: RaftVote::new_committed(1, 1),
