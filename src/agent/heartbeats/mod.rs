@@ -31,6 +31,7 @@ use crate::model::heartbeat_record::{
 use crate::model::options::UnitOptions;
 use crate::model::unit::UnitState;
 use crate::model::{self, RecordTime};
+use crate::repeats::LogThrottle;
 use crate::schedule::first_seen::FirstSeenTracker;
 use crate::systemd::{Bus, Systemd};
 
@@ -60,6 +61,7 @@ pub struct UnitHeartbeatSender {
     files: AgentFiles,
     /// Local, non-cluster units for which the agent also sends heartbeats.
     host_units: Vec<UnitName>,
+    query_log_throttle: LogThrottle,
     /// Reports lost heartbeats to the driver.
     lost_heartbeats: watch::Sender<LostHeartbeats>,
     /// Tracks how long each unit has been unhealthy. The time resets when the unit restarts.
@@ -127,6 +129,7 @@ impl UnitHeartbeatSender {
             assignments: context.assignments.clone(),
             files: context.files.clone(),
             host_units: settings.heartbeat_units.clone(),
+            query_log_throttle: LogThrottle::log_once_until_reset(),
             lost_heartbeats,
             unhealthy: FirstSeenTracker::default(),
             epoch: Instant::now(),
@@ -283,10 +286,13 @@ impl UnitHeartbeatSender {
                     (status.name.clone(), report::unit_state(&status, None, None, ""))
                 };
                 *states = statuses.into_iter().map(state).collect();
+                self.query_log_throttle.reset();
                 true
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot read the state of local units; their heartbeats may expire");
+                if self.query_log_throttle.should_log_now() {
+                    tracing::warn!(%error, "cannot read the state of local units; their heartbeats may expire");
+                }
                 // With an unknown active state, a heartbeat key is left to expire and is not deleted at once.
                 let unknown = |(unit, state)| (unit, UnitState { active: String::new(), ..state });
                 let all = self.host_units.iter().map(|unit| (unit.clone(), report::unknown_state("")));
