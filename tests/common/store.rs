@@ -14,6 +14,7 @@ use super::ports::free_ports;
 use super::wait_for;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+const PURGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A cluster of store nodes, killed on drop.
 pub struct Cluster {
@@ -228,6 +229,18 @@ impl Node {
     /// Returns the node's log, including earlier runs.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    /// Writes to a filler key until this node has purged its log. A member that is away meanwhile needs a snapshot.
+    pub fn write_until_log_is_purged(&self) {
+        let purges = || self.log().matches("purged the Raft log").count();
+        let before = purges();
+        super::wait_for("the log to be purged", PURGE_TIMEOUT, || {
+            for _ in 0..10 {
+                assert!(self.request("PUT", "/v2/keys/filler", Some("value=x")).status < 300);
+            }
+            purges() > before
+        });
     }
 
     pub fn url(&self) -> String {

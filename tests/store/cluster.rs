@@ -115,10 +115,11 @@ fn lagging_node_catches_up_by_snapshot() {
     cluster.nodes[offline].kill();
     let working = (offline + 1) % 3;
     let mut connection = Connection::open(&cluster.nodes[working].url()).expect("set up the connection");
-    for number in 0..600 {
+    for number in 0..200 {
         let answer = connection.request("PUT", &format!("/v2/keys/n/{}", number % 100), Some("value=x"));
         assert!(answer.is_ok_and(|a| a.status < 300));
     }
+    cluster.nodes[cluster.leader()].write_until_log_is_purged();
     cluster.nodes[offline].start();
     let target = cluster.nodes[working].request("GET", "/v2/keys/n", None);
     wait_for("the node to catch up", TIMEOUT, || {
@@ -126,8 +127,8 @@ fn lagging_node_catches_up_by_snapshot() {
         local.index() == target.index() && local.body == target.body
     });
     // The snapshot includes the watch history.
-    let past = cluster.nodes[offline].request("GET", "/v2/keys/n/7?wait=true&waitIndex=500", None);
-    assert!(past.json()["node"]["modifiedIndex"].as_u64() >= Some(500));
+    let past = cluster.nodes[offline].request("GET", "/v2/keys/n/7?wait=true&waitIndex=100", None);
+    assert!(past.json()["node"]["modifiedIndex"].as_u64() >= Some(100));
 }
 
 #[test]

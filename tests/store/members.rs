@@ -81,13 +81,14 @@ fn value(node: &Node, target: &str) -> Value {
 fn joining_node_catches_up_by_snapshot_and_becomes_voter() {
     let mut cluster = Cluster::start(3, &["--snapshot-count", "20"]);
     let mut connection = Connection::open(&cluster.nodes[0].url()).expect("set up the connection");
-    for number in 0..400 {
+    for number in 0..100 {
         let target = format!("/v2/keys/n/{number}");
         assert_eq!(
             connection.request("PUT", &target, Some("value=x")).expect("receive a response").status,
             201
         );
     }
+    cluster.nodes[cluster.leader()].write_until_log_is_purged();
     let url = cluster.nodes[0].url();
     let before = put(&cluster.nodes[0], "a", "1");
     let fourth = cluster.add_node(&["--join", &url]);
@@ -96,7 +97,7 @@ fn joining_node_catches_up_by_snapshot_and_becomes_voter() {
     let after = cluster.nodes[0].request("GET", "/v2/keys/a", None).index();
     assert_eq!(after, before + 2, "one for the member, one for its name");
     let listing = cluster.nodes[fourth].request("GET", "/v2/keys/n?quorum=false", None).json();
-    assert_eq!(listing["node"]["nodes"].as_array().map(Vec::len), Some(400));
+    assert_eq!(listing["node"]["nodes"].as_array().map(Vec::len), Some(100));
     let leader = cluster.leader();
     assert!(cluster.nodes[leader].log().contains("snapshot sent"), "its log is too short for a newcomer");
     let lists: Vec<String> =

@@ -290,9 +290,8 @@ impl<F: Fn()> Drop for OnDrop<F> {
 #[test]
 fn watch_survives_snapshot_installation() {
     let cluster = Cluster::start(3, &["--snapshot-count", "100"]);
-    let late = (cluster.leader() + 1) % 3;
-    let working = &cluster.nodes[(late + 1) % 3];
-    let node = &cluster.nodes[late];
+    let leader = cluster.leader();
+    let (working, node) = (&cluster.nodes[leader], &cluster.nodes[(leader + 1) % 3]);
     working.request("PUT", "/v2/keys/s/0", Some("value=x"));
     let first = working.request("GET", "/v2/keys/s/0", None).index();
     wait_for("the key to replicate", TIMEOUT, || {
@@ -305,23 +304,27 @@ fn watch_survives_snapshot_installation() {
         connection
     };
     let mut stream = open("/s?wait=true&stream=true&recursive=true");
-    let mut one = open("/s/777?wait=true");
+    let mut one = open("/s/77?wait=true");
     node.signal(Signal::SIGSTOP);
-    let mut writer = Connection::open(&working.url()).expect("set up the connection");
-    let written: Result<(), String> = (1..=1000).try_for_each(|number| {
-        let put = writer.request("PUT", &format!("/v2/keys/s/{number}"), Some("value=x"));
-        put.map_err(|e| e.to_string()).and_then(|a| if a.status == 201 { Ok(()) } else { Err(a.text()) })
-    });
+    // The first round of events may wait in the follower's socket. Only a snapshot can deliver the second.
+    for numbers in [1..=50, 51..=100] {
+        for number in numbers {
+            assert_eq!(working.request("PUT", &format!("/v2/keys/s/{number}"), Some("value=x")).status, 201);
+        }
+        working.write_until_log_is_purged();
+    }
     node.signal(Signal::SIGCONT);
-    written.expect("a majority writes");
-    for number in 1..=1000 {
+    for number in 1..=100 {
         let event = stream.chunk().expect("an event").expect("the stream is still open");
         let event: serde_json::Value = serde_json::from_slice(&event).expect("JSON");
         assert_eq!(event["node"]["key"], format!("/s/{number}"));
         assert!(event["node"]["modifiedIndex"].as_u64() > Some(first));
     }
     let event = one.chunk().expect("an event").expect("the stream is still open");
-    assert!(String::from_utf8_lossy(&event).contains("\"key\":\"/s/777\""));
+    assert!(String::from_utf8_lossy(&event).contains("\"key\":\"/s/77\""));
+    wait_for("a snapshot to be installed", TIMEOUT, || {
+        metric(node, "muster_snapshot_install_duration_seconds_count").is_some_and(|count| count > 0.0)
+    });
     // The watch then receives live events again.
     working.request("PUT", "/v2/keys/s/last", Some("value=x"));
     let event = stream.chunk().expect("an event").expect("the stream is still open");

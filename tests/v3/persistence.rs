@@ -78,22 +78,15 @@ fn snapshot_catch_up_and_restart_keep_keys_history_and_leases() {
         expected.iter().map(|keys| keys.as_ref().map_or(0, Vec::len)).collect::<Vec<_>>(),
         [2, 0, 0, 2, 2, 3, 2]
     );
-    // The leader may not have purged its log yet. The member then catches up without a snapshot and must fall behind again.
+    cluster.nodes[leader].write_until_log_is_purged();
+    cluster.nodes[behind].start();
+    assert_eq!(history(&cluster.nodes[behind]), expected);
     wait_for("a snapshot to be installed", TIMEOUT, || {
-        for n in 0..600 {
-            cluster.nodes[leader].request("PUT", "/v2/keys/filler", Some(&format!("value={n}")));
-        }
-        cluster.nodes[behind].start();
-        assert_eq!(history(&cluster.nodes[behind]), expected);
         let metrics = cluster.nodes[behind].request("GET", "/metrics", None).text();
         let count = metrics
             .lines()
             .find_map(|line| line.strip_prefix("muster_snapshot_install_duration_seconds_count "));
-        let is_installed = count.is_some_and(|count| count != "0");
-        if !is_installed {
-            cluster.nodes[behind].kill();
-        }
-        is_installed
+        count.is_some_and(|count| count != "0")
     });
     cluster.nodes.iter_mut().for_each(Node::kill);
     cluster.start_all();

@@ -443,6 +443,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let id = encode(&upto)?;
         self.write_durably(|wal, on_durable| wal.purge(upto.index, id, on_durable)).await?;
         *lock(&self.0.purged) = Some(upto);
+        tracing::info!(up_to_index = upto.index, "purged the Raft log");
         Ok(())
     }
 }

@@ -63,15 +63,19 @@ fn watch_continues_across_an_installed_snapshot() {
     let leader = cluster.leader();
     let (url, follower) = (cluster.nodes[leader].url(), &cluster.nodes[(leader + 1) % 3]);
     let mut watch = JsonStream::watch(&follower.url(), &all_keys());
-    let (mut last, mut writes) = (1, 200);
-    while metric(follower, "muster_snapshot_install_duration_seconds_count") == 0 {
-        assert!(writes < 10_000, "the follower never needs a snapshot");
-        follower.signal(Signal::SIGSTOP);
-        let written = Vec::from_iter((0..writes).map(|_| put(&url, "a", "1")));
-        follower.signal(Signal::SIGCONT);
-        (last, writes) = (written[writes - 1], writes * 2);
-        assert_eq!(watch.revisions_until(last), written);
+    follower.signal(Signal::SIGSTOP);
+    // The first round of events may wait in the follower's socket. Only a snapshot can deliver the second.
+    let mut written = Vec::new();
+    for _ in 0..2 {
+        written.extend((0..50).map(|_| put(&url, "a", "1")));
+        cluster.nodes[leader].write_until_log_is_purged();
     }
+    follower.signal(Signal::SIGCONT);
+    let last = written[written.len() - 1];
+    assert_eq!(watch.revisions_until(last), written);
+    wait_for("a snapshot to be installed", TIMEOUT, || {
+        metric(follower, "muster_snapshot_install_duration_seconds_count") > 0
+    });
     put(&url, "a", "live again");
     assert_eq!(watch.revisions_until(last + 1), [last + 1]);
 }
