@@ -152,15 +152,19 @@ fn rolling_update_loses_no_request(lab: &Lab) {
 fn broken_version_is_reverted(lab: &Lab) {
     let one = lab.machine(1);
     write_unit(&one, "/bin/false", "UpdateDrain=0");
-    let message =
-        "update to revision 3 failed and was reverted to revision 2: web@1.service failed (exit-code";
-    assert_prints(&one, &["start", "--replace", FILE], 1, message);
+    // The update begins with the replica whose machine answers first.
+    let names_the_failure = |text: &str| {
+        let reverted = "update to revision 3 failed and was reverted to revision 2";
+        (1..=REPLICAS).any(|n| text.contains(&format!("{reverted}: web@{n}.service failed (exit-code")))
+    };
+    let (status, text) = unit(&one, &["start", "--replace", FILE]);
+    assert!(status == 1 && names_the_failure(&text), "status {status}: {text}");
     assert_eq!(running_versions(lab), ["v2"; REPLICAS]);
     assert_prints(&one, &["ls", "web@*"], 0, "runs revision 2; the update to revision 3 failed");
     assert_prints(&one, &["load", "web@"], 0, "active");
     let apply = one.run(&["muster", "apply", "/root", "--dry-run"]);
     assert!(
-        apply.status.code() == Some(1) && String::from_utf8_lossy(&apply.stderr).contains(message),
+        apply.status.code() == Some(1) && names_the_failure(&String::from_utf8_lossy(&apply.stderr)),
         "{apply:?}"
     );
     assert_prints(&one, &["rollback", "web@"], 0, "updated to revision 4");
