@@ -1319,3 +1319,21 @@ async fn a_rebooted_machine_does_not_wait_for_a_refused_unit() {
     fixture.request_reboot().await;
     fixture.until_done(2).await;
 }
+
+#[tokio::test]
+async fn unit_states_from_before_the_reboot_do_not_make_the_machine_healthy() {
+    let Some(mut fixture) = RebootFixture::start() else { return };
+    let assignment = r#"{"hash":"h","desired":"launched","generation":7,"request":3}"#;
+    put_value(&fixture, "/muster/assignments/m1/web.service", assignment).await;
+    let key = muster::model::unit_state_key(&id("m1"), &"web.service".parse().expect("a name"));
+    put_value(&fixture, &key, r#"{"load":"loaded","active":"active","sub":"running","generation":7}"#).await;
+    let stopped = r#"{"id":"m1","hostname":"host-m1","boot_id":"boot-1","agent_stopped":true}"#;
+    put_value(&fixture, "/muster/machines/m1/info", stopped).await;
+    fixture.start_rebootd(settings());
+    fixture.request_reboot().await;
+    wait_until_blocked(&fixture, "checking", "web.service has not started yet").await;
+
+    let registered = r#"{"id":"m1","hostname":"host-m1","boot_id":"boot-2"}"#;
+    put_value(&fixture, "/muster/machines/m1/info", registered).await;
+    fixture.until_done(2).await;
+}

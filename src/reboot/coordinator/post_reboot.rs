@@ -1,5 +1,6 @@
 //! The phases after the reboot: runs the hooks, waits until the machine is healthy and releases the lock.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -10,6 +11,7 @@ use crate::model;
 use crate::model::adoption;
 use crate::model::machine::MachineInfo;
 use crate::model::reboot::RebootPhase;
+use crate::model::tree::VersionedValue;
 use crate::model::unit::{AssignmentRecord, DesiredUnitState, UnitState};
 use crate::reboot::host::RebootHost;
 use crate::reboot::lifecycle::RebootEvent;
@@ -134,18 +136,16 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Describes an assigned unit that has not started yet, if any.
     async fn describe_unstarted_unit(&self) -> Result<Option<String>, RebootError> {
-        let store_error = RebootError::store;
         let assignments = self.client.read_tree(&model::assignments_dir(&self.id)).await;
-        let assignments = assignments.map_err(store_error("read this machine's assignments"))?;
-        let unit_states = self.client.read_tree(&model::unit_states_dir(&self.id)).await;
-        let unit_states = unit_states.map_err(store_error("read this machine's unit states"))?;
+        let assignments = assignments.map_err(RebootError::store("read this machine's assignments"))?;
+        let unit_states = self.read_current_reports().await?;
         for (key, file) in &assignments.files {
             let Some((_, unit)) = model::parse_assignment_key(key) else { continue };
             let Ok(record) = serde_json::from_str::<AssignmentRecord>(&file.value) else { continue };
             if record.desired != DesiredUnitState::Launched || record.moved_to.is_some() {
                 continue;
             }
-            let state = unit_states.files.get(&model::unit_state_key(&self.id, &unit));
+            let state = unit_states.get(&model::unit_state_key(&self.id, &unit));
             let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
             match state {
                 // The agent will never start a unit that it has refused.
@@ -167,19 +167,23 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if records.is_empty() {
             return Ok(None);
         }
-        let machine = self.client.read_tree(&model::machine_dir(&self.id)).await;
-        let mut machine = machine.map_err(RebootError::store("read the state of adopted units"))?.files;
-        // Ignore the machine's keys if they come from a stopped agent or from before the reboot.
-        let info_key = model::machine_info_key(&self.id);
-        let info =
-            machine.get(&info_key).and_then(|file| serde_json::from_str::<MachineInfo>(&file.value).ok());
-        let boot_id = self.host.boot_id()?;
-        if info.is_some_and(|info| info.agent_stopped || info.boot_id != boot_id) {
-            machine.clear();
-        }
+        let machine = self.read_current_reports().await?;
         Ok(adoption::adopted_units(&records, &machine).iter().find_map(|adopted| {
             Some(format!("adopted unit {} is not healthy ({})", adopted.unit, adopted.unhealthy_reason()?))
         }))
+    }
+
+    /// Returns the keys that this machine's agent has published. Returns none if they may date from before the reboot,
+    /// because the agent of this boot has not registered yet.
+    async fn read_current_reports(&self) -> Result<BTreeMap<String, VersionedValue>, RebootError> {
+        let machine = self.client.read_tree(&model::machine_dir(&self.id)).await;
+        let reports = machine.map_err(RebootError::store("read this machine's unit states"))?.files;
+        let info = reports.get(&model::machine_info_key(&self.id));
+        let info = info.and_then(|file| serde_json::from_str::<MachineInfo>(&file.value).ok());
+        let boot_id = self.host.boot_id()?;
+        let is_stale =
+            info.is_some_and(|info| info.agent_stopped || info.registering || info.boot_id != boot_id);
+        Ok(if is_stale { BTreeMap::new() } else { reports })
     }
 
     /// Finishes a reboot: records which triggers it has handled, deletes the request, releases the lock and deletes the
