@@ -180,7 +180,9 @@ pub fn plan_steps(
         let waiting = progress.pending_machines().filter(is_free).filter(|_| !progress.forbids_new_starts());
         for machine in waiting {
             let Some(present) = cluster.machines.get(machine) else {
-                if cluster.may_declare_dead {
+                if cluster.rebooting.contains(machine) {
+                    blocker.get_or_insert_with(|| format!("{machine} is rebooting"));
+                } else if cluster.may_declare_dead {
                     let gone = ExecutionOutcome::Refused("the machine is absent".into());
                     steps.push((RunStep::Abandon(id.clone(), machine.clone(), gone), BTreeSet::new()));
                 }
@@ -468,6 +470,16 @@ mod tests {
         assert_eq!(gone(&all_steps(&cluster, &runs)), 2);
         cluster.may_declare_dead = false;
         assert_eq!(gone(&all_steps(&cluster, &runs)), 0);
+    }
+
+    #[test]
+    fn a_run_waits_for_a_machine_that_is_absent_during_its_reboot() {
+        let (mut cluster, runs, run) = cluster_with_run(false);
+        cluster.machines.remove(&id("m1"));
+        cluster.rebooting.insert(id("m1"));
+        let steps = all_steps(&cluster, &runs);
+        assert_eq!(assigned_machines(&steps), ["m2", "m3", "m4"]);
+        assert_eq!(steps[3..], [RunStep::SetBlockedReason(run, Some("m1 is rebooting".into()))]);
     }
 
     #[test]
