@@ -1,10 +1,11 @@
 //! Runs the lock holder and its command in one transient systemd unit, so that neither outlives the other.
 
 use std::ffi::{OsStr, OsString};
+use std::fmt::Display;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{ExitStatus, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use tokio::process::Command;
@@ -21,6 +22,7 @@ const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 const UNIT_NOT_LOADED_EXIT_STATUS: i32 = 5;
 
 const STOP_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_STOP_ATTEMPTS: usize = 20;
 
 /// Runs the current `muster` command again in a transient systemd unit and propagates its exit status. The added flag
 /// `--inside` tells the new process that it already runs in that unit.
@@ -97,25 +99,33 @@ fn run_unit(mut command: Command, unit: &str) -> Result<(), Failure> {
                 () = tokio::time::sleep(STOP_RETRY_DELAY), if is_stop_pending => {}
             }
             // A signal can arrive before systemd-run has created the unit.
-            is_stop_pending = stop_unit(unit).await?.code() == Some(UNIT_NOT_LOADED_EXIT_STATUS);
+            is_stop_pending = !stop_unit(unit).await?;
         }
     })?;
     propagate_exit_status(status)
 }
 
-/// Runs `systemctl stop` and returns its exit status.
+/// Runs `systemctl stop`. Returns false if the unit does not exist.
 ///
 /// Runs it again if a signal kills it. When systemd stops the service that this process belongs to, it also signals the
 /// processes that start at that moment.
-async fn stop_unit(unit: &str) -> Result<ExitStatus, Failure> {
-    loop {
-        let status = Command::new("systemctl").args(["stop", unit]).status().await;
-        let status = status.map_err(|error| Failure::new(format!("cannot stop {unit}: {error}")))?;
-        if status.signal().is_none() {
-            return Ok(status);
+async fn stop_unit(unit: &str) -> Result<bool, Failure> {
+    let failure = |reason: &dyn Display| Failure::new(format!("cannot stop {unit}: {reason}"));
+    for _ in 0..MAX_STOP_ATTEMPTS {
+        // systemctl may need the terminal for a password prompt.
+        let output = Command::new("systemctl").args(["stop", unit]).stdin(Stdio::inherit()).output().await;
+        let output = output.map_err(|error| failure(&error))?;
+        match output.status.code() {
+            Some(0) => return Ok(true),
+            Some(UNIT_NOT_LOADED_EXIT_STATUS) => return Ok(false),
+            Some(_) => {
+                errln!("muster: {}", String::from_utf8_lossy(&output.stderr).trim_end());
+                return Ok(true);
+            }
+            None => tokio::time::sleep(STOP_RETRY_DELAY).await,
         }
-        tokio::time::sleep(STOP_RETRY_DELAY).await;
     }
+    Err(failure(&"signals keep killing systemctl"))
 }
 
 /// Doubles each `$` so that systemd does not expand variables (systemd.service(5)).
