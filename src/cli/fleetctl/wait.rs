@@ -69,10 +69,6 @@ impl<'a> UnitStateWaiter<'a> {
                 }
                 return Ok(());
             }
-            if self.timeout.is_some_and(|timeout| started_at.elapsed() >= timeout) {
-                let message = format!("timed out waiting for unit {name} to report state {desired}");
-                return Err(Failure::new(message));
-            }
             // Unlike fleetctl, explain why the unit is waiting.
             if started_at.elapsed() >= TIMEOUT_PER_BLOCK_ATTEMPT / 2
                 && let Some(reason) = self.fleet.unplaced_reason(name).await
@@ -80,6 +76,10 @@ impl<'a> UnitStateWaiter<'a> {
             {
                 errln!("Unit {name} is pending: {reason}");
                 last_reason = Some(reason);
+            }
+            if self.timeout.is_some_and(|timeout| started_at.elapsed() >= timeout) {
+                let message = format!("timed out waiting for unit {name} to report state {desired}");
+                return Err(Failure::new(message));
             }
             sleep(POLL_INTERVAL).await;
         }
