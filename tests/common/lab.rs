@@ -85,7 +85,22 @@ impl Lab {
         // Flushes would make each lab wait for the writes of all others. A killed machine keeps its page cache anyway.
         command.env("MUSTER_LAB_SYNC", "no").env("MUSTER_BIN", binary()).envs(environment.iter().copied());
         step("lab up", || expect_success(&mut command));
+        if options.is_empty() {
+            lab.wait_until_agents_have_registered();
+        }
         lab
+    }
+
+    /// Waits until units can be placed on every machine, which is later than systemd reports the agents as started.
+    #[track_caller]
+    pub fn wait_until_agents_have_registered(&self) {
+        wait_for("all agents to register", Duration::from_secs(90), || {
+            let listed = text(&self.machine(1).run(&["muster", "machine", "ls"]).stdout);
+            let is_ready = |line: &&str| {
+                ["absent", "agent starting", "agent stopped"].iter().all(|note| !line.contains(note))
+            };
+            listed.lines().skip(1).filter(is_ready).count() == self.count
+        });
     }
 
     /// The lab's name, as in `MUSTER_LAB`.

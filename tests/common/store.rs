@@ -235,7 +235,7 @@ impl Node {
     pub fn write_until_log_is_purged(&self) {
         let purges = || self.log().matches("purged the Raft log").count();
         let before = purges();
-        super::wait_for("the log to be purged", PURGE_TIMEOUT, || {
+        wait_for("the log to be purged", PURGE_TIMEOUT, || {
             for _ in 0..10 {
                 assert!(self.request("PUT", "/v2/keys/filler", Some("value=x")).status < 300);
             }
@@ -368,11 +368,19 @@ impl Node {
         assert!(status.success(), "prlimit {limit}");
     }
 
-    /// Sends a signal without waiting for its effect.
+    /// Sends a signal. After SIGSTOP, waits until all threads have stopped.
     pub fn signal(&self, signal: nix::sys::signal::Signal) {
         let child = self.child.as_ref().expect("the node runs");
         let pid = nix::unistd::Pid::from_raw(i32::try_from(child.id()).expect("a process id"));
         nix::sys::signal::kill(pid, signal).expect("signal the node");
+        if signal == nix::sys::signal::Signal::SIGSTOP {
+            wait_for("the node to pause", START_TIMEOUT, || {
+                let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("a process").flatten();
+                threads
+                    .filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok())
+                    .all(|status| status.contains("State:\tT"))
+            });
+        }
     }
 
     fn stop_with(&mut self, signal: nix::sys::signal::Signal) -> Option<ExitStatus> {

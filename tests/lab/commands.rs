@@ -384,7 +384,10 @@ fn cordon_drain_rebalance_and_machine_selection_work() {
     two.write("/root/good", "");
     let picky = "[Service]\nExecStartPre=/bin/test -e /root/good\nExecStart=/bin/sleep infinity\n[X-Muster]\nOnFailure=move";
     let output = start(one, 0, "picky.service", picky);
-    assert!(output.contains("failed on m1") && output.contains("active (running) on m2"), "{output}");
+    assert!(output.contains("active (running) on m2"), "{output}");
+    // The command may have missed the second between the failure and the move.
+    let shown = one.ok(&["muster", "unit", "status", "picky"]);
+    assert!(shown.contains("1 in a row, on m1"), "{shown}");
     one.ok(&["muster", "unit", "destroy", "picky"]);
     let output = start(one, 1, "nowhere.service", &format!("{sleep}[X-Fleet]\nMachineID=m7"));
     assert!(output.contains("machine \"m7\" not found"), "{output}");

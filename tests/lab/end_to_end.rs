@@ -343,6 +343,8 @@ fn report(written: &AcknowledgedWrites) {
 
 #[track_caller]
 fn assert_nothing_lost(written: &AcknowledgedWrites, machine: Machine<'_>) {
+    // A linearizable read makes the node apply every acknowledged write.
+    machine.ok(&["muster", "--endpoints", &machine.url(), "kv", "ls", "/"]);
     let missing = written.missing_on(&machine.url());
     assert!(missing.is_empty(), "{} has lost acknowledged writes: {missing:?}", machine.name());
 }

@@ -114,6 +114,7 @@ fn services_work_with_an_etcd_that_has_only_the_v3_api() {
     wait_for("two machines", TIMEOUT, || one.sees("m1") && one.sees("m2"));
     lock_excludes(one, two);
     reboot_takes_the_lock(&lab);
+    lab.wait_until_agents_have_registered();
 
     // The second machine gets one of the units, and the first takes it over.
     one.write("/root/web@.service", "[Service]\nExecStart=/bin/sleep infinity\n[X-Muster]\nHeartbeat=yes\n");

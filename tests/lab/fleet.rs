@@ -6,7 +6,7 @@ use common::lab::{Lab, Machine};
 
 const FILES: [(&str, &str); 5] = [
     ("hello.service", "[Unit]\nDescription=Hello\n\n[Service]\nExecStart=/bin/sleep infinity\n"),
-    ("bad.service", "[Service]\nExecStart=/bin/false\n"),
+    ("bad.service", "[Service]\nExecStartPre=/bin/false\nExecStart=/bin/sleep infinity\n"),
     ("glob.service", "[Service]\nExecStart=/bin/sleep infinity\n\n[X-Fleet]\nGlobal=true\n"),
     ("tmpl@.service", "[Service]\nExecStart=/bin/sleep infinity\n"),
     ("nowhere.service", "[Service]\nExecStart=/bin/sleep infinity\n\n[X-Fleet]\nMachineMetadata=a=b\n"),

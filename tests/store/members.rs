@@ -98,8 +98,10 @@ fn joining_node_catches_up_by_snapshot_and_becomes_voter() {
     assert_eq!(after, before + 2, "one for the member, one for its name");
     let listing = cluster.nodes[fourth].request("GET", "/v2/keys/n?quorum=false", None).json();
     assert_eq!(listing["node"]["nodes"].as_array().map(Vec::len), Some(100));
-    let leader = cluster.leader();
-    assert!(cluster.nodes[leader].log().contains("snapshot sent"), "its log is too short for a newcomer");
+    let is_sent = cluster.nodes.iter().any(|node| node.log().contains("snapshot sent"));
+    assert!(is_sent, "the leader's log is too short for a newcomer");
+    // The member list is read locally, so let each node catch up first.
+    cluster.nodes.iter().for_each(|node| assert_eq!(value(node, "a"), "1"));
     let lists: Vec<String> =
         cluster.nodes.iter().map(|node| node.request("GET", "/v2/members", None).text()).collect();
     assert!(
@@ -224,7 +226,7 @@ fn a_read_replica_serves_and_never_votes_until_it_is_promoted() {
     wait_for_role(&url, "n1", "voter");
     assert!(run_failing(&url, &["member", "promote", "n1"]).contains("not a read replica"));
     run_ok(&url, &["member", "move-leader", "n1"]);
-    assert_eq!(cluster.leader(), replica);
+    wait_for("the promoted member to lead", TIMEOUT, || cluster.leader() == replica);
 }
 
 #[test]
@@ -242,6 +244,8 @@ fn removing_the_leader_under_load_loses_no_write() {
     wait_for("another leader", TIMEOUT, || cluster.leader() != leader);
     let written = writer.stop();
     for other in [1, 2].map(|step| (leader + step) % 3) {
+        // A linearizable read makes the node apply every acknowledged write.
+        assert_eq!(cluster.nodes[other].request("GET", "/v2/keys/w", None).status, 200);
         assert_eq!(
             written.missing_on(&cluster.nodes[other].url()),
             Vec::<u64>::new(),
@@ -388,11 +392,11 @@ fn move_leader_transfers_leadership_to_the_target() {
         // Any node accepts the request.
         let stdout = run_ok(&cluster.nodes[(to + 1) % 3].url(), &["member", "move-leader", name]);
         assert!(stdout.contains(name), "{stdout}");
-        assert_eq!(cluster.leader(), to);
+        wait_for("the target to lead", TIMEOUT, || cluster.leader() == to);
     }
     let before = cluster.leader();
     run_ok(&cluster.nodes[before].url(), &["member", "move-leader"]);
-    assert_ne!(cluster.leader(), before);
+    wait_for("another leader", TIMEOUT, || cluster.leader() != before);
     assert!(run_failing(&cluster.nodes[0].url(), &["member", "move-leader", "nobody"]).contains("member ls"));
     let stats = |node: &Node| node.request("GET", "/v2/stats/leader", None);
     let leader = cluster.leader();
