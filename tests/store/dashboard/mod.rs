@@ -14,7 +14,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::common::enrolled::{EnrolledCluster, admission};
-use crate::common::machines::{Machine, client_with, put_unit, read};
+use crate::common::machines::{Machine, client_with, put_unit, read, until};
 use crate::common::store::{Cluster, Node};
 use crate::common::wait_for;
 use browser::{Browser, TIMEOUT, status_and_json};
@@ -236,17 +236,15 @@ async fn act_on_units_and_machines() {
     stream.wait_for("delta", |delta| has_unit_row(delta, "web@2.service", "active")).await;
     assert!(browser.act(on_web("scale")).await.contains("web@3.service: to m"));
     stream.wait_for("delta", |delta| has_unit_row(delta, "web@3.service", "active")).await;
-    assert!(browser.act(on_web("restart")).await.contains("web@3.service: restarted on m"));
-
-    let update = |text: &str| json!({ "action": "update", "unit": "web@.service", "text": text });
-    assert_eq!(browser.dry_run(&update("no unit file")).await.0, 400);
-    browser.act(update(&WEB.replace("/web", "/web2"))).await;
-    assert_eq!(browser.get("unit-text?name=web@.service&revision=1").await.1["text"], WEB);
-    browser.act(on_web("rollback")).await;
-    assert_eq!(browser.get("unit?name=web@1.service").await.1["text"], WEB);
 
     let on_m1 = |action: &str| json!({ "action": action, "machine": "m1" });
-    assert!(browser.act(on_m1("drain")).await.contains(".service: to m2"));
+    // A drain does not move a unit that is still starting.
+    until("a unit that can move", async || {
+        browser.dry_run(&on_m1("drain")).await.1.to_string().contains(".service: to m2")
+    })
+    .await;
+    let plan = browser.act(on_m1("drain")).await;
+    assert!(plan.contains(".service: to m2"), "{plan}");
     let is_empty = |row: &Value| row["drained"] == true && row["active_units"] == 0;
     stream.wait_for("delta", |delta| is_empty(&delta["machines"]["m1"])).await;
     for (action, state) in [("undrain", "healthy"), ("cordon", "cordoned"), ("uncordon", "healthy")] {
@@ -255,6 +253,14 @@ async fn act_on_units_and_machines() {
     }
     assert_eq!(browser.dry_run(&json!({ "action": "drain", "machine": "m9" })).await.0, 404);
     assert_eq!(browser.get("machine?id=m1").await.1["boot_id"], machines[0].boot_id);
+
+    assert!(browser.act(on_web("restart")).await.contains("web@3.service: restarted on m"));
+    let update = |text: &str| json!({ "action": "update", "unit": "web@.service", "text": text });
+    assert_eq!(browser.dry_run(&update("no unit file")).await.0, 400);
+    browser.act(update(&WEB.replace("/web", "/web2"))).await;
+    assert_eq!(browser.get("unit-text?name=web@.service&revision=1").await.1["text"], WEB);
+    browser.act(on_web("rollback")).await;
+    assert_eq!(browser.get("unit?name=web@1.service").await.1["text"], WEB);
 
     let created =
         cluster.nodes[0].muster(&["budget", "set", "web", "--units", "web@*", "--max-unavailable", "1"]);
