@@ -178,6 +178,7 @@ async fn watch_survives_server_crash_without_loss() {
     let client = client(&[&etcd.url()]);
     client.put("/w", &value("0")).await.expect("a key");
     let mut watch = client.watch("/w", false, None);
+    watch.start().await.expect("the watch opens");
     assert!(tokio::time::timeout(Duration::from_millis(300), watch.next()).await.is_err());
     etcd.kill();
     // The watch detects the crash and starts reconnecting.

@@ -162,6 +162,12 @@ fn rebalance_moves_units_to_new_machine() {
         }
         until("all units", async || units.iter().all(|unit| one.is_active(unit))).await;
         two.start_agent(&etcd);
+        // The scheduler must know m2 before the request. One pinned unit on each machine keeps the imbalance the same.
+        for machine in [&one, &two] {
+            let unit = format!("pinned-{}.service", machine.name);
+            launch(&client, &unit, &format!("{PLAIN_UNIT}[X-Fleet]\nMachineID={}\n", machine.name)).await;
+            until(&unit, async || machine.is_active(&unit)).await;
+        }
         let request = PutOptions { value: Some("{}".into()), ..Default::default() };
         client.put(REBALANCE_REQUEST_KEY, &request).await.expect("a request");
         let count = |machine: &Machine| units.iter().filter(|unit| machine.is_active(unit)).count();

@@ -115,6 +115,8 @@ async fn watcher_reports_lost_back_and_stopped() {
     sender.beat().await.expect("a beat");
     let (mut events, watcher) = spawn_watcher(&client);
     assert_eq!(next_event(&mut events).await, HeartbeatEvent::Lost);
+    // This heartbeat must not expire before it is stopped.
+    let sender = heartbeat_sender(&client, 600);
     sender.beat().await.expect("a beat");
     assert_eq!(next_event(&mut events).await, HeartbeatEvent::Back);
     sender.stop().await.expect("completion");

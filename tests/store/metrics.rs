@@ -46,20 +46,25 @@ fn metrics_reflect_requests_and_expiry() {
     let node = &cluster.nodes[0];
     let before = scrape(node);
     node.request("PUT", "/v2/keys/d/a", Some("value=1"));
-    node.request("PUT", "/v2/keys/d/b?ttl=1000", Some("value=1"));
-    node.request("PUT", "/v2/keys/d/c?ttl=1", Some("value=1"));
+    // The write of `/d/c` gets the next index, and its expiry the one after.
+    let expiry_index = node.request("PUT", "/v2/keys/d/b?ttl=1000", Some("value=1")).index() + 2;
     node.request("PUT", "/v2/keys/d/a?prevValue=no", Some("value=1"));
     node.request("DELETE", "/v2/keys/none", None);
     node.request("GET", "/v2/keys/d?recursive=true", None);
     node.request("GET", "/v2/keys/none", None);
     let mut watch = Connection::open(&node.url()).expect("set up the connection");
-    watch.send("GET", "/v2/keys/d/c?wait=true", None).expect("send the request");
+    watch
+        .send("GET", &format!("/v2/keys/d/c?wait=true&waitIndex={expiry_index}"), None)
+        .expect("send the request");
     assert_eq!(watch.read_head().expect("headers").status, 200);
     assert_eq!(metric_value(&scrape(node), "etcd_debugging_store_watchers"), Some(1.0));
+    node.request("PUT", "/v2/keys/d/c?ttl=1", Some("value=1"));
     watch.chunk().expect("the key runs out");
     // Watchers are notified before the proposal completes.
     wait_for("the expiry has its result", TIMEOUT, || {
-        metric_value(&scrape(node), "etcd_server_proposals_pending") == Some(0.0)
+        let text = scrape(node);
+        metric_value(&text, "etcd_server_proposals_pending") == Some(0.0)
+            && metric_value(&text, "muster_watch_events_total") > Some(0.0)
     });
     let after = scrape(node);
     let increase = |name: &str| {

@@ -1,13 +1,18 @@
 //! Tests endpoint synchronization, failover, credentials and debug output.
 
+use std::time::Duration;
+
 use super::support::{Link, finish, kv, run_kv, text};
 use crate::common::etcd::Etcd;
 use crate::common::store::Cluster;
+use crate::common::wait_for;
 
 #[test]
 fn member_urls_are_used_unless_no_sync() {
     let (link, cluster) = (Link::new(), Cluster::start(3, &[]));
     let urls: Vec<String> = cluster.nodes.iter().map(|node| node.url()).collect();
+    // A linearizable read makes the first node apply the URLs that the others have published.
+    assert_eq!(cluster.nodes[0].request("GET", "/v2/keys/?quorum=true", None).status, 200);
     let output = link.run(&urls[0], &["--debug", "set", "/a", "x y"]);
     let log = text(&output.stderr);
     assert!(log.contains(&format!("start to sync cluster using endpoints({})\n", urls[0])), "{log}");
@@ -33,7 +38,8 @@ fn commands_tolerate_one_dead_member() {
     let (link, mut cluster) = (Link::new(), Cluster::start(3, &[]));
     let urls: Vec<String> = cluster.nodes.iter().map(|node| node.url()).collect();
     cluster.nodes[0].kill();
-    cluster.leader();
+    // A follower reports the killed leader until it notices the loss.
+    wait_for("a running leader", Duration::from_secs(60), || cluster.leader() != 0);
     for n in 0..6 {
         assert_eq!(link.run_ok(&urls.join(","), &["set", "/a", &n.to_string()]), format!("{n}\n"));
         assert_eq!(link.run_ok(&urls.join(","), &["get", "-q", "/a"]), format!("{n}\n"));

@@ -8,7 +8,7 @@ use crate::common::etcd::Etcd;
 use crate::common::etcd_cluster::EtcdCluster;
 use crate::common::ports::free_ports;
 use crate::common::store::Cluster;
-use crate::common::wait_for;
+use crate::common::{http, wait_for};
 
 /// etcd rejects membership changes until its members have been connected for five seconds.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -68,6 +68,7 @@ fn run_member_changes(program: &Path, url: &str, peers: [&str; 2]) -> Vec<(Vec<S
         &["member", "remove", id],
     ];
     for args in rows {
+        wait_for_equal_member_lists(url);
         let result = wait_with_input(command(program, url, args).spawn().expect("spawn the command"), "");
         let stdout = normalize(url, mask(&result.stdout));
         let mut result = CommandOutput { stdout, ..result };
@@ -143,4 +144,14 @@ fn cluster_with_dead_member_is_degraded() {
         assert_eq!(results[0].stdout, results[1].stdout);
         assert_eq!(results[0].status, results[1].status);
     }
+}
+
+/// Waits until all started members list the same members. Each command asks a random one for its local list.
+fn wait_for_equal_member_lists(url: &str) {
+    let list = |url: &str| http::request(url, "GET", "/v2/members", None).expect("a response").json();
+    wait_for("every member to apply the change", TIMEOUT, || {
+        let first = list(url);
+        let members = first["members"].as_array().expect("members");
+        members.iter().filter_map(|member| member["clientURLs"][0].as_str()).all(|url| list(url) == first)
+    });
 }

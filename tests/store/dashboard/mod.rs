@@ -254,6 +254,11 @@ async fn act_on_units_and_machines() {
     assert_eq!(browser.dry_run(&json!({ "action": "drain", "machine": "m9" })).await.0, 404);
     assert_eq!(browser.get("machine?id=m1").await.1["boot_id"], machines[0].boot_id);
 
+    // The drained machine may be empty before the other one has reported the moved units.
+    until("web@3.service to run on m2", async || {
+        browser.dry_run(&on_web("restart")).await.1.to_string().contains("web@3.service: restarted on m2")
+    })
+    .await;
     assert!(browser.act(on_web("restart")).await.contains("web@3.service: restarted on m"));
     let update = |text: &str| json!({ "action": "update", "unit": "web@.service", "text": text });
     assert_eq!(browser.dry_run(&update("no unit file")).await.0, 400);
@@ -264,8 +269,12 @@ async fn act_on_units_and_machines() {
 
     let created =
         cluster.nodes[0].muster(&["budget", "set", "web", "--units", "web@*", "--max-unavailable", "1"]);
-    let (status, refusal) = browser.dry_run(&on_web("stop")).await;
-    assert!(status == 409 && refusal.to_string().contains("budget web"), "{created}: {refusal}");
+    // The budget allows the stop as long as the rollback makes all replicas unavailable.
+    until(&format!("the budget to refuse the stop: {created}"), async || {
+        let (status, refusal) = browser.dry_run(&on_web("stop")).await;
+        status == 409 && refusal.to_string().contains("budget web")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

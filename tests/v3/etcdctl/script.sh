@@ -152,6 +152,7 @@ watches() {
     input='nope\nwatch\nwatch a b --prefix\n' t watch -i
     echo '$ watch -i'
     mkfifo commands
+    : >bg.out
     etcdctl watch -i <commands >bg.out 2>bg.err &
     job=$!
     exec 3>commands
@@ -214,6 +215,7 @@ locks() {
     wait $second
     echo "after the release: $(cat second)"
     t get l/ --prefix
+    : >one
     etcdctl elect e one >one &
     leader=$!
     await grep -q one one
