@@ -86,6 +86,9 @@ async fn a_unit_command_makes_one_request_even_if_the_response_is_lost() {
         assert!(output.status.success(), "{output:?}");
         let record = read::<Value>(&client, "/muster/units/a.service").await.expect("the record");
         assert_eq!(record["generation"], 2, "{command}");
+        if command == "run-now" {
+            assert_eq!(record["run_now"], 2);
+        }
     }
 }
 

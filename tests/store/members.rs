@@ -81,7 +81,7 @@ fn value(node: &Node, target: &str) -> Value {
 fn joining_node_catches_up_by_snapshot_and_becomes_voter() {
     let mut cluster = Cluster::start(3, &["--snapshot-count", "20"]);
     let mut connection = Connection::open(&cluster.nodes[0].url()).expect("set up the connection");
-    for number in 0..100 {
+    for number in 0..400 {
         let target = format!("/v2/keys/n/{number}");
         assert_eq!(
             connection.request("PUT", &target, Some("value=x")).expect("receive a response").status,
@@ -97,7 +97,7 @@ fn joining_node_catches_up_by_snapshot_and_becomes_voter() {
     let after = cluster.nodes[0].request("GET", "/v2/keys/a", None).index();
     assert_eq!(after, before + 2, "one for the member, one for its name");
     let listing = cluster.nodes[fourth].request("GET", "/v2/keys/n?quorum=false", None).json();
-    assert_eq!(listing["node"]["nodes"].as_array().map(Vec::len), Some(100));
+    assert_eq!(listing["node"]["nodes"].as_array().map(Vec::len), Some(400));
     let is_sent = cluster.nodes.iter().any(|node| node.log().contains("snapshot sent"));
     assert!(is_sent, "the leader's log is too short for a newcomer");
     // The member list is read locally, so let each node catch up first.

@@ -304,24 +304,24 @@ fn watch_survives_snapshot_installation() {
         connection
     };
     let mut stream = open("/s?wait=true&stream=true&recursive=true");
-    let mut one = open("/s/77?wait=true");
+    let mut one = open("/s/777?wait=true");
     node.signal(Signal::SIGSTOP);
     // The first round of events may wait in the follower's socket. Only a snapshot can deliver the second.
-    for numbers in [1..=50, 51..=100] {
+    for numbers in [1..=500, 501..=1000] {
         for number in numbers {
             assert_eq!(working.request("PUT", &format!("/v2/keys/s/{number}"), Some("value=x")).status, 201);
         }
         working.write_until_log_is_purged();
     }
     node.signal(Signal::SIGCONT);
-    for number in 1..=100 {
+    for number in 1..=1000 {
         let event = stream.chunk().expect("an event").expect("the stream is still open");
         let event: serde_json::Value = serde_json::from_slice(&event).expect("JSON");
         assert_eq!(event["node"]["key"], format!("/s/{number}"));
         assert!(event["node"]["modifiedIndex"].as_u64() > Some(first));
     }
     let event = one.chunk().expect("an event").expect("the stream is still open");
-    assert!(String::from_utf8_lossy(&event).contains("\"key\":\"/s/77\""));
+    assert!(String::from_utf8_lossy(&event).contains("\"key\":\"/s/777\""));
     wait_for("a snapshot to be installed", TIMEOUT, || {
         metric(node, "muster_snapshot_install_duration_seconds_count").is_some_and(|count| count > 0.0)
     });
