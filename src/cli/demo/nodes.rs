@@ -4,12 +4,13 @@ use std::cell::RefCell;
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::net::TcpListener;
+use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use rustix::process::{Signal, set_parent_process_death_signal};
+use tokio::net::TcpSocket;
 use tokio::process::{Child, Command};
 
 use crate::cli::Failure;
@@ -22,13 +23,14 @@ pub(super) struct DemoNodes {
     client_ports: Vec<u16>,
     processes: RefCell<Vec<Child>>,
     directory: PathBuf,
+    _port_reservations: Vec<TcpSocket>,
 }
 
 impl DemoNodes {
     /// Spawns the nodes with their data and logs in `directory`. Does not wait until they are ready.
     pub fn start(directory: &Path) -> Result<Self, Failure> {
         std::fs::create_dir(directory.join(EMPTY_CONFIG_DIR))?;
-        let ports = free_ports(2 * NODE_NAMES.len())
+        let (ports, port_reservations) = reserve_ports(2 * NODE_NAMES.len())
             .map_err(|error| Failure::new(format!("no free port: {error}")))?;
         let (clients, peers) = ports.split_at(NODE_NAMES.len());
         let cluster: Vec<String> = NODE_NAMES
@@ -70,6 +72,7 @@ impl DemoNodes {
             client_ports: clients.to_vec(),
             processes: RefCell::new(running),
             directory: directory.into(),
+            _port_reservations: port_reservations,
         })
     }
 
@@ -154,9 +157,30 @@ fn loopback_url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
-/// Returns `count` distinct ports that are currently free.
-fn free_ports(count: usize) -> std::io::Result<Vec<u16>> {
-    let listeners =
-        (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
-    listeners.iter().map(|socket| Ok(socket.local_addr()?.port())).collect()
+/// Returns `count` free loopback ports and the sockets that keep the kernel from assigning them to another process.
+///
+/// A node can still listen on such a port, because both sockets set `SO_REUSEADDR` and only one listens (socket(7)).
+fn reserve_ports(count: usize) -> std::io::Result<(Vec<u16>, Vec<TcpSocket>)> {
+    let reserve = |_| {
+        let socket = TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+        Ok((socket.local_addr()?.port(), socket))
+    };
+    (0..count).map(reserve).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reserved_port_is_in_use_but_a_node_can_listen_on_it() {
+        let (ports, _reservations) = reserve_ports(1).unwrap();
+        let address = (Ipv4Addr::LOCALHOST, ports[0]).into();
+        let refusal = TcpSocket::new_v4().unwrap().bind(address).unwrap_err();
+        assert_eq!(refusal.kind(), std::io::ErrorKind::AddrInUse);
+        // Sets `SO_REUSEADDR`, as a node does.
+        std::net::TcpListener::bind(address).unwrap();
+    }
 }
