@@ -15,12 +15,13 @@ const MAX_LINE_CHARS: usize = 300;
 const JOURNALCTL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Number of attempts to read a unit's last lines. An empty result is retried, because journald stores output with a
-/// short delay.
+/// short delay and only root may sync the journal.
 const MAX_READ_ATTEMPTS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Returns a unit's last journal lines of this boot, oldest first. Returns none if the journal cannot be read.
 pub async fn last_lines(unit: &UnitName) -> Vec<String> {
+    sync_journal().await;
     for _ in 1..MAX_READ_ATTEMPTS {
         let lines = read_unit_tail(unit).await;
         if !lines.is_empty() {
