@@ -99,28 +99,35 @@ fn run_unit(mut command: Command, unit: &str) -> Result<(), Failure> {
                 () = tokio::time::sleep(STOP_RETRY_DELAY), if is_stop_pending => {}
             }
             // A signal can arrive before systemd-run has created the unit.
-            is_stop_pending = !stop_unit(unit).await?;
+            is_stop_pending = stop_unit(unit).await? == StopOutcome::NoSuchUnit;
         }
     })?;
     propagate_exit_status(status)
 }
 
-/// Runs `systemctl stop`. Returns false if the unit does not exist.
+#[derive(PartialEq)]
+enum StopOutcome {
+    /// The unit has stopped, or systemctl's error has been printed.
+    Done,
+    NoSuchUnit,
+}
+
+/// Runs `systemctl stop`.
 ///
 /// Runs it again if a signal kills it. When systemd stops the service that this process belongs to, it also signals the
 /// processes that start at that moment.
-async fn stop_unit(unit: &str) -> Result<bool, Failure> {
+async fn stop_unit(unit: &str) -> Result<StopOutcome, Failure> {
     let failure = |reason: &dyn Display| Failure::new(format!("cannot stop {unit}: {reason}"));
     for _ in 0..MAX_STOP_ATTEMPTS {
         // systemctl may need the terminal for a password prompt.
         let output = Command::new("systemctl").args(["stop", unit]).stdin(Stdio::inherit()).output().await;
         let output = output.map_err(|error| failure(&error))?;
         match output.status.code() {
-            Some(0) => return Ok(true),
-            Some(UNIT_NOT_LOADED_EXIT_STATUS) => return Ok(false),
+            Some(0) => return Ok(StopOutcome::Done),
+            Some(UNIT_NOT_LOADED_EXIT_STATUS) => return Ok(StopOutcome::NoSuchUnit),
             Some(_) => {
                 errln!("muster: {}", String::from_utf8_lossy(&output.stderr).trim_end());
-                return Ok(true);
+                return Ok(StopOutcome::Done);
             }
             None => tokio::time::sleep(STOP_RETRY_DELAY).await,
         }
