@@ -90,6 +90,7 @@ fn units_start_once_despite_agent_crashes(lab: &Lab, one: Machine<'_>) {
     );
     for delay_ms in KILL_DELAYS_MS {
         let (runs, works) = (format!("/root/k@{delay_ms}.service"), format!("/root/w@{delay_ms}.service"));
+        let agents: Vec<_> = lab.machines().map(|m| ready_agent(m).expect("the agent runs")).collect();
         one.ok(&["muster", "unit", "start", "--no-block", &runs, &works]);
         sleep(Duration::from_millis(delay_ms));
         let all: Vec<_> = lab
@@ -97,6 +98,10 @@ fn units_start_once_despite_agent_crashes(lab: &Lab, one: Machine<'_>) {
             .map(|m| m.command(&["systemctl", "kill", "-s", "KILL", "muster-agent"]).spawn())
             .collect();
         all.into_iter().for_each(|child| drop(child.expect("a command").wait()));
+        // Otherwise the next kill may find no agent, or the outages may add up to more than the presence TTL.
+        for (machine, killed) in lab.machines().zip(agents) {
+            wait_for("a new agent", TIMEOUT, || ready_agent(machine).is_some_and(|agent| agent != killed));
+        }
     }
     wait_for("all services to run", TIMEOUT, || {
         each_runs_once(&unit_locations(lab, "k@"), KILL_DELAYS_MS.len())
@@ -113,6 +118,12 @@ fn units_start_once_despite_agent_crashes(lab: &Lab, one: Machine<'_>) {
     done.sort();
     assert_eq!(done, KILL_DELAYS_MS, "each is done once");
     assert_eq!(unit_locations(lab, "u@"), before);
+}
+
+/// Returns text that identifies the machine's agent process, if it has finished starting.
+fn ready_agent(machine: Machine<'_>) -> Option<String> {
+    let shown = machine.ok(&["systemctl", "show", "--property=SubState,InvocationID", "muster-agent"]);
+    shown.contains("SubState=running").then_some(shown)
 }
 
 fn drain_survives_scheduler_crash(lab: &Lab, one: Machine<'_>) {
