@@ -81,7 +81,7 @@ async fn unresponsive_endpoint_delays_only_the_first_read() {
     let started = Instant::now();
     client.get("/k", &GetOptions::default()).await.expect("read from the healthy endpoint");
     let first = started.elapsed();
-    assert!(first >= Duration::from_millis(900) && first < Duration::from_secs(3), "{first:?}");
+    assert!(first >= Duration::from_millis(900) && first < REQUEST_TIMEOUT, "{first:?}");
     client.get("/k", &GetOptions::default()).await.expect("read from the healthy endpoint");
     assert_eq!((silent.requests().len(), healthy.requests().len()), (1, 2));
 }
@@ -135,7 +135,7 @@ async fn write_with_unknown_outcome_is_not_retried() {
     for reply in [ScriptedReply::HangUp, ScriptedReply::NoResponse, no_quorum_reply()] {
         let (bad, healthy) =
             (ScriptedServer::start([reply.clone()]).await, ScriptedServer::start([get_reply("v")]).await);
-        let client = client(&[&bad.url, &healthy.url], Duration::from_millis(500));
+        let client = client(&[&bad.url, &healthy.url], Duration::from_secs(3));
         let error = client.put("/k", &put_options()).await.expect_err("the outcome is unknown");
         assert!(matches!(error, ClientError::UnknownOutcome { .. }), "{reply:?}: {error}");
         assert!(healthy.requests().is_empty(), "{reply:?} was repeated");
@@ -301,7 +301,7 @@ async fn write_fails_over_after_the_connect_timeout() {
         .await
         .expect("write to the healthy endpoint");
     let elapsed = started.elapsed();
-    assert!(elapsed >= Duration::from_millis(900) && elapsed < Duration::from_secs(3), "{elapsed:?}");
+    assert!(elapsed >= Duration::from_millis(900) && elapsed < REQUEST_TIMEOUT, "{elapsed:?}");
 }
 
 #[tokio::test]

@@ -279,7 +279,7 @@ fn check_page(lab: &Lab, page: &str, workstation: usize) -> Vec<String> {
 }
 
 fn is_read_only(command: &str) -> bool {
-    ["status", " ls", " get ", "list-", "cat "].iter().any(|word| command.contains(word))
+    ["status", " ls", " get ", "list-", "cat ", "doctor"].iter().any(|word| command.contains(word))
 }
 
 /// Returns the pages with console blocks that do not create their own cluster.

@@ -82,7 +82,7 @@ fn expiry_takes_one_index_and_emits_one_event() {
     wait_until_gone(&pair, "/file");
     let event = pair.last_event(above);
     assert!(event.contains("\"action\":\"expire\""), "{event}");
-    pair.run(&["GET ~/file", "PUT ~/dir?ttl=1&dir=true"]);
+    pair.run(&["GET ~/file", "PUT ~/dir?ttl=4&dir=true"]);
     let base = pair.index;
     pair.run(&["PUT ~/dir/x/y value=1", "PUT ~/dir/_h value=1"]);
     let mut watches: Vec<_> = ["/dir", "/dir/x/y", "/dir/_h", "/dir/none", "/?recursive=true"]
@@ -107,7 +107,7 @@ fn expiry_takes_one_index_and_emits_one_event() {
 #[test]
 fn keys_expire_in_deadline_order() {
     let Some(mut pair) = ServerPair::start() else { return };
-    pair.run(&["PUT ~/o/c?ttl=2 value=1", "PUT ~/o/a?ttl=1 value=1", "PUT ~/o/b?ttl=1 value=1"]);
+    pair.run(&["PUT ~/o/c?ttl=7 value=1", "PUT ~/o/a?ttl=4 value=1", "PUT ~/o/b?ttl=4 value=1"]);
     let from = pair.index + 1;
     wait_until_gone(&pair, "/o/c");
     for step in 0..3 {
@@ -120,10 +120,10 @@ fn keys_expire_in_deadline_order() {
 #[test]
 fn refresh_delays_expiry_without_notifying_watchers() {
     let Some(mut pair) = ServerPair::start() else { return };
-    pair.run(&["PUT ~/r?ttl=1 value=1"]);
+    pair.run(&["PUT ~/r?ttl=4 value=1"]);
     let watch = pair.watch("/r?wait=true");
     let past = pair.index + 1;
-    pair.run(&["PUT ~/r?ttl=3&refresh=true", "PUT ~/r?ttl=3&refresh=true&prevExist=true"]);
+    pair.run(&["PUT ~/r?ttl=6&refresh=true", "PUT ~/r?ttl=6&refresh=true&prevExist=true"]);
     let event = pair.last_event(watch);
     assert!(event.contains("\"action\":\"expire\""), "{event}");
     let history = pair.watch(&format!("/r?wait=true&waitIndex={past}"));

@@ -98,7 +98,12 @@ impl ClusterView {
 /// Asserts that both clusters return the same response, with the given status.
 #[track_caller]
 fn compare(sides: &[ClusterView; 2], method: &str, target: &str, body: &str, status: u16) {
-    let [ours, theirs] = sides.each_ref().map(|side| side.normalize(side.request(method, target, body)));
+    let [ours, mut theirs] = sides.each_ref().map(|side| side.request(method, target, body));
+    // etcd drops a membership change that is proposed before its leader has applied the previous one.
+    if theirs.status == 500 && status != 500 {
+        theirs = sides[1].request(method, target, body);
+    }
+    let (ours, theirs) = (sides[0].normalize(ours), sides[1].normalize(theirs));
     if let Some(reason) = difference(&ours, &theirs) {
         panic!("{method} {target} {body}: {reason}\n{}\n{}", ours.text(), theirs.text());
     }

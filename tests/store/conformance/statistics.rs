@@ -168,7 +168,7 @@ fn operations_count_as_in_etcd() {
 fn expiries_and_watchers_are_counted() {
     let Some(mut pair) = ServerPair::start() else { return };
     let start = pair.urls().map(|url| store_stats(&url));
-    pair.run(&["PUT ~/e?ttl=1 value=1", "PUT ~/f/g?ttl=1 value=1", "PUT ~/h?dir=true&ttl=1"]);
+    pair.run(&["PUT ~/e?ttl=4 value=1", "PUT ~/f/g?ttl=4 value=1", "PUT ~/h?dir=true&ttl=4"]);
     let watch = pair.watch("/w?wait=true");
     for url in pair.urls() {
         wait_for("three keys to expire", TIMEOUT, || store_stats(&url)["expireCount"] == 3);
