@@ -68,6 +68,21 @@ pub struct CompletedRequest {
     pub refused: bool,
 }
 
+impl From<UnitRequest> for CompletedRequest {
+    /// Returns the record of a request that met no problem.
+    fn from(request: UnitRequest) -> Self {
+        Self { request, problem: String::new(), failed: false, refused: false }
+    }
+}
+
+/// A start or restart that the agent is about to request from systemd, or has requested without a reply so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingStart {
+    pub request: UnitRequest,
+    /// Unix microseconds.
+    pub requested_at_us: i64,
+}
+
 /// Origin of a unit file that the agent generated from a Quadlet.
 #[derive(Serialize, Deserialize)]
 struct QuadletOrigin {
@@ -82,6 +97,8 @@ struct QuadletOrigin {
 pub struct AgentFiles {
     units_dir: PathBuf,
     completed_requests_dir: PathBuf,
+    /// Lies inside `completed_requests_dir`, so that a soft-reboot clears both.
+    pending_starts_dir: PathBuf,
     health_history_dir: PathBuf,
     /// Directory for each container's [`QuadletOrigin`] and the output of image pulls. It is created when first needed.
     quadlets_dir: PathBuf,
@@ -93,17 +110,18 @@ pub struct AgentFiles {
 impl AgentFiles {
     /// Creates the agent's directories under `run_dir`. Drop-ins are written under `systemd_dir`.
     pub fn open(run_dir: &Path, systemd_dir: &Path) -> Result<Self, AgentFileError> {
-        let [units_dir, completed_requests_dir, health_history_dir] =
-            ["units", "acted", "beats"].map(|name| run_dir.join(name));
+        let [units_dir, completed_requests_dir, pending_starts_dir, health_history_dir] =
+            ["units", "acted", "acted/pending", "beats"].map(|name| run_dir.join(name));
         let files = Self {
             units_dir,
             completed_requests_dir,
+            pending_starts_dir,
             health_history_dir,
             quadlets_dir: run_dir.join("quadlets"),
             systemd_dir: systemd_dir.into(),
             environment: String::new(),
         };
-        for path in [&files.units_dir, &files.completed_requests_dir, &files.health_history_dir] {
+        for path in [&files.units_dir, &files.pending_starts_dir, &files.health_history_dir] {
             std::fs::create_dir_all(path).map_err(file_error("cannot create", path))?;
         }
         Ok(files)
@@ -149,6 +167,10 @@ impl AgentFiles {
 
     fn completed_request_path(&self, unit: &UnitName) -> PathBuf {
         self.completed_requests_dir.join(unit.as_str())
+    }
+
+    fn pending_start_path(&self, unit: &UnitName) -> PathBuf {
+        self.pending_starts_dir.join(unit.as_str())
     }
 
     fn drop_in_path(&self, unit: &UnitName) -> PathBuf {
@@ -282,18 +304,29 @@ impl AgentFiles {
         write_atomically(&path, &text)
     }
 
+    pub fn write_pending_start(&self, unit: &UnitName, start: &PendingStart) -> Result<(), AgentFileError> {
+        write_atomically(&self.pending_start_path(unit), &serde_json::to_string(start).unwrap_or_default())
+    }
+
+    pub fn read_pending_start(&self, unit: &UnitName) -> Option<PendingStart> {
+        serde_json::from_slice(&std::fs::read(self.pending_start_path(unit)).ok()?).ok()
+    }
+
+    /// Records the unit's last completed request, which supersedes a pending start.
     pub fn write_completed_request(
         &self,
         unit: &UnitName,
         completed: &CompletedRequest,
     ) -> Result<(), AgentFileError> {
         let text = serde_json::to_string(completed).unwrap_or_default();
-        write_atomically(&self.completed_request_path(unit), &text)
+        write_atomically(&self.completed_request_path(unit), &text)?;
+        remove_if_exists(&self.pending_start_path(unit))
     }
 
     /// Deletes the file that marks the unit's latest request as completed, so that the agent carries out the request
     /// again.
     pub fn remove_completed_request(&self, unit: &UnitName) -> Result<(), AgentFileError> {
+        remove_if_exists(&self.pending_start_path(unit))?;
         remove_if_exists(&self.completed_request_path(unit))
     }
 
@@ -316,6 +349,7 @@ impl AgentFiles {
         }
         for path in [
             &drop_in,
+            &self.pending_start_path(unit),
             &self.completed_request_path(unit),
             &self.health_history_dir.join(unit.as_str()),
             &self.quadlets_dir.join(unit.as_str()),
@@ -434,6 +468,26 @@ mod tests {
         assert!(files.scan_units().unwrap().is_empty() && !systemd.join("a@1.service.d").exists());
         assert_eq!(files.read_health_history(&unit), "");
         files.remove_unit(&unit).unwrap();
+    }
+
+    #[test]
+    fn pending_start_ends_with_any_change_to_the_completed_request() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = AgentFiles::open(directory.path(), directory.path()).unwrap();
+        let unit: UnitName = "a.service".parse().unwrap();
+        let request = UnitRequest { generation: 4, request: 1, launched: true, job_type: Default::default() };
+        let start = PendingStart { request, requested_at_us: 7 };
+        let changes: [&dyn Fn() -> Result<(), AgentFileError>; 3] = [
+            &|| files.write_completed_request(&unit, &request.into()),
+            &|| files.remove_completed_request(&unit),
+            &|| files.remove_unit(&unit),
+        ];
+        for change in changes {
+            files.write_pending_start(&unit, &start).unwrap();
+            assert_eq!(files.read_pending_start(&unit), Some(start));
+            change().unwrap();
+            assert_eq!(files.read_pending_start(&unit), None);
+        }
     }
 
     #[test]

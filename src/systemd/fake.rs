@@ -249,6 +249,11 @@ impl ServiceManager for FakeSystemd {
         async move { vec![format!("the last line of {unit}")] }.boxed()
     }
 
+    /// The fake keeps no journal.
+    fn last_start_times(&self, _since_us: i64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, i64>>> {
+        async { Ok(BTreeMap::new()) }.boxed()
+    }
+
     fn enable<'a>(&'a self, files: &'a [PathBuf]) -> BoxFuture<'a, Result<(), BusError>> {
         async move {
             for name in files.iter().filter_map(|file| file.file_name()?.to_str()) {

@@ -30,6 +30,7 @@ pub mod transient;
 pub mod userspace;
 pub mod watchdog;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -261,6 +262,10 @@ pub trait ServiceManager: Send + Sync {
 
     /// Returns a unit's last journal lines of this boot, oldest first.
     fn last_lines<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Vec<String>>;
+
+    /// Returns the time of the last start of each unit that has started since `since_us`, according to the journal.
+    /// Times are Unix microseconds.
+    fn last_start_times(&self, since_us: i64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, i64>>>;
 
     /// Enables unit files until the next reboot. [`Self::unlink`] disables them again. `Also=` is ignored, so that
     /// enabling a cluster unit never enables another unit.

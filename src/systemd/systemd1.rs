@@ -1,6 +1,6 @@
 //! The real service manager: `org.freedesktop.systemd1` on the system bus.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -226,6 +226,10 @@ impl ServiceManager for DbusServiceManager {
 
     fn last_lines<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Vec<String>> {
         super::journal::last_lines(unit).boxed()
+    }
+
+    fn last_start_times(&self, since_us: i64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, i64>>> {
+        super::journal::last_start_times(since_us).boxed()
     }
 
     fn enable<'a>(&'a self, files: &'a [PathBuf]) -> BoxFuture<'a, Result<(), BusError>> {

@@ -162,10 +162,7 @@ impl UnitDriver {
                 if self.statuses.get(&unit).is_none_or(|status| status.load == "not-found") {
                     self.stale_statuses.insert(unit.clone());
                 }
-                self.mark_completed(
-                    &unit,
-                    CompletedRequest { request, problem: String::new(), failed: false, refused: false },
-                );
+                self.mark_completed(&unit, request.into());
             }
         }
     }

@@ -9,10 +9,11 @@ use futures_util::FutureExt;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::agent::files::CompletedRequest;
+use crate::agent::files::{AgentFiles, CompletedRequest, PendingStart};
 use crate::agent::start_permission;
 use crate::agent::steps::UnitRequest;
 use crate::chain::format_error_chain;
+use crate::clock;
 use crate::ids::UnitName;
 use crate::model::quadlet::ContainerService;
 use crate::model::trigger::missing_target_message;
@@ -145,17 +146,14 @@ impl UnitDriver {
             {
                 tracing::debug!(error = %format_error_chain(&error), %unit, "cannot reset the failed unit; its start limit still applies");
             }
+            if let Some(request) = request.filter(|request| start && request.job_type != UnitJobType::Reload) {
+                record_pending_start(&files, &unit, request);
+            }
             let began = Instant::now();
             let queued = || {
                 has_queued.store(true, Ordering::Relaxed);
                 // Record the request now, so that a restarted agent does not repeat it.
-                let completed = request.map(|request| CompletedRequest {
-                    request,
-                    problem: String::new(),
-                    failed: false,
-                    refused: false,
-                });
-                if let Some(Err(error)) = completed.map(|completed| files.write_completed_request(&unit, &completed)) {
+                if let Some(Err(error)) = request.map(|request| files.write_completed_request(&unit, &request.into())) {
                     tracing::warn!(error = %format_error_chain(&error), %unit, "cannot record that the unit is starting; a restarted agent may start it again");
                 }
             };
@@ -329,6 +327,15 @@ impl UnitDriver {
             _ if ended.reload_failed => self.retry_later(unit, ProblemKind::MachineFault, problem),
             _ => self.retry_after_transient_error(unit, problem),
         }
+    }
+}
+
+/// Records that the agent is about to start the unit. If the agent dies before systemd replies, its successor checks
+/// whether the unit has started.
+fn record_pending_start(files: &AgentFiles, unit: &UnitName, request: UnitRequest) {
+    let start = PendingStart { request, requested_at_us: clock::wall_time().as_microsecond() };
+    if let Err(error) = files.write_pending_start(unit, &start) {
+        tracing::warn!(error = %format_error_chain(&error), %unit, "cannot record that the unit is about to start");
     }
 }
 

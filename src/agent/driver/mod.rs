@@ -6,6 +6,7 @@ mod apply;
 mod dependencies;
 mod fetch;
 mod install;
+mod interrupted_starts;
 mod jobs;
 mod lost_heartbeats;
 mod offline_start;
@@ -153,6 +154,7 @@ impl UnitDriver {
             is_offline_start: false,
             context,
         };
+        driver.resolve_interrupted_starts().await;
         driver.refresh_statuses(None).await;
         // A previous agent may have exited between writing a file and the daemon-reload.
         let units: Vec<UnitName> = driver.managed.keys().cloned().collect();

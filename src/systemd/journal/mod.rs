@@ -1,8 +1,10 @@
 //! Reads the journal through journalctl(1), whose options are stable across systemd versions, unlike the file format.
 
 mod query;
+mod starts;
 mod tail;
 mod wakeup;
 
 pub use query::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode};
+pub use starts::last_start_times;
 pub use tail::{last_lines, last_process_output, process_output_since};

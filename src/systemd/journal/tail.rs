@@ -42,7 +42,7 @@ pub async fn last_process_output(unit: &UnitName) -> Vec<String> {
 /// `stdout_only`, also omits what the processes logged through syslog or the journal's own protocol.
 pub async fn process_output_since(unit: &UnitName, since_us: i64, stdout_only: bool) -> Vec<String> {
     sync_journal().await;
-    let since = format!("--since=@{}.{:06}", since_us / 1_000_000, since_us % 1_000_000);
+    let since = since_option(since_us);
     // Without `--reverse`, journalctl may return the first lines after that time instead of the last.
     let of_unit = format!("_SYSTEMD_UNIT={unit}");
     let mut args = vec!["--reverse", &since, &of_unit];
@@ -53,7 +53,7 @@ pub async fn process_output_since(unit: &UnitName, since_us: i64, stdout_only: b
 }
 
 /// Waits up to [`JOURNALCTL_TIMEOUT`] for journald to store pending entries.
-async fn sync_journal() {
+pub(super) async fn sync_journal() {
     let mut journal = Command::new("journalctl");
     let done = journal.arg("--sync").stdin(Stdio::null()).kill_on_drop(true).output();
     if !matches!(tokio::time::timeout(JOURNALCTL_TIMEOUT, done).await, Ok(Ok(_))) {
@@ -67,9 +67,7 @@ async fn read_unit_tail(unit: &UnitName) -> Vec<String> {
 
 /// Returns the last journal lines of the current boot that match the journalctl arguments `filter_args`.
 async fn read_tail(filter_args: &[&str]) -> Vec<String> {
-    // Pass the boot id explicitly: in a container, a sandboxed service sees a different one than systemd.
-    let boot = boot_id().unwrap_or_default().replace('-', "");
-    let boot = format!("--boot={boot}");
+    let boot = current_boot_option();
     let mut journal = Command::new("journalctl");
     journal
         .args([&boot, "--quiet", "--no-pager", "--output=cat", "--lines", TAIL_LINE_COUNT])
@@ -83,6 +81,15 @@ async fn read_tail(filter_args: &[&str]) -> Vec<String> {
         }
         Err(_) => Vec::new(),
     }
+}
+
+pub(super) fn current_boot_option() -> String {
+    // Pass the boot id explicitly: in a container, a sandboxed service sees a different one than systemd.
+    format!("--boot={}", boot_id().unwrap_or_default().replace('-', ""))
+}
+
+pub(super) fn since_option(since_us: i64) -> String {
+    format!("--since=@{}.{:06}", since_us / 1_000_000, since_us % 1_000_000)
 }
 
 fn sanitize_lines(text: &str) -> Vec<String> {

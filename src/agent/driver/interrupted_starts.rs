@@ -1,0 +1,36 @@
+//! Resolves the starts that an earlier agent process requested from systemd just before it died.
+
+use crate::chain::format_error_chain;
+
+use super::UnitDriver;
+
+impl UnitDriver {
+    /// Marks each pending start as completed if the journal shows that the unit has started. The others are repeated.
+    ///
+    /// The unit's state cannot tell, because systemd forgets a oneshot service that has succeeded.
+    pub(super) async fn resolve_interrupted_starts(&mut self) {
+        let files = &self.context.files;
+        let pending: Vec<_> = self
+            .managed
+            .keys()
+            .filter_map(|unit| Some((unit.clone(), files.read_pending_start(unit)?)))
+            .collect();
+        let Some(earliest_us) = pending.iter().map(|(_, start)| start.requested_at_us).min() else { return };
+        let start_times = match self.context.systemd.last_start_times(earliest_us).await {
+            Ok(start_times) => start_times,
+            Err(error) => {
+                tracing::warn!(
+                    error = %format_error_chain(&error),
+                    "cannot check which units the previous agent started last; they may start again"
+                );
+                return;
+            }
+        };
+        for (unit, start) in pending {
+            if start_times.get(&unit).is_some_and(|started_us| *started_us >= start.requested_at_us) {
+                tracing::info!(%unit, "the previous agent started the unit but did not record it");
+                self.mark_completed(&unit, start.request.into());
+            }
+        }
+    }
+}
