@@ -75,12 +75,19 @@ impl From<UnitRequest> for CompletedRequest {
     }
 }
 
-/// A start or restart that the agent is about to request from systemd, or has requested without a reply so far.
+/// A start that the agent is about to request from systemd, or has requested without a reply so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingStart {
     pub request: UnitRequest,
     /// Unix microseconds.
     pub requested_at_us: i64,
+}
+
+impl PendingStart {
+    /// Returns whether `completed` is this request or a later one. An older agent leaves such pending starts behind.
+    pub fn is_superseded_by(&self, completed: &UnitRequest) -> bool {
+        completed.generation >= self.request.generation && completed.request >= self.request.request
+    }
 }
 
 /// Origin of a unit file that the agent generated from a Quadlet.
@@ -121,7 +128,7 @@ impl AgentFiles {
             systemd_dir: systemd_dir.into(),
             environment: String::new(),
         };
-        for path in [&files.units_dir, &files.pending_starts_dir, &files.health_history_dir] {
+        for path in [&files.units_dir, &files.completed_requests_dir, &files.health_history_dir] {
             std::fs::create_dir_all(path).map_err(file_error("cannot create", path))?;
         }
         Ok(files)
@@ -305,6 +312,9 @@ impl AgentFiles {
     }
 
     pub fn write_pending_start(&self, unit: &UnitName, start: &PendingStart) -> Result<(), AgentFileError> {
+        // Not created in `open`: `muster guard --end` calls that in a read-only sandbox, also right after an upgrade.
+        let directory = &self.pending_starts_dir;
+        std::fs::create_dir_all(directory).map_err(file_error("cannot create", directory))?;
         write_atomically(&self.pending_start_path(unit), &serde_json::to_string(start).unwrap_or_default())
     }
 
@@ -477,6 +487,7 @@ mod tests {
         let unit: UnitName = "a.service".parse().unwrap();
         let request = UnitRequest { generation: 4, request: 1, launched: true, job_type: Default::default() };
         let start = PendingStart { request, requested_at_us: 7 };
+        assert!(!files.pending_starts_dir.exists(), "the guard's sandbox could not create it");
         let changes: [&dyn Fn() -> Result<(), AgentFileError>; 3] = [
             &|| files.write_completed_request(&unit, &request.into()),
             &|| files.remove_completed_request(&unit),
@@ -488,6 +499,22 @@ mod tests {
             change().unwrap();
             assert_eq!(files.read_pending_start(&unit), None);
         }
+    }
+
+    #[test]
+    fn pending_start_is_superseded_by_the_same_or_a_later_request() {
+        let request = |generation, request| UnitRequest {
+            generation,
+            request,
+            launched: true,
+            job_type: Default::default(),
+        };
+        let start = PendingStart { request: request(4, 2), requested_at_us: 7 };
+        let completed = [request(4, 2), request(4, 3), request(5, 2), request(4, 1), request(3, 2)];
+        assert_eq!(
+            completed.map(|completed| start.is_superseded_by(&completed)),
+            [true, true, true, false, false]
+        );
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! Resolves the starts that an earlier agent process requested from systemd just before it died.
 
+use crate::agent::files::ManagedUnit;
 use crate::chain::format_error_chain;
+use crate::ids::UnitName;
 
 use super::UnitDriver;
 
@@ -9,12 +11,15 @@ impl UnitDriver {
     ///
     /// The unit's state cannot tell, because systemd forgets a oneshot service that has succeeded.
     pub(super) async fn resolve_interrupted_starts(&mut self) {
-        let files = &self.context.files;
-        let pending: Vec<_> = self
-            .managed
-            .keys()
-            .filter_map(|unit| Some((unit.clone(), files.read_pending_start(unit)?)))
-            .collect();
+        let interrupted = |(unit, installed): (&UnitName, &ManagedUnit)| {
+            let start = self.context.files.read_pending_start(unit)?;
+            let is_superseded = installed
+                .completed
+                .as_ref()
+                .is_some_and(|completed| start.is_superseded_by(&completed.request));
+            (!is_superseded && !self.running_jobs.contains_key(unit)).then(|| (unit.clone(), start))
+        };
+        let pending: Vec<_> = self.managed.iter().filter_map(interrupted).collect();
         let Some(earliest_us) = pending.iter().map(|(_, start)| start.requested_at_us).min() else { return };
         let start_times = match self.context.systemd.last_start_times(earliest_us).await {
             Ok(start_times) => start_times,

@@ -121,6 +121,9 @@ impl UnitDriver {
             (self.context.systemd.clone(), self.context.client.clone(), self.context.machine_id.clone());
         let (is_offline, files) = (self.is_offline_start, self.context.files.clone());
         let has_failed = self.statuses.get(&unit).is_some_and(|status| status.active == "failed");
+        // A start in the journal proves nothing if the unit is already starting, or if its start check may refuse it.
+        let is_stopped = self.statuses.get(&unit).is_some_and(|status| !status.is_running());
+        let pending_start = request.filter(|_| start && is_stopped && !is_guarded);
         let has_queued = Arc::new(AtomicBool::new(false));
         let was_queued = has_queued.clone();
         let on_panic = move |unit| {
@@ -146,7 +149,7 @@ impl UnitDriver {
             {
                 tracing::debug!(error = %format_error_chain(&error), %unit, "cannot reset the failed unit; its start limit still applies");
             }
-            if let Some(request) = request.filter(|request| start && request.job_type != UnitJobType::Reload) {
+            if let Some(request) = pending_start {
                 record_pending_start(&files, &unit, request);
             }
             let began = Instant::now();

@@ -120,6 +120,7 @@ pub struct UnitDriver {
     lease_guard_unit: UnitName,
     /// Whether the store was unreachable at boot, so that the driver is starting the units from its saved list.
     is_offline_start: bool,
+    has_checked_interrupted_starts: bool,
 }
 
 impl UnitDriver {
@@ -152,9 +153,9 @@ impl UnitDriver {
             jobs: JoinSet::new(),
             lease_guard_unit: partition::LEASE_GUARD_SERVICE.parse().expect("constant is a valid unit name"),
             is_offline_start: false,
+            has_checked_interrupted_starts: false,
             context,
         };
-        driver.resolve_interrupted_starts().await;
         driver.refresh_statuses(None).await;
         // A previous agent may have exited between writing a file and the daemon-reload.
         let units: Vec<UnitName> = driver.managed.keys().cloned().collect();
@@ -246,6 +247,10 @@ impl UnitDriver {
             self.retry_times.retain(|unit, _| {
                 is_relevant(unit) && !self.problems.has_assignment_changed(unit, desired.get(unit))
             });
+            // Check as late as possible, because a start job that is queued in systemd may still run.
+            if !std::mem::replace(&mut self.has_checked_interrupted_starts, true) {
+                self.resolve_interrupted_starts().await;
+            }
             self.apply_assignments(&desired).await;
             self.problems.update(&desired, |unit| {
                 self.retry_times.contains_key(unit) || self.running_jobs.contains_key(unit)
