@@ -38,6 +38,7 @@ pub fn is_lost_rejection(ours: &Reply, theirs: &Reply) -> bool {
     theirs.is_err() && ours.as_ref().is_ok_and(refused)
 }
 
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time without data after which a response counts as complete.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -196,8 +197,11 @@ fn known_differences_hold_on_both_servers() {
         let mut streams = pair.urls().map(|url| {
             let mut stream =
                 TcpStream::connect(url.trim_start_matches("http://")).expect("set up the connection");
-            stream.set_read_timeout(Some(READ_TIMEOUT)).expect("set up the connection");
+            stream.set_read_timeout(Some(FIRST_BYTE_TIMEOUT)).expect("set up the connection");
             stream.write_all(request.as_bytes()).expect("send the request");
+            // An error is expected if etcd resets the connection.
+            let _ = stream.peek(&mut [0]);
+            stream.set_read_timeout(Some(READ_TIMEOUT)).expect("set up the connection");
             stream
         });
         let before = streams.each_mut().map(read_available);

@@ -1,6 +1,6 @@
 //! HTTP behaviour: HTTP/1.0, pipelining, chunked bodies, `100-continue` and many idle watches.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -104,11 +104,10 @@ fn pipelined_bodies_that_look_like_requests_are_unchanged() {
         format!("PUT /v2/keys/<c> HTTP/1.1\r\nHost: h\r\n{form}Transfer-Encoding: chunked\r\n\r\n{chunk}")
             .bytes(),
     );
-    let last = format!(
-        "GET /v2/keys/%3Cc%3E HTTP/1.1\r\nHost: h\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    many.extend(last.bytes());
+    let head = "GET /v2/keys/%3Cc%3E HTTP/1.1\r\nHost: h\r\n";
+    many.extend(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).bytes());
+    // The last request has no body. etcd would close before reading it, which resets the connection.
+    many.extend(format!("{head}Connection: close\r\n\r\n").bytes());
     // Send the requests in one write, then split at arbitrary boundaries.
     for size in [many.len(), 7, 64, 997] {
         let [ours, theirs] = pair.urls().map(|url| {
@@ -128,10 +127,29 @@ fn pipelined_bodies_that_look_like_requests_are_unchanged() {
         let values =
             |text: &str| text.matches("\"value\":\"GET /\\u003c HTTP/1.1\\n#\\\"\\u003c\\u003e`\"").count();
         assert_eq!(status_lines(&ours), status_lines(&theirs), "{ours}\n{theirs}");
-        assert!(values(&theirs) >= 20, "{theirs}");
+        assert!(values(&theirs) >= 21, "{theirs}");
         assert_eq!(values(&ours), values(&theirs), "{ours}\n{theirs}");
         assert!(!ours.contains(" 400 "), "{ours}");
     }
+}
+
+/// Closing a socket with unread data resets the connection, and the reset can destroy the response.
+#[test]
+fn unused_body_is_read_before_the_connection_closes() {
+    let cluster = Cluster::start(1, &[]);
+    let url = cluster.nodes[0].url();
+    let mut stream = TcpStream::connect(url.trim_start_matches("http://")).expect("set up the connection");
+    let head = "GET /v2/keys/none HTTP/1.1\r\nHost: h\r\nConnection: close\r\nContent-Length: 4\r\n\r\n";
+    stream.write_all(head.as_bytes()).expect("send the head");
+    let mut response = String::new();
+    stream.set_read_timeout(Some(Duration::from_millis(300))).expect("set up the connection");
+    let error = stream.read_to_string(&mut response).expect_err("the server waits for the body");
+    assert_eq!(error.kind(), ErrorKind::WouldBlock);
+
+    stream.write_all(b"body").expect("send the body");
+    stream.set_read_timeout(Some(READ_TIMEOUT)).expect("set up the connection");
+    stream.read_to_string(&mut response).expect("the server closes");
+    assert!(response.starts_with("HTTP/1.1 404 "), "{response}");
 }
 
 #[test]
