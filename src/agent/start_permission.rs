@@ -3,16 +3,41 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::claim::MachineIdClaim;
-use crate::client::{Client, ClientError, DeleteOptions, GetOptions, Mirror, PutOptions};
+use crate::client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, Mirror, PutOptions};
 use crate::ids::{MachineId, UnitName};
 use crate::model;
+use crate::model::partition::WATCHDOG_TIMEOUT;
 use crate::model::unit::{AssignmentRecord, DesiredUnitState, UnitState};
 
 use super::files::AgentFiles;
 use super::report;
 
 const PLACEHOLDER_CLEANUP_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Time for which the start check waits for an unavailable store. After a longer outage the lease guard has ended, and
+/// the agent restarts the unit once the store is back.
+const START_CHECK_TIMEOUT: Duration = WATCHDOG_TIMEOUT.saturating_mul(2);
+const MAX_START_CHECK_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+#[derive(Debug, thiserror::Error)]
+pub enum StartPermissionError {
+    #[error("cannot confirm the unit's assignment with the store: {0}")]
+    ReadAssignment(ClientError),
+    #[error("cannot record the unit's start in the store: {0}")]
+    RecordStart(ClientError),
+    #[error("the unit is no longer assigned to run on this machine")]
+    NotAssigned,
+}
+
+impl StartPermissionError {
+    fn is_store_outage(&self) -> bool {
+        let (Self::ReadAssignment(cause) | Self::RecordStart(cause)) = self else { return false };
+        matches!(cause, ClientError::Unavailable { .. } | ClientError::UnknownOutcome { .. })
+    }
+}
 
 /// Checks in the store that `unit` is still assigned to run on this machine (`me`), and that its placement generation is
 /// still `generation`.
@@ -24,7 +49,7 @@ pub async fn confirm_assignment(
     me: &MachineId,
     unit: &UnitName,
     generation: u64,
-) -> Result<(), String> {
+) -> Result<(), StartPermissionError> {
     check_assignment(client, me, unit, generation, |assignment| {
         assignment.desired == DesiredUnitState::Launched
     })
@@ -37,34 +62,59 @@ async fn check_assignment(
     unit: &UnitName,
     generation: u64,
     may_start: fn(&AssignmentRecord) -> bool,
-) -> Result<(), String> {
+) -> Result<(), StartPermissionError> {
     let stored = client.get(&model::unit_assignment_key(me, unit), &GetOptions::linearizable()).await;
     let stored = match stored {
         Ok(response) => response.node.value.unwrap_or_default(),
         Err(error) if error.is_not_found() => String::new(),
-        Err(error) => return Err(format!("cannot confirm the unit's assignment with the store: {error}")),
+        Err(error) => return Err(StartPermissionError::ReadAssignment(error)),
     };
     let is_allowed = serde_json::from_str::<AssignmentRecord>(&stored).is_ok_and(|stored| {
         may_start(&stored) && stored.moved_to.is_none() && stored.generation == generation
     });
-    if is_allowed { Ok(()) } else { Err("the unit is no longer assigned to run on this machine".into()) }
+    if is_allowed { Ok(()) } else { Err(StartPermissionError::NotAssigned) }
 }
 
 /// Asks the store whether an `OnPartition=stop` unit may start on this machine. systemd runs this check before every
 /// start.
 ///
-/// The order of operations prevents a race with a scheduler that is moving the unit. This machine writes its lease key
-/// and a unit state, and then reads the assignment. The scheduler changes the assignment, and then reads the lease key
-/// and the unit state. So at least one side sees the other's write.
+/// Waits for the end of a short store outage, because systemd never repeats a start that the check has refused, even
+/// with `Restart=always`. Calls `on_outage` with the error that begins the wait.
 ///
 /// # Errors
-/// The state cannot be written, or the assignment does not allow the start.
-pub async fn request_start_permission(
+/// The assignment does not allow the start, the store refuses a request, or the outage lasts too long.
+pub async fn wait_for_start_permission(
     client: &Client,
     me: &MachineId,
     unit: &UnitName,
     generation: u64,
-) -> Result<(), String> {
+    on_outage: impl FnOnce(&StartPermissionError),
+) -> Result<(), StartPermissionError> {
+    let (deadline, mut on_outage) = (Instant::now() + START_CHECK_TIMEOUT, Some(on_outage));
+    let on_error = |error: StartPermissionError| {
+        if !error.is_store_outage() || Instant::now() >= deadline {
+            return Err(error);
+        }
+        if let Some(on_outage) = on_outage.take() {
+            on_outage(&error);
+        }
+        Ok(())
+    };
+    let request = async || request_start_permission(client, me, unit, generation).await;
+    Backoff::with_max_delay(MAX_START_CHECK_RETRY_DELAY).retry(request, on_error).await
+}
+
+/// Makes one attempt to get permission for a start.
+///
+/// The order of operations prevents a race with a scheduler that is moving the unit. This machine writes its lease key
+/// and a unit state, and then reads the assignment. The scheduler changes the assignment, and then reads the lease key
+/// and the unit state. So at least one side sees the other's write.
+async fn request_start_permission(
+    client: &Client,
+    me: &MachineId,
+    unit: &UnitName,
+    generation: u64,
+) -> Result<(), StartPermissionError> {
     let may_start = |assignment: &AssignmentRecord| match assignment.desired {
         DesiredUnitState::Launched => true,
         DesiredUnitState::Loaded => assignment.may_be_triggered,
@@ -80,7 +130,7 @@ pub async fn request_start_permission(
     };
     match client.put(&model::unit_state_key(me, unit), &put).await {
         Err(error) if !error.is_already_exists() => {
-            return Err(format!("cannot record the unit's start in the store: {error}"));
+            return Err(StartPermissionError::RecordStart(error));
         }
         _ => {}
     }

@@ -3,7 +3,8 @@
 use super::terminal::signals::ShutdownSignals;
 use super::{Context, Failure, block_on, instance, logging};
 use crate::agent::files::AgentFiles;
-use crate::agent::{facts, lease_guard, start_permission, stop_deadline};
+use crate::agent::start_permission::{StartPermissionError, wait_for_start_permission};
+use crate::agent::{facts, lease_guard, stop_deadline};
 use crate::chain::format_error_chain;
 use crate::client::Client;
 use crate::config::{AgentFragment, AgentSettings};
@@ -43,9 +44,10 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         let generation = std::env::var(PLACEMENT_GENERATION_ENV_VAR).ok().and_then(|text| text.parse().ok());
         let generation =
             generation.ok_or_else(|| Failure::usage(format!("{PLACEMENT_GENERATION_ENV_VAR} is not set")))?;
+        let on_outage = |error: &StartPermissionError| errln!("muster: waiting to start {unit}: {error}");
         let check = async {
             let permission =
-                start_permission::request_start_permission(&client, &machine_id, &unit, generation).await;
+                wait_for_start_permission(&client, &machine_id, &unit, generation, on_outage).await;
             permission.map_err(|reason| Failure::new(format!("refusing to start {unit}: {reason}")))
         };
         return block_on(check);

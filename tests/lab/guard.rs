@@ -5,7 +5,7 @@ use crate::common;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use common::lab::{Lab, Machine, sample_until, wait_for};
+use common::lab::{Lab, Machine, sample_until, step, wait_for};
 use common::seeded_rng::SeededRng;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -156,6 +156,32 @@ fn stop_deadline_overrides_longer_stop_timeouts() {
     let (first, _) = logged_span(two, "abort", removed).expect("timestamps on the new machine");
     let (_, last) = logged_span(three, "abort", removed).expect("timestamps on the old machine");
     assert!(last < first, "it has run twice from {first} to {last}, removed at {removed}");
+}
+
+#[test]
+fn guarded_units_restart_after_a_store_outage() {
+    let lab = Lab::up(1);
+    let machine = lab.machine(1);
+    let unit = |more: &str| {
+        format!(
+            "[Service]\nExecStart=/bin/sleep infinity\nTimeoutStopSec=5min\n{more}\n[X-Muster]\nOnPartition=stop"
+        )
+    };
+    machine.write("/root/single.service", &unit("Restart=always"));
+    machine.ok(&["muster", "unit", "start", "/root/single.service"]);
+    step("crash during a short outage", || crash_during_a_short_outage(machine));
+}
+
+fn crash_during_a_short_outage(machine: Machine<'_>) {
+    machine.ok(&["systemctl", "stop", "muster-store"]);
+    machine.ok(&["systemctl", "kill", "-s", "KILL", "single"]);
+    // On a busy host, the guard can end before the check has reported the outage.
+    wait_for("the start check to notice the outage", TIMEOUT, || {
+        machine.ok(&["journalctl", "-u", "single"]).contains("cannot confirm the unit's assignment")
+            || machine.succeeds(&["systemctl", "is-failed", "--quiet", "muster-guard"])
+    });
+    machine.start_store();
+    wait_for("the crashed unit to restart", TIMEOUT, || is_active(machine));
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -138,9 +138,9 @@ impl UnitDriver {
         let task = self.spawn_task(unit.clone(), on_panic, async move {
             // After an outage the mirror may be stale, so confirm the assignment with the store.
             if let (true, false, Some(request)) = (start, is_offline, &request)
-                && let Err(problem) = start_permission::confirm_assignment(&client, &me, &unit, request.generation).await
+                && let Err(error) = start_permission::confirm_assignment(&client, &me, &unit, request.generation).await
             {
-                return DriverTaskResult::Deferred { unit, problem };
+                return DriverTaskResult::Deferred { unit, problem: error.to_string() };
             }
             // A new request resets systemd's start limit (`StartLimitBurst=`).
             if start
