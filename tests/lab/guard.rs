@@ -168,8 +168,14 @@ fn guarded_units_restart_after_a_store_outage() {
         )
     };
     machine.write("/root/single.service", &unit("Restart=always"));
+    machine.write(
+        "/root/slow.service",
+        &unit("ExecStop=/bin/sh -c 'until [ -e /root/stop ]; do sleep 0.2; done'"),
+    );
     machine.ok(&["muster", "unit", "start", "/root/single.service"]);
     step("crash during a short outage", || crash_during_a_short_outage(machine));
+    machine.ok(&["muster", "unit", "start", "/root/slow.service"]);
+    step("slow stop after a long outage", || slow_stop_after_a_long_outage(machine));
 }
 
 fn crash_during_a_short_outage(machine: Machine<'_>) {
@@ -182,6 +188,24 @@ fn crash_during_a_short_outage(machine: Machine<'_>) {
     });
     machine.start_store();
     wait_for("the crashed unit to restart", TIMEOUT, || is_active(machine));
+}
+
+/// The guard starts again as soon as the slow unit has stopped, so the agent never sees both of them down.
+fn slow_stop_after_a_long_outage(machine: Machine<'_>) {
+    let state = |unit: &str| machine.ok(&["systemctl", "show", "-P", "ActiveState", unit]);
+    let signal_agent =
+        |signal: &str| machine.ok(&["systemctl", "kill", "--kill-who=main", "-s", signal, "muster-agent"]);
+    machine.ok(&["systemctl", "stop", "muster-store"]);
+    wait_for("the lease loss", TIMEOUT, || state("slow") == "deactivating" && !is_active(machine));
+    machine.start_store();
+    wait_for("the guard's start job, which waits for the slow unit", TIMEOUT, || {
+        machine.ok(&["systemctl", "list-jobs"]).contains("muster-guard.service")
+    });
+    signal_agent("STOP");
+    machine.ok(&["touch", "/root/stop"]);
+    wait_for("the guard to start", TIMEOUT, || state("muster-guard") == "active");
+    signal_agent("CONT");
+    wait_for("both units to restart", TIMEOUT, || is_active(machine) && state("slow") == "active");
 }
 
 #[derive(Clone, Copy, Debug)]

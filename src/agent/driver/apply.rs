@@ -16,7 +16,7 @@ use crate::systemd::UnitStatus;
 
 use super::jobs::daemon_reload_error;
 use super::problems::ProblemKind;
-use super::{LEASE_LOSS_TOLERANCE_US, RETRY_DELAY, UnitDriver};
+use super::{RETRY_DELAY, UnitDriver};
 
 /// A unit whose file has been written but is not yet linked into systemd's search path.
 struct UnitPendingLink<'a> {
@@ -100,37 +100,6 @@ impl UnitDriver {
                 OnHeartbeatLost::Exec(_) | OnHeartbeatLost::Reboot => RecoveryAction::RunProgram,
                 _ => RecoveryAction::Restart,
             }),
-        }
-    }
-
-    /// Restarts the `OnPartition=stop` units that systemd stopped because this machine lost its lease. Deletes the
-    /// record that each unit was already started, so that the next reconciliation starts the unit again.
-    pub(super) fn restart_after_guard_failure(&mut self) {
-        let Some(guard) = self.statuses.get(&self.lease_guard_unit).filter(|guard| guard.active == "failed")
-        else {
-            return;
-        };
-        // A stop timestamp of 0 also counts, because systemd forgets the timestamp when it unloads a unit.
-        let stopped_with_guard = |unit: &UnitName| {
-            let status = self.statuses.get(unit).filter(|status| !status.is_running());
-            status.is_some_and(|status| {
-                status.since_us == 0 || status.since_us + LEASE_LOSS_TOLERANCE_US >= guard.since_us
-            })
-        };
-        let needs_restart = |(unit, installed): &(&UnitName, &ManagedUnit)| {
-            installed.stop_within.is_some()
-                && installed.completed.is_some()
-                && !self.running_jobs.contains_key(*unit)
-                && stopped_with_guard(unit)
-        };
-        let to_restart: Vec<UnitName> =
-            self.managed.iter().filter(needs_restart).map(|(unit, _)| unit.clone()).collect();
-        for unit in to_restart {
-            if let Err(error) = self.context.files.remove_completed_request(&unit) {
-                self.retry_after_transient_error(unit, format_error_chain(&error));
-            } else if let Some(installed) = self.managed.get_mut(&unit) {
-                installed.completed = None;
-            }
         }
     }
 

@@ -8,6 +8,7 @@ mod fetch;
 mod install;
 mod interrupted_starts;
 mod jobs;
+mod lease_loss;
 mod lost_heartbeats;
 mod offline_start;
 mod problems;
@@ -59,10 +60,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Limit on concurrent journal reads for failed units.
 const MAX_JOURNAL_READERS: usize = 4;
-
-/// Tolerance, in microseconds, for deciding whether a unit stopped because this machine lost its lease. A unit that
-/// stopped more than this long before the lease was lost must have stopped for another reason.
-const LEASE_LOSS_TOLERANCE_US: u64 = 2_000_000;
 
 pub struct DriverContext {
     pub client: Client,
@@ -118,6 +115,9 @@ pub struct UnitDriver {
     /// Name of the systemd service that holds this machine's lease. `OnPartition=stop` units stop when that service
     /// exits.
     lease_guard_unit: UnitName,
+    /// Units that are still stopping after a lease loss, with the time of the loss in Unix microseconds. The guard may
+    /// be running again by the time the driver sees them stopped.
+    lease_loss_times: BTreeMap<UnitName, u64>,
     /// Whether the store was unreachable at boot, so that the driver is starting the units from its saved list.
     is_offline_start: bool,
     has_checked_interrupted_starts: bool,
@@ -152,6 +152,7 @@ impl UnitDriver {
             journal_permits: Arc::new(Semaphore::new(MAX_JOURNAL_READERS)),
             jobs: JoinSet::new(),
             lease_guard_unit: partition::LEASE_GUARD_SERVICE.parse().expect("constant is a valid unit name"),
+            lease_loss_times: BTreeMap::new(),
             is_offline_start: false,
             has_checked_interrupted_starts: false,
             context,
