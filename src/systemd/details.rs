@@ -85,13 +85,13 @@ impl DbusServiceManager {
             status.result = result;
         }
         if has_ended {
-            status.failed_condition = self.failed_condition(unit).await?;
+            status.failed_condition = self.failed_condition(unit, &status.result).await?;
         }
         Ok(Some(status))
     }
 
     /// Returns the condition that prevented the last start, or an empty string.
-    async fn failed_condition(&self, unit: BusObject<'_>) -> Result<String, BusError> {
+    async fn failed_condition(&self, unit: BusObject<'_>, result: &str) -> Result<String, BusError> {
         if self.bus.property(unit, "ConditionResult").await? {
             return Ok(String::new());
         }
@@ -104,8 +104,13 @@ impl DbusServiceManager {
         let conditions: Vec<(String, bool, bool, String, i32)> =
             self.bus.property(unit, "Conditions").await?;
         let unmet = conditions.into_iter().find(|(.., state)| *state < 0);
+        let other = if result == "exec-condition" {
+            "ExecCondition="
+        } else {
+            "a Condition…= of its [Unit] section"
+        };
         Ok(unmet.map_or_else(
-            || "a Condition…= of its [Unit] section".into(),
+            || other.into(),
             |(kind, _, negated, parameter, _)| {
                 format!("{kind}={}{parameter}", if negated { "!" } else { "" })
             },

@@ -111,7 +111,7 @@ pub struct UnitStatus {
     pub is_unloaded_oneshot: bool,
     /// Exit status or signal of the main process, if the service has failed.
     pub exit_status: Option<i32>,
-    /// The `Condition…=` that prevented the last start; empty if none did.
+    /// The `Condition…=` or `ExecCondition=` that prevented the last start; empty if none did.
     pub failed_condition: String,
     /// Path of the unit file; empty if there is none.
     pub fragment_path: String,

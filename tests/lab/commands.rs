@@ -204,6 +204,9 @@ fn start_reports_outcome(machine: Machine<'_>) {
     let unmet = "[Unit]\nConditionPathExists=/nope\n[Service]\nExecStart=/bin/sleep infinity";
     let output = start(machine, 1, "unmet.service", unmet);
     assert!(output.contains("not started: ConditionPathExists=/nope is not met"), "{output}");
+    let skipped = "[Service]\nExecCondition=/bin/false\nExecStart=/bin/sleep infinity";
+    let output = start(machine, 1, "skipped.service", skipped);
+    assert!(output.contains("not started: ExecCondition= is not met"), "{output}");
     let output = start(machine, 0, "once.service", "[Service]\nType=oneshot\nExecStart=/bin/true");
     assert!(output.contains("once.service: finished on m1"), "{output}");
     let output = start(machine, 1, "fails.service", "[Service]\nType=oneshot\nExecStart=/bin/false");
@@ -225,7 +228,7 @@ fn start_reports_outcome(machine: Machine<'_>) {
     assert!(output.contains("alone.timer"), "{output}");
     // An unreadable record can be destroyed.
     machine.ok(&["muster", "kv", "set", "/muster/units/odd.service", "nonsense"]);
-    machine.ok(&["muster", "unit", "destroy", "odd", "*.timer", "{unmet,once,fails,runs}"]);
+    machine.ok(&["muster", "unit", "destroy", "odd", "*.timer", "{unmet,skipped,once,fails,runs}"]);
     assert!(!machine.ok(&["muster", "unit", "ls", "-a"]).contains(".service"));
 }
 
