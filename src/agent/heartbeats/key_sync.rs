@@ -29,9 +29,10 @@ impl DesiredHeartbeat {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct StoredHeartbeat {
-    value: String,
+    /// `None` if a failed write has left the key's state unknown.
+    value: Option<String>,
     /// The TTL that was last written, in seconds.
     ttl: Option<u64>,
     /// Time at which the last write of the key was sent. It is `None` if that write failed, or if an earlier agent
@@ -59,7 +60,8 @@ impl HeartbeatKeyCache {
             };
             let write = match (entry.health, stored) {
                 (UnitHealth::Healthy, Some(stored))
-                    if stored.value == entry.value && stored.ttl.is_some() == entry.has_own_ttl =>
+                    if stored.value.as_ref() == Some(&entry.value)
+                        && stored.ttl.is_some() == entry.has_own_ttl =>
                 {
                     // Refresh a key early if it is nearly due, so that refreshes are sent in fewer batches.
                     let is_fresh = stored.ttl == Some(entry.ttl)
@@ -102,8 +104,12 @@ impl HeartbeatKeyCache {
     /// Records that the write of a heartbeat key failed. The store may still have applied the write.
     pub fn record_failure(&mut self, write: &WriteOp) {
         let (WriteOp::Put(key, _) | WriteOp::Delete(key, _)) = write;
-        if let Some(stored) = self.known.get_mut(key) {
+        let stored = self.known.entry(key.clone()).or_default();
+        let is_refresh = matches!(write, WriteOp::Put(_, options) if options.refresh);
+        if is_refresh && stored.ttl.is_some() {
             stored.written_at = None;
+        } else {
+            *stored = StoredHeartbeat::default();
         }
     }
 
@@ -111,8 +117,11 @@ impl HeartbeatKeyCache {
         match write {
             WriteOp::Put(key, options) => match &options.value {
                 Some(value) => {
-                    let stored =
-                        StoredHeartbeat { value: value.clone(), ttl: options.ttl, written_at: Some(sent_at) };
+                    let stored = StoredHeartbeat {
+                        value: Some(value.clone()),
+                        ttl: options.ttl,
+                        written_at: Some(sent_at),
+                    };
                     self.known.insert(key.clone(), stored);
                 }
                 None => {
@@ -136,7 +145,7 @@ impl HeartbeatKeyCache {
     pub fn load(&mut self, keys: impl IntoIterator<Item = (String, String)>) {
         self.known = keys
             .into_iter()
-            .map(|(key, value)| (key, StoredHeartbeat { value, ttl: None, written_at: None }))
+            .map(|(key, value)| (key, StoredHeartbeat { value: Some(value), ttl: None, written_at: None }))
             .collect();
     }
 }
@@ -205,6 +214,42 @@ mod tests {
             "the key is left to expire"
         );
         assert_eq!(sync_once(&mut keys, None), "delete", "nobody wants it any longer");
+    }
+
+    /// Plans the writes for `entry` and records that they failed.
+    fn fail_once(keys: &mut HeartbeatKeyCache, entry: DesiredHeartbeat) {
+        let writes = keys.plan_writes(&BTreeMap::from([("k".into(), entry)]), LATER);
+        assert_eq!(writes.len(), 1);
+        keys.record_failure(&writes[0]);
+    }
+
+    #[test]
+    fn key_that_a_failed_write_may_have_created_is_ended() {
+        for (health, expected) in
+            [(UnitHealth::Stopped, "delete"), (UnitHealth::Unhealthy, "refresh Some(10)")]
+        {
+            let mut keys = HeartbeatKeyCache::default();
+            fail_once(&mut keys, entry(UnitHealth::Healthy, "a", false));
+            assert_eq!(sync_once(&mut keys, Some(entry(health, "a", false))), expected);
+        }
+    }
+
+    #[test]
+    fn key_that_a_failed_write_may_have_ended_is_rewritten() {
+        for health in [UnitHealth::Stopped, UnitHealth::Unhealthy] {
+            let (mut keys, healthy) = (HeartbeatKeyCache::default(), entry(UnitHealth::Healthy, "a", false));
+            sync_once(&mut keys, Some(healthy.clone()));
+            fail_once(&mut keys, entry(health, "a", false));
+            assert_eq!(sync_once(&mut keys, Some(healthy)), "aNone", "{health:?}");
+        }
+    }
+
+    #[test]
+    fn failed_refresh_is_repeated_as_a_refresh() {
+        let (mut keys, healthy) = (HeartbeatKeyCache::default(), entry(UnitHealth::Healthy, "a", true));
+        sync_once(&mut keys, Some(healthy.clone()));
+        fail_once(&mut keys, healthy.clone());
+        assert_eq!(sync_once(&mut keys, Some(healthy)), "refresh Some(10)");
     }
 
     #[test]
