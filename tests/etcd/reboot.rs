@@ -543,7 +543,8 @@ async fn sentinel_created_after_boot_is_new_trigger() {
 #[tokio::test]
 async fn schedule_triggers_once_and_ignores_past_occurrences() {
     let Some(mut fixture) = RebootFixture::start() else { return };
-    let soon = Timestamp::now() + Duration::from_secs(3);
+    // rebootd ignores an occurrence that passes before it has started, which can take seconds on a busy machine.
+    let soon = Timestamp::now() + Duration::from_secs(8);
     let text = soon.strftime("%Y-%m-%d %H:%M:%S UTC").to_string();
     let scheduled = |text: &str| RebootdSettings {
         strategy: RebootStrategy::Lock,
