@@ -66,12 +66,15 @@ pub struct CompletedRequest {
     /// systemd rejected the start, for example because a required unit is missing on this machine.
     #[serde(default)]
     pub refused: bool,
+    /// Time of the lease loss for which systemd is still stopping the unit, in Unix microseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease_lost_at_us: Option<u64>,
 }
 
 impl From<UnitRequest> for CompletedRequest {
     /// Returns the record of a request that met no problem.
     fn from(request: UnitRequest) -> Self {
-        Self { request, problem: String::new(), failed: false, refused: false }
+        Self { request, problem: String::new(), failed: false, refused: false, lease_lost_at_us: None }
     }
 }
 
@@ -450,7 +453,7 @@ mod tests {
         files.write_drop_in(&unit, &half.hash, 42, Some(20)).unwrap();
         let ticket = UnitRequest { generation: 42, request: 1, launched: true, job_type: Default::default() };
         let completed =
-            CompletedRequest { request: ticket, problem: "p".into(), failed: true, refused: false };
+            CompletedRequest { problem: "p".into(), failed: true, ..CompletedRequest::from(ticket) };
         files.write_completed_request(&unit, &completed).unwrap();
         files.write_health_history(&unit, "well").unwrap();
         assert_eq!(files.read_health_history(&unit), "well");

@@ -193,18 +193,17 @@ fn crash_during_a_short_outage(machine: Machine<'_>) {
 /// The guard starts again as soon as the slow unit has stopped, so the agent never sees both of them down.
 fn slow_stop_after_a_long_outage(machine: Machine<'_>) {
     let state = |unit: &str| machine.ok(&["systemctl", "show", "-P", "ActiveState", unit]);
-    let signal_agent =
-        |signal: &str| machine.ok(&["systemctl", "kill", "--kill-who=main", "-s", signal, "muster-agent"]);
     machine.ok(&["systemctl", "stop", "muster-store"]);
     wait_for("the lease loss", TIMEOUT, || state("slow") == "deactivating" && !is_active(machine));
     machine.start_store();
     wait_for("the guard's start job, which waits for the slow unit", TIMEOUT, || {
         machine.ok(&["systemctl", "list-jobs"]).contains("muster-guard.service")
     });
-    signal_agent("STOP");
+    machine.ok(&["systemctl", "kill", "--kill-who=main", "-s", "STOP", "muster-agent"]);
     machine.ok(&["touch", "/root/stop"]);
     wait_for("the guard to start", TIMEOUT, || state("muster-guard") == "active");
-    signal_agent("CONT");
+    // A new agent knows of the lease loss only from its files.
+    machine.run(&["systemctl", "kill", "--kill-who=main", "-s", "KILL", "muster-agent"]);
     wait_for("both units to restart", TIMEOUT, || is_active(machine) && state("slow") == "active");
 }
 

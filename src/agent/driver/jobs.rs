@@ -241,10 +241,7 @@ impl UnitDriver {
                 self.recovering.remove(&unit);
                 let completed = self.managed.get(&unit).and_then(|installed| installed.completed.as_ref());
                 if completed.is_some_and(|completed| completed.request == request) && !problem.is_empty() {
-                    self.mark_completed(
-                        &unit,
-                        CompletedRequest { request, problem, failed: false, refused: false },
-                    );
+                    self.mark_completed(&unit, CompletedRequest { problem, ..request.into() });
                 }
             }
             Ok(DriverTaskResult::Deferred { unit, problem }) => {
@@ -324,7 +321,7 @@ impl UnitDriver {
                     && ended.result.as_ref().is_err_and(is_refusal)
                     && !self.statuses.get(&unit).is_some_and(|status| status.is_running());
                 let failed = matches!(ended.result, Ok(JobResult::Failed));
-                self.mark_completed(&unit, CompletedRequest { request, problem, failed, refused });
+                self.mark_completed(&unit, CompletedRequest { problem, failed, refused, ..request.into() });
             }
             None if problem.is_empty() => {}
             _ if ended.reload_failed => self.retry_later(unit, ProblemKind::MachineFault, problem),

@@ -1,5 +1,6 @@
 //! Restarts the `OnPartition=stop` units that systemd stopped because this machine lost its lease.
 
+use crate::agent::files::CompletedRequest;
 use crate::chain::format_error_chain;
 use crate::ids::UnitName;
 use crate::systemd::UnitStatus;
@@ -14,31 +15,41 @@ impl UnitDriver {
     /// Deletes the record that a unit was already started, once a lease loss has stopped the unit. The next
     /// reconciliation then starts it again.
     pub(super) fn restart_after_guard_failure(&mut self) {
-        if let Some(guard) =
-            self.statuses.get(&self.lease_guard_unit).filter(|guard| guard.active == "failed")
-        {
-            self.lease_loss_times.extend(self.managed.keys().map(|unit| (unit.clone(), guard.since_us)));
-        }
-        for (unit, lost_at_us) in std::mem::take(&mut self.lease_loss_times) {
+        let failed_guard = self.statuses.get(&self.lease_guard_unit).filter(|guard| guard.active == "failed");
+        let guard_failed_at_us = failed_guard.map(|guard| guard.since_us);
+        for (unit, completed) in self.started_guarded_units() {
+            let Some(lost_at_us) = guard_failed_at_us.or(completed.lease_lost_at_us) else { continue };
             let Some(status) = self.statuses.get(&unit) else { continue };
-            if !self.is_started_guarded_unit(&unit) || !is_stopped_by_lease_loss(status, lost_at_us) {
+            let is_affected = is_stopped_by_lease_loss(status, lost_at_us);
+            if is_affected && !status.is_running() {
+                self.forget_start(unit);
                 continue;
             }
-            if status.is_running() {
-                self.lease_loss_times.insert(unit, lost_at_us);
-            } else if let Err(error) = self.context.files.remove_completed_request(&unit) {
-                self.lease_loss_times.insert(unit.clone(), lost_at_us);
-                self.retry_after_transient_error(unit, format_error_chain(&error));
-            } else if let Some(installed) = self.managed.get_mut(&unit) {
-                installed.completed = None;
+            // Record the loss, because the guard may be running again by the time the unit has stopped.
+            let lease_lost_at_us = is_affected.then_some(lost_at_us);
+            if lease_lost_at_us != completed.lease_lost_at_us {
+                self.mark_completed(&unit, CompletedRequest { lease_lost_at_us, ..completed });
             }
         }
     }
 
-    fn is_started_guarded_unit(&self, unit: &UnitName) -> bool {
-        let installed = self.managed.get(unit);
-        installed.is_some_and(|installed| installed.stop_within.is_some() && installed.completed.is_some())
-            && !self.running_jobs.contains_key(unit)
+    /// Returns the `OnPartition=stop` units that have a completed request and no job in progress.
+    fn started_guarded_units(&self) -> Vec<(UnitName, CompletedRequest)> {
+        self.managed
+            .iter()
+            .filter(|(unit, installed)| {
+                installed.stop_within.is_some() && !self.running_jobs.contains_key(*unit)
+            })
+            .filter_map(|(unit, installed)| Some((unit.clone(), installed.completed.clone()?)))
+            .collect()
+    }
+
+    fn forget_start(&mut self, unit: UnitName) {
+        if let Err(error) = self.context.files.remove_completed_request(&unit) {
+            self.retry_after_transient_error(unit, format_error_chain(&error));
+        } else if let Some(installed) = self.managed.get_mut(&unit) {
+            installed.completed = None;
+        }
     }
 }
 

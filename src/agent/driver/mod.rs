@@ -115,9 +115,6 @@ pub struct UnitDriver {
     /// Name of the systemd service that holds this machine's lease. `OnPartition=stop` units stop when that service
     /// exits.
     lease_guard_unit: UnitName,
-    /// Units that are still stopping after a lease loss, with the time of the loss in Unix microseconds. The guard may
-    /// be running again by the time the driver sees them stopped.
-    lease_loss_times: BTreeMap<UnitName, u64>,
     /// Whether the store was unreachable at boot, so that the driver is starting the units from its saved list.
     is_offline_start: bool,
     has_checked_interrupted_starts: bool,
@@ -152,7 +149,6 @@ impl UnitDriver {
             journal_permits: Arc::new(Semaphore::new(MAX_JOURNAL_READERS)),
             jobs: JoinSet::new(),
             lease_guard_unit: partition::LEASE_GUARD_SERVICE.parse().expect("constant is a valid unit name"),
-            lease_loss_times: BTreeMap::new(),
             is_offline_start: false,
             has_checked_interrupted_starts: false,
             context,

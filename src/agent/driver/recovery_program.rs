@@ -41,10 +41,7 @@ impl UnitDriver {
             timeout: RECOVERY_PROGRAM_TIMEOUT,
         };
         // Record completion first, so that a restarted agent does not run the program again.
-        self.mark_completed(
-            &unit,
-            CompletedRequest { request, problem: String::new(), failed: false, refused: false },
-        );
+        self.mark_completed(&unit, CompletedRequest::from(request));
         self.recovering.insert(unit.clone());
         let on_panic =
             move |unit| DriverTaskResult::RecoveryEnded { unit, request, problem: TASK_PANIC_MESSAGE.into() };
