@@ -17,8 +17,8 @@ use crate::ids::UnitName;
 /// units.
 #[derive(clap::Args, Debug)]
 pub struct Args {
-    /// Only check whether this unit may start here now (exit status 0 or 1); systemd runs this before each start of a
-    /// guarded unit
+    /// Only check whether this unit may start here (exit status 0 or 1), waiting out a short store outage; systemd
+    /// runs this before each start of a guarded unit
     #[arg(long, value_name = "UNIT")]
     check: Option<UnitName>,
 
