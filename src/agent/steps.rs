@@ -54,6 +54,8 @@ pub struct ObservedUnit {
     pub is_partly_installed: bool,
     /// Whether the unit is running; `None` until its status has been read from systemd.
     pub is_running: Option<bool>,
+    /// Whether systemd is stopping the unit, which still counts as running.
+    pub is_stopping: bool,
     /// Whether systemd has loaded any unit file of this name.
     pub loaded: bool,
     pub needs_reload: bool,
@@ -156,7 +158,7 @@ pub fn plan_steps(
                 } else if actual.file_hash.as_ref() == Some(hash)
                     && actual.generation == Some(request.generation)
                 {
-                    jobs.extend(step_for_request(unit, request, running, actual.completed));
+                    jobs.extend(step_for_request(unit, request, running, actual));
                 } else if actual.file_hash.as_ref().is_some_and(|file| file != hash)
                     && running
                     && (is_fetched || !request.launched)
@@ -171,7 +173,7 @@ pub fn plan_steps(
                     // the unit that they activate.
                     reload |=
                         actual.loaded || matches!(unit.suffix(), "automount" | "path" | "socket" | "timer");
-                    jobs.extend(step_for_request(unit, request, running, actual.completed));
+                    jobs.extend(step_for_request(unit, request, running, actual));
                 } else {
                     files.push(UnitStep::Fetch { unit, hash: hash.clone() });
                 }
@@ -254,14 +256,14 @@ fn recovery_step(
     }
 }
 
-/// Returns the step that fulfils a request, or `None` if the request is already completed.
+/// Returns the step that fulfils a request, or `None` if the request is already completed or must wait.
 fn step_for_request(
     unit: UnitName,
     request: &UnitRequest,
     running: bool,
-    completed: Option<UnitRequest>,
+    actual: &ObservedUnit,
 ) -> Option<UnitStep> {
-    let request = *request;
+    let (request, completed) = (*request, actual.completed);
     if completed == Some(request) {
         return None;
     }
@@ -272,6 +274,8 @@ fn step_for_request(
     Some(match (request.launched, running) {
         (true, false) => UnitStep::Start { unit, request },
         (true, true) if needs_job => UnitStep::Start { unit, request },
+        // A later reconciliation starts the unit, once it has stopped.
+        (true, true) if actual.is_stopping => return None,
         (false, true) => UnitStep::Stop { unit, request: Some(request) },
         (true, true) | (false, false) => UnitStep::MarkCompleted { unit, request },
     })
@@ -439,6 +443,17 @@ mod tests {
         let steps = plan_steps(&desired, &observed, &BTreeSet::from(["new".to_string()]));
         assert_eq!(steps[0], UnitStep::Fetch { unit: unit("a.service"), hash: "other".into() });
         assert_eq!(steps[2], UnitStep::Start { unit: unit("b.service"), request: unit_request(7, 1, true) });
+    }
+
+    #[test]
+    fn start_request_waits_for_a_stopping_unit() {
+        let (earlier, request) = (Some(unit_request(7, 1, true)), unit_request(7, 2, true));
+        let stopping = ObservedUnit { is_stopping: true, ..observed_unit(Some("new"), true, earlier) };
+        assert_eq!(plan_one(assigned_here(request), stopping), []);
+        assert_eq!(
+            plan_one(assigned_here(request), observed_unit(Some("new"), false, earlier)),
+            [UnitStep::Start { unit: unit("a.service"), request }]
+        );
     }
 
     #[test]

@@ -85,6 +85,7 @@ impl UnitDriver {
                 .get(unit)
                 .filter(|_| !self.stale_statuses.contains(unit))
                 .map(UnitStatus::is_running),
+            is_stopping: self.statuses.get(unit).is_some_and(|status| status.active == "deactivating"),
             loaded: self.statuses.get(unit).is_none_or(|status| status.load != "not-found"),
             completed: installed
                 .and_then(|installed| installed.completed.as_ref())
