@@ -18,16 +18,13 @@ impl UnitDriver {
         let failed_guard = self.statuses.get(&self.lease_guard_unit).filter(|guard| guard.active == "failed");
         let guard_failed_at_us = failed_guard.map(|guard| guard.since_us);
         for (unit, completed) in self.started_guarded_units() {
-            let Some(lost_at_us) = guard_failed_at_us.or(completed.lease_lost_at_us) else { continue };
             let Some(status) = self.statuses.get(&unit) else { continue };
-            let is_affected = is_stopped_by_lease_loss(status, lost_at_us);
-            if is_affected && !status.is_running() {
+            let lease_lost_at_us =
+                find_stopping_loss(status, [completed.lease_lost_at_us, guard_failed_at_us]);
+            if lease_lost_at_us.is_some() && !status.is_running() {
                 self.forget_start(unit);
-                continue;
-            }
-            // Record the loss, because the guard may be running again by the time the unit has stopped.
-            let lease_lost_at_us = is_affected.then_some(lost_at_us);
-            if lease_lost_at_us != completed.lease_lost_at_us {
+            } else if lease_lost_at_us != completed.lease_lost_at_us {
+                // Record the loss, because the guard may be running again by the time the unit has stopped.
                 self.mark_completed(&unit, CompletedRequest { lease_lost_at_us, ..completed });
             }
         }
@@ -53,6 +50,11 @@ impl UnitDriver {
     }
 }
 
+/// Returns the first of these lease loss times whose loss has stopped the unit, or is about to.
+fn find_stopping_loss(status: &UnitStatus, loss_times_us: [Option<u64>; 2]) -> Option<u64> {
+    loss_times_us.into_iter().flatten().find(|lost_at_us| is_stopped_by_lease_loss(status, *lost_at_us))
+}
+
 /// Returns whether the lease loss at `lost_at_us` has stopped a unit, or is about to.
 fn is_stopped_by_lease_loss(status: &UnitStatus, lost_at_us: u64) -> bool {
     match status.active.as_str() {
@@ -70,9 +72,23 @@ fn is_stopped_by_lease_loss(status: &UnitStatus, lost_at_us: u64) -> bool {
 mod tests {
     use super::*;
 
+    const SECOND: u64 = 1_000_000;
+
+    fn status(active: &str, since_seconds: u64) -> UnitStatus {
+        let defaults = UnitStatus::not_found("a.service".parse().unwrap());
+        UnitStatus { active: active.into(), since_us: since_seconds * SECOND, ..defaults }
+    }
+
+    #[test]
+    fn second_lease_loss_does_not_hide_the_first() {
+        let losses = [Some(100 * SECOND), Some(200 * SECOND)];
+        assert_eq!(find_stopping_loss(&status("failed", 110), losses), losses[0]);
+        assert_eq!(find_stopping_loss(&status("active", 110), losses), losses[1]);
+        assert_eq!(find_stopping_loss(&status("active", 210), losses), None);
+    }
+
     #[test]
     fn lease_loss_affects_only_units_that_ran_at_the_time() {
-        const SECOND: u64 = 1_000_000;
         for (active, since, expected) in [
             ("inactive", 0, true),
             ("inactive", 90, false),
@@ -83,8 +99,7 @@ mod tests {
             ("active", 101, false),
             ("activating", 101, false),
         ] {
-            let defaults = UnitStatus::not_found("a.service".parse().unwrap());
-            let status = UnitStatus { active: active.into(), since_us: since * SECOND, ..defaults };
+            let status = status(active, since);
             assert_eq!(is_stopped_by_lease_loss(&status, 100 * SECOND), expected, "{active} since {since}");
         }
     }
