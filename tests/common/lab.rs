@@ -18,6 +18,10 @@ const TIMED_NICE: i32 = -10;
 /// `MUSTER_LAB_WEIGHT` of a timed test's lab; other labs have 100. With more, their agents starve and miss their TTLs.
 const TIMED_WEIGHT: &str = "200";
 
+/// `--timeout` for `muster status` and `doctor`. They open dozens of TLS connections at once, which takes longer than the
+/// default timeout while other tests leave the lab a few percent of a processor.
+pub const REPORT_TIMEOUT: &str = "20s";
+
 /// Delay between two observations of a test that measures a time or watches an invariant.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(150);
 /// Delay between two writes of a background writer. A faster one keeps three debug builds of the store busy.
@@ -245,7 +249,7 @@ impl Machine<'_> {
     /// Returns the output of `muster status`, for a healthy or a degraded cluster.
     #[track_caller]
     pub fn status(&self) -> String {
-        let output = self.run(&["muster", "status"]);
+        let output = self.run(&["muster", "--timeout", REPORT_TIMEOUT, "status"]);
         assert!(output.status.code().is_some_and(|code| code < 2), "{}", text(&output.stderr));
         text(&output.stdout)
     }

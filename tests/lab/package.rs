@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use common::lab::{Lab, Machine, WRITE_INTERVAL, binary, expect_success, sample_until, wait_for};
+use common::lab::{
+    Lab, Machine, REPORT_TIMEOUT, WRITE_INTERVAL, binary, expect_success, sample_until, wait_for,
+};
 use common::writer::Writer;
 use tempfile::TempDir;
 
@@ -68,7 +70,7 @@ fn deb_installs_runs_unit_and_purges_cleanly() {
     }
     assert_eq!(machine.ok(&["dpkg", "--verify", "muster", "muster-etcd-compat"]), "");
     assert!(
-        machine.succeeds(&["muster", "doctor"]),
+        machine.succeeds(&["muster", "--timeout", REPORT_TIMEOUT, "doctor"]),
         "{}",
         machine.ok(&["sh", "-c", "muster doctor || true"])
     );

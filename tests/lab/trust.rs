@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use common::lab::{Lab, Machine, wait_for};
+use common::lab::{Lab, Machine, REPORT_TIMEOUT, wait_for};
 use muster::trust::fingerprint::Fingerprint;
 use muster::trust::token::ParsedJoinToken;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -292,7 +292,7 @@ fn removed_machine_loses_access_and_can_rejoin(one: &Machine<'_>, three: &Machin
         three.ok(&["sh", "-c", &format!("muster {pair} kv {write}")]);
     }
     assert!(one.ok(&["muster", "heartbeat", "ls"]).contains("10.66.6.6"));
-    let records = one.run(&["muster", "doctor"]);
+    let records = one.run(&["muster", "--timeout", REPORT_TIMEOUT, "doctor"]);
     let fix = "muster kv rm --recursive /muster/budgets/b";
     assert!(String::from_utf8_lossy(&records.stdout).contains(fix));
     one.ok(&["sh", "-c", fix]);
