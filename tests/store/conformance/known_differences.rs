@@ -38,6 +38,12 @@ pub fn is_lost_rejection(ours: &Reply, theirs: &Reply) -> bool {
     theirs.is_err() && ours.as_ref().is_ok_and(refused)
 }
 
+/// Returns whether a membership change timed out on etcd alone, and must be sent again. etcd's Raft drops a change that is
+/// proposed before the previous one is applied (`pendingConfIndex` in raft/raft.go), which happens under load.
+pub fn is_dropped_member_change(target: &str, ours: &RawResponse, theirs: &RawResponse) -> bool {
+    target.starts_with("/v2/members") && theirs.status == 500 && ours.status != 500
+}
+
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time without data after which a response counts as complete.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);

@@ -2,6 +2,7 @@
 //!
 //! A single etcd node loses its quorum when a member is added, so that request comes last.
 
+use super::known_differences::is_dropped_member_change;
 use super::{ServerPair, difference};
 use crate::common::http::{Connection, RawResponse};
 
@@ -197,12 +198,12 @@ fn membership_changes_on_a_single_node_match_etcd() {
         ("GET", "/v2/stats/leader", "", 0),
     ];
     let mut compare = |method: &str, target: &str, body: &str| {
-        let answers = sides.each_mut().map(|side| {
-            let answer = side.request(method, target, body);
-            side.normalize(answer)
-        });
-        let [ours, theirs] = &answers;
-        if let Some(reason) = difference(ours, theirs) {
+        let [ours, mut theirs] = sides.each_mut().map(|side| side.request(method, target, body));
+        if is_dropped_member_change(target, &ours, &theirs) {
+            theirs = sides[1].request(method, target, body);
+        }
+        let (ours, theirs) = (sides[0].normalize(ours), sides[1].normalize(theirs));
+        if let Some(reason) = difference(&ours, &theirs) {
             panic!("{method} {target} {body}: {reason}\n{}\n{}", ours.text(), theirs.text());
         }
     };

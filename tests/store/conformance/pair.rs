@@ -130,7 +130,10 @@ impl ServerPair {
         bytes.extend(b"\r\n");
         bytes.extend(body.unwrap_or_default());
         let description = format!("{method} {} {:?}", shorten(target.as_bytes()), body.map(shorten));
-        let [mut ours, theirs] = self.send_raw(method, &bytes);
+        let [mut ours, mut theirs] = self.send_raw(method, &bytes);
+        if known_differences::is_dropped_member_change(target, &ours, &theirs) {
+            [_, theirs] = self.send_raw(method, &bytes);
+        }
         if !target.contains("sorted=") && equal_ignoring_order(&ours.body, &theirs.body, self.slack) {
             ours.body.clone_from(&theirs.body);
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::difference;
+use super::known_differences::is_dropped_member_change;
 use crate::common::etcd::Etcd;
 use crate::common::etcd_cluster::EtcdCluster;
 use crate::common::http::{self, Connection, RawResponse};
@@ -99,8 +100,7 @@ impl ClusterView {
 #[track_caller]
 fn compare(sides: &[ClusterView; 2], method: &str, target: &str, body: &str, status: u16) {
     let [ours, mut theirs] = sides.each_ref().map(|side| side.request(method, target, body));
-    // etcd drops a membership change that is proposed before its leader has applied the previous one.
-    if theirs.status == 500 && status != 500 {
+    if is_dropped_member_change(target, &ours, &theirs) {
         theirs = sides[1].request(method, target, body);
     }
     let (ours, theirs) = (sides[0].normalize(ours), sides[1].normalize(theirs));

@@ -7,6 +7,7 @@ use super::Step;
 use super::open_watches::{OpenWatch, wait_for_late_events};
 use crate::common::http::RawResponse;
 use crate::conformance::ServerPair;
+use crate::conformance::known_differences::is_dropped_member_change;
 use crate::conformance::pair::{Reply, fill, shorten};
 use crate::conformance::statistics::StoreCounters;
 
@@ -98,8 +99,13 @@ impl Runner<'_> {
         let index = self.pair.index;
         let wires = self.pair.identities().each_ref().map(|names| request.encode(index, names));
         let mut replies = self.pair.send_encoded(&wires);
-        if etcd_member_change_timed_out(&request.target, &replies[1]) {
+        if let [Ok(ours), Ok(theirs)] = &replies
+            && is_dropped_member_change(&request.target, ours, theirs)
+        {
+            // A mix's membership requests change nothing, so Muster can get this one twice.
             replies = self.pair.send_encoded(&wires);
+            // Muster has counted the reads of the change that etcd dropped.
+            self.counters = StoreCounters::now(self.pair);
         }
         if let (Some((at, mutate)), Ok(ours)) = (damage, &mut replies[0])
             && at == number
@@ -158,13 +164,6 @@ impl Runner<'_> {
             self.listeners.clear();
         }
     }
-}
-
-/// Returns whether a membership change timed out on etcd. Its Raft drops a change proposed before the previous one is
-/// applied (`pendingConfIndex` in etcd's raft/raft.go), which happens under load. A mix's membership requests change
-/// nothing, so retrying is safe.
-fn etcd_member_change_timed_out(target: &str, theirs: &Reply) -> bool {
-    target.starts_with("/v2/members") && theirs.as_ref().is_ok_and(|answer| answer.status == 500)
 }
 
 fn format_reply(reply: &Reply) -> String {
