@@ -1202,6 +1202,37 @@ async fn status_plan_and_watch_name_an_external_lock_holder() {
     .await;
 }
 
+#[tokio::test]
+async fn watch_that_starts_in_the_last_phase_reports_an_external_reboot_as_done() {
+    let Some(mut fixture) = RebootFixture::start() else { return };
+    let logs = tempfile::tempdir().expect("a directory");
+    let log = logs.path().join("output");
+    let output = {
+        let log = log.clone();
+        move || std::fs::read_to_string(&log).unwrap_or_default()
+    };
+    // The coordinator cannot delete its record until the watch has seen it.
+    let output_so_far = output.clone();
+    let relay = Relay::start(&fixture.etcd.url(), move |line| {
+        let deletes_record = line.starts_with("DELETE") && line.contains("/holders/");
+        let is_too_early = deletes_record && !output_so_far().contains("m1 releasing");
+        if is_too_early { RelayAction::Disconnect } else { RelayAction::Forward }
+    });
+    fixture.lock().acquire(&id("another")).await.expect("a free lock");
+    let client = client_for_url(&relay.url);
+    fixture.tasks.spawn(run_machine(fixture.machine.clone(), Arc::default(), client, settings()));
+    fixture.request_reboot().await;
+    fixture.until("waiting", has_blocked_reboot).await;
+    // Reboot the machine without the coordinator.
+    fixture.machine.shutdown.notify_one();
+    fixture.until("releasing", |status| status.machines.iter().any(|it| it.phase == "releasing")).await;
+
+    let mut watch = spawn_logged(command(&fixture, &["watch"]), &log);
+    let ended = tokio::time::timeout(WAIT_TIMEOUT, watch.wait()).await;
+    let status = ended.unwrap_or_else(|_| panic!("the watch does not end: {}", output())).expect("a status");
+    assert!(status.success() && output().ends_with("m1 done\n"), "{}", output());
+}
+
 /// Starts a command with both output streams in `log`; it is killed when dropped.
 fn spawn_logged(mut command: Command, log: &std::path::Path) -> tokio::process::Child {
     let file = std::fs::File::create(log).expect("a file");

@@ -52,6 +52,19 @@ struct MachineRebootTracker {
 }
 
 impl MachineRebootTracker {
+    /// Tracks a pending reboot, which has a request at `request_index`, a record or both.
+    fn for_pending_reboot(request_index: Option<u64>, record: Option<&RebootRecord>) -> Self {
+        let mut tracker = Self {
+            request_index: request_index
+                .or(record.and_then(|record| record.request_index))
+                .unwrap_or_default(),
+            requested: request_index.is_some(),
+            ..Self::default()
+        };
+        tracker.apply_record(record);
+        tracker
+    }
+
     fn apply_request(&mut self, index: u64, exists: bool) {
         // Ignore older events, which belong to an earlier reboot request.
         if index >= self.request_index {
@@ -65,10 +78,7 @@ impl MachineRebootTracker {
         self.in_progress = record.is_some();
         self.rebooted |= record.is_some_and(|record| {
             let matches_request = self.request_index == 0 || record.request_index >= Some(self.request_index);
-            // A cancelled reboot also passes through `Releasing`, but its shutdown time (`shutdown_started_at`) is not set.
-            let is_back = matches!(record.phase, RebootPhase::Back | RebootPhase::Checking)
-                || record.phase == RebootPhase::Releasing && record.shutdown_started_at.is_some();
-            is_back && matches_request
+            record.has_rebooted() && matches_request
         });
         self.update_outcome();
     }
@@ -151,17 +161,14 @@ impl GroupRebootWatcher {
         // finishes between the two reads is not mistaken for a cancelled one.
         let reboots = with_retries(async || self.records.list_reboot_records().await).await?;
         let requests = with_retries(async || self.records.list_requests().await).await?;
-        let mut request_indexes: BTreeMap<MachineId, u64> =
-            requests.into_iter().map(|(id, (_, index))| (id, index)).collect();
-        for (id, (record, _)) in &reboots {
-            // A reboot started by a local trigger has no request.
-            request_indexes.entry(id.clone()).or_insert(record.request_index.unwrap_or_default());
-        }
-        for (id, tracker) in &mut self.trackers {
-            tracker.apply_record(reboots.get(id).map(|(record, _)| record));
-        }
+        let tracker = |id: &MachineId| {
+            let request_index = requests.get(id).map(|(_, index)| *index);
+            let record = reboots.get(id).map(|(record, _)| record);
+            (id.clone(), MachineRebootTracker::for_pending_reboot(request_index, record))
+        };
+        self.trackers = reboots.keys().chain(requests.keys()).map(tracker).collect();
         self.stop_on_failure = true;
-        self.wait_for_requested_reboots(&request_indexes, lookup).await
+        self.wait_for_tracked_reboots(lookup).await
     }
 
     /// Prints progress until the requested reboots have ended. `request_indexes` maps each machine to the store index at
@@ -174,9 +181,12 @@ impl GroupRebootWatcher {
         self.trackers.retain(|id, _| request_indexes.contains_key(id));
         for (id, index) in request_indexes {
             let tracker = self.trackers.entry(id.clone()).or_default();
-            // Index 0 means a local trigger instead of a request.
-            (tracker.request_index, tracker.requested) = (*index, *index > 0);
+            (tracker.request_index, tracker.requested) = (*index, true);
         }
+        self.wait_for_tracked_reboots(lookup).await
+    }
+
+    async fn wait_for_tracked_reboots(mut self, lookup: &MachineLookup) -> Result<(), Failure> {
         // Reload, so that the first status includes the new requests.
         self.record_cache = with_retries(async || RebootRecordCache::load(&self.client).await).await?;
         let mut progress = ProgressReporter::default();
@@ -416,15 +426,6 @@ mod tests {
         leaves.apply_record(None);
         assert_eq!(leaves.outcome, Some(RebootOutcome::Done));
 
-        // A watcher that starts late sees only the last phase.
-        let mut late = MachineRebootTracker { request_index: 7, ..MachineRebootTracker::default() };
-        late.apply_record(Some(&RebootRecord {
-            shutdown_started_at: Some(RecordTime::new(wall_time())),
-            ..reboot_record("releasing", 7)
-        }));
-        late.apply_record(None);
-        assert_eq!(late.outcome, Some(RebootOutcome::Done));
-
         let mut untouched = new_tracker();
         untouched.apply_request(6, false);
         assert_eq!(untouched.outcome, None, "that was an earlier request");
@@ -433,9 +434,26 @@ mod tests {
     }
 
     #[test]
+    fn last_phase_alone_shows_the_outcome() {
+        let cancelled = reboot_record("releasing", 7);
+        let shutdown_started_at = Some(RecordTime::new(wall_time()));
+        let of_version_0_1 = RebootRecord { shutdown_started_at, ..cancelled.clone() };
+        let out_of_turn = RebootRecord { rebooted: true, ..cancelled.clone() };
+        for (record, outcome) in [
+            (cancelled, RebootOutcome::Cancelled),
+            (of_version_0_1, RebootOutcome::Done),
+            (out_of_turn, RebootOutcome::Done),
+        ] {
+            let mut tracker = MachineRebootTracker::for_pending_reboot(None, Some(&record));
+            tracker.apply_record(None);
+            assert_eq!(tracker.outcome, Some(outcome), "{record:?}");
+        }
+    }
+
+    #[test]
     fn earlier_reboot_does_not_complete_this_request() {
-        let mut tracker = MachineRebootTracker { in_progress: true, ..new_tracker() };
-        tracker.apply_record(Some(&reboot_record("checking", 3)));
+        let mut tracker =
+            MachineRebootTracker::for_pending_reboot(Some(7), Some(&reboot_record("checking", 3)));
         tracker.apply_record(None);
         assert_eq!(tracker.outcome, None);
     }

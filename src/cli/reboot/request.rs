@@ -124,11 +124,8 @@ pub(super) async fn cancel_reboots(
         }
         records.remove_request(id, None).await?;
         let record = records.read_reboot_record(id).await?.map(|(record, _)| record);
-        // The phase `releasing` follows both a reboot and a cancellation. Only after a reboot is `shutdown_started_at`
-        // set.
-        let phase = record
-            .filter(|it| it.phase != RebootPhase::Releasing || it.shutdown_started_at.is_some())
-            .map(|it| it.phase);
+        let phase =
+            record.filter(|it| it.phase != RebootPhase::Releasing || it.has_rebooted()).map(|it| it.phase);
         outln!("cancelled the reboot request for {name}{}", late_cancellation_warning(phase));
     }
     if not_requested.is_empty() {

@@ -130,6 +130,10 @@ pub struct RebootRecord {
     /// even if the reboot is aborted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pre_hooks_started: bool,
+    /// Whether the machine has rebooted since this record was created, with or without the reboot lock. Version 0.1 never
+    /// sets it, so use [`Self::has_rebooted`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rebooted: bool,
 }
 
 impl RebootRecord {
@@ -156,6 +160,16 @@ impl RebootRecord {
             health_timed_out: false,
             checks_passed: false,
             pre_hooks_started: false,
+            rebooted: false,
+        }
+    }
+
+    /// Returns whether the reboot has happened. The phase `releasing` follows both a reboot and a cancellation.
+    pub fn has_rebooted(&self) -> bool {
+        match self.phase {
+            RebootPhase::Back | RebootPhase::Checking => true,
+            RebootPhase::Releasing => self.rebooted || self.shutdown_started_at.is_some(),
+            _ => false,
         }
     }
 

@@ -205,8 +205,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let is_cancellable = |record: &RebootRecord| {
                 // Also wait while a cancelled reboot is in the phase `Releasing`, because it may still hold the reboot
                 // lock.
-                let is_cleaning_up =
-                    record.phase == RebootPhase::Releasing && record.shutdown_started_at.is_none();
+                let is_cleaning_up = record.phase == RebootPhase::Releasing && !record.has_rebooted();
                 record.via_fleetlock
                     && record.boot_id == boot_id
                     && (record.phase <= RebootPhase::Leaving || is_cleaning_up)

@@ -296,6 +296,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot.record.phase = to;
         reboot.record.leaving_index = None;
         reboot.record.blocked_by = reboot.backoff.as_ref().map(|(_, reason)| reason.clone());
+        reboot.record.rebooted |= event == RebootEvent::Booted;
         reboot.record.pre_hooks_started &= event != RebootEvent::Booted;
         // A waiting machine holds no slot, unless it still has to undo its pre-reboot hooks.
         reboot.record.took_lock &= to >= RebootPhase::Draining || reboot.record.pre_hooks_started;
