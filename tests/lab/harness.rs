@@ -237,3 +237,30 @@ fn the_test_runner_lists_the_ten_slowest_tests() {
     let expected: Vec<_> = (3..=12).rev().map(|n| format!("{n}.2 s  muster::lab a::t{n}")).collect();
     assert_eq!(listed.lines().map(str::trim).collect::<Vec<_>>(), expected);
 }
+
+#[test]
+fn the_test_runner_lists_failed_tests_with_their_first_panic() {
+    let report = tempfile::NamedTempFile::new().expect("a file");
+    let cases = r#"
+        <testcase name="a::passes" classname="muster::lab" time="1.0">
+        </testcase>
+        <testcase name="a::panics" classname="muster::lab" time="1.0">
+            <failure message="thread &apos;a::panics&apos; (7) panicked at tests/a.rs:1:5" type="test failure">thread &apos;a::panics&apos; (7) panicked at tests/a.rs:1:5:
+&quot;m1&quot; is &lt;absent&gt;</failure>
+            <system-err>thread &apos;a::panics&apos; (7) panicked at tests/a.rs:9:5:
+step one failed</system-err>
+        </testcase>
+        <testcase name="a::hangs" classname="muster::store" time="300.0">
+            <failure type="test timeout"/>
+        </testcase>"#;
+    fs::write(&report, cases).expect("write the report");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/run");
+    let listed = expect_success(Command::new(script).arg("--failures").arg(report.path()));
+    let expected = [
+        "FAILED muster::lab a::panics",
+        "at tests/a.rs:1:5:",
+        "\"m1\" is <absent>",
+        "FAILED muster::store a::hangs",
+    ];
+    assert_eq!(listed.lines().map(str::trim).collect::<Vec<_>>(), expected);
+}
