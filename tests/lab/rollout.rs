@@ -54,10 +54,10 @@ const WEB: &str = "[Service]\nType=forking\nExecStart=/usr/local/bin/web\n[X-Fle
 
 const BROKEN: &str = "[Service]\nType=oneshot\nExecStart=/bin/false\n[Install]\nWantedBy=multi-user.target";
 
-/// Kills rebootd once in each phase, as soon as it logs the transition.
+/// Kills rebootd once in each phase, as soon as it logs the transition. Ignores the lines from before its installation.
 const KILLER: &str = r#"#!/bin/bash
 mkdir -p /root/killed
-journalctl -b -f -n all -o cat -u muster-rebootd | while read -r said from arrow phase reason; do
+journalctl -b -f -n all --since "@$(stat -c %.6Y "$0")" -o cat -u muster-rebootd | while read -r said from arrow phase reason; do
     case $said$arrow$phase in
         reboot:-\>draining | reboot:-\>leaving | reboot:-\>back | reboot:-\>checking | reboot:-\>releasing)
             mkdir "/root/killed/$phase" && systemctl kill -s KILL muster-rebootd ;;
@@ -391,6 +391,10 @@ fn machine_in_phase<'a>(lab: &'a Lab, phase: &str) -> Option<Machine<'a>> {
     lab.machines().find(|machine| machine.name() == name)
 }
 
+fn wait_until_store_serves(lab: &Lab) {
+    wait_for("the store to serve again", TIMEOUT, || muster(lab, &["kv", "ls", "/"]).status.success());
+}
+
 fn machine_reboots_out_of_turn(lab: &Lab) {
     let mut by_hand = None;
     let rollout = roll_out(lab, "one reboots out of turn", || {
@@ -400,6 +404,8 @@ fn machine_reboots_out_of_turn(lab: &Lab) {
         let before = machine.boot_id();
         machine.run(&["systemctl", "reboot"]);
         machine.wait_until_booted(before.as_deref());
+        // Two store nodes may have been down at once.
+        wait_until_store_serves(lab);
     });
     let sent = lab.machines().filter(|machine| Some(machine.name()) != by_hand.map(|it| it.name()));
     rollout.assert_invariants(lab, 2, &sent.collect::<Vec<_>>());
@@ -418,10 +424,12 @@ fn store_outage_during_rollout(lab: &Lab) {
         let rebooted = boots().iter().zip(&before).filter(|(now, before)| now != before).count();
         assert!(rebooted <= 2, "{rebooted} machines rebooted with two slots and no store");
         for machine in nodes {
-            machine.wait_until_booted(None);
-            machine.ok(&["systemctl", "start", "--no-block", "muster-store"]);
+            // The last machine can begin its reboot as soon as the other two form a quorum.
+            wait_for("the store node to start", TIMEOUT, || {
+                machine.succeeds(&["systemctl", "start", "--no-block", "muster-store"])
+            });
         }
-        wait_for("the store to serve again", TIMEOUT, || muster(lab, &["kv", "ls", "/"]).status.success());
+        wait_until_store_serves(lab);
     });
     rollout.assert_invariants(lab, 2, &lab.machines().collect::<Vec<_>>());
 }
@@ -435,11 +443,15 @@ fn coordinators_are_killed_in_each_phase(lab: &Lab) {
     }
     let rollout = roll_out(lab, "coordinators are killed", || {});
     rollout.assert_invariants(lab, 2, &lab.machines().collect::<Vec<_>>());
+    let was_killed = |machine: Machine<'_>, phase: &str| {
+        machine.succeeds(&["test", "-d", &format!("/root/killed/{phase}")])
+    };
+    // The shutdown can come before the kill, except while a machine waits for its unit to move.
+    assert!(lab.machines().any(|machine| was_killed(machine, "draining")));
     for machine in lab.machines() {
-        let killed = machine.ok(&["ls", "/root/killed"]);
-        // In the `leaving` phase, the shutdown can come before the kill.
-        let others: Vec<&str> = killed.lines().filter(|phase| *phase != "leaving").collect();
-        assert_eq!(others, ["back", "checking", "draining", "releasing"]);
+        wait_for("a kill in each phase after the reboot", TIMEOUT, || {
+            ["back", "checking", "releasing"].iter().all(|phase| was_killed(machine, phase))
+        });
         machine.ok(&["systemctl", "disable", "--now", "killer.service"]);
     }
 }
