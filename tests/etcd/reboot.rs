@@ -1203,7 +1203,7 @@ async fn status_plan_and_watch_name_an_external_lock_holder() {
 }
 
 #[tokio::test]
-async fn watch_that_starts_in_the_last_phase_reports_an_external_reboot_as_done() {
+async fn watch_that_starts_in_the_last_phase_reports_a_manual_reboot_as_done() {
     let Some(mut fixture) = RebootFixture::start() else { return };
     let logs = tempfile::tempdir().expect("a directory");
     let log = logs.path().join("output");

@@ -38,8 +38,8 @@ enum RebootOutcome {
 /// Tracks one machine's reboot from changes to its request and its reboot record.
 #[derive(Clone, Debug, Default)]
 struct MachineRebootTracker {
-    /// Store index of the reboot request that is being tracked. It is 0 if the machine started the reboot itself, for
-    /// example because of `/run/reboot-required`.
+    /// Store index of the reboot request that is being tracked. It is 0 if the request is already gone, or if the
+    /// machine started the reboot itself, for example because of `/run/reboot-required`.
     request_index: u64,
     requested: bool,
     /// Whether the store has a record of a reboot in progress for the machine.
@@ -55,9 +55,7 @@ impl MachineRebootTracker {
     /// Tracks a pending reboot, which has a request at `request_index`, a record or both.
     fn for_pending_reboot(request_index: Option<u64>, record: Option<&RebootRecord>) -> Self {
         let mut tracker = Self {
-            request_index: request_index
-                .or(record.and_then(|record| record.request_index))
-                .unwrap_or_default(),
+            request_index: request_index.unwrap_or_default(),
             requested: request_index.is_some(),
             ..Self::default()
         };
@@ -437,12 +435,12 @@ mod tests {
     fn last_phase_alone_shows_the_outcome() {
         let cancelled = reboot_record("releasing", 7);
         let shutdown_started_at = Some(RecordTime::new(wall_time()));
-        let of_version_0_1 = RebootRecord { shutdown_started_at, ..cancelled.clone() };
-        let out_of_turn = RebootRecord { rebooted: true, ..cancelled.clone() };
+        let legacy_record = RebootRecord { shutdown_started_at, ..cancelled.clone() };
+        let manual_reboot = RebootRecord { rebooted: true, ..cancelled.clone() };
         for (record, outcome) in [
             (cancelled, RebootOutcome::Cancelled),
-            (of_version_0_1, RebootOutcome::Done),
-            (out_of_turn, RebootOutcome::Done),
+            (legacy_record, RebootOutcome::Done),
+            (manual_reboot, RebootOutcome::Done),
         ] {
             let mut tracker = MachineRebootTracker::for_pending_reboot(None, Some(&record));
             tracker.apply_record(None);

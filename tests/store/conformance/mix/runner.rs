@@ -102,7 +102,7 @@ impl Runner<'_> {
         if let [Ok(ours), Ok(theirs)] = &replies
             && is_dropped_member_change(&request.target, ours, theirs)
         {
-            // A mix's membership requests change nothing, so Muster can get this one twice.
+            // A mix's membership requests change nothing, so repeating one on Muster is safe.
             replies = self.pair.send_encoded(&wires);
             // Muster has counted the reads of the change that etcd dropped.
             self.counters = StoreCounters::now(self.pair);
