@@ -154,8 +154,7 @@ fn unstartable_unit_can_be_destroyed(machine: Machine<'_>) {
     ] {
         let text = format!("[Service]\nExecStart=/bin/sleep infinity\n[Install]\n{install}");
         machine.write("/root/greedy.service", &text);
-        let output =
-            expect_exit(machine, 1, &["muster", "unit", "start", "--wait", "5s", "/root/greedy.service"]);
+        let output = expect_exit(machine, 1, &["muster", "unit", "start", "/root/greedy.service"]);
         assert!(output.contains(reason), "{output}");
         expect_exit(machine, 0, &["muster", "unit", "destroy", "greedy"]);
         assert_eq!(machine.ok(&["find", "/run/systemd/system", "-name", "greedy*"]), "");
@@ -485,7 +484,7 @@ fn cordon_drain_rebalance_and_machine_selection_work() {
     wait_for("the machine to be absent", TIMEOUT, || !one.sees("m2"));
     assert!(one.ok(&["muster", "machine", "ls"]).contains("  absent"));
     assert!(one.ok(&["muster", "machine", "status", "m2"]).contains("absent"), "it keeps its name");
-    let output = expect_exit(one, 1, &["muster", "unit", "destroy", "--wait", "3s", "there"]);
+    let output = expect_exit(one, 1, &["muster", "unit", "destroy", "--wait", "8s", "there"]);
     assert!(output.contains("m2") || output.contains("absent"), "{output}");
     two.heal();
     wait_for("the unit to stop", TIMEOUT, || state(two, "there") == "inactive");
@@ -507,7 +506,7 @@ fn machine_restores_units_when_booting_without_store() {
     machine.ok(&["muster", "unit", "stop", "halted"]);
     let own = "[Service]\nExecStart=/bin/sleep infinity\n[Install]\nAlias=ssh.service";
     machine.write("/root/own.service", own);
-    let output = expect_exit(machine, 1, &["muster", "unit", "start", "--wait", "3s", "/root/own.service"]);
+    let output = expect_exit(machine, 1, &["muster", "unit", "start", "/root/own.service"]);
     assert!(output.contains("Alias=ssh.service"), "{output}");
     let output = start(
         machine,

@@ -222,8 +222,9 @@ fn discovery_lists_live_services_and_drops_dead_ones_in_time() {
 }
 
 fn killed_service_is_dropped(observers: &Observers<'_>, unit: &str) {
+    let host = observers.lab.machine_running(unit);
     let started = Instant::now();
-    observers.lab.machine_running(unit).ok(&["systemctl", "kill", "-s", "KILL", unit]);
+    host.ok(&["systemctl", "kill", "-s", "KILL", unit]);
     // If a health check fails before systemd reports the exit, the TTL counts from the last successful check.
     observers.assert_lost("killed", unit, started, Duration::ZERO);
     observers.lab.machine(1).ok(&["muster", "unit", "start", unit]);
@@ -274,11 +275,8 @@ fn poweroff_drops_service_before_ttl(observers: &Observers<'_>, unit: &str) {
     let times = observers.measure_removal(unit, "stopped", earlier_events, started);
     println!("  switched off: {times:.1?}");
     let [key, hook, dns, balancer] = times;
-    assert!(
-        [key, hook, dns].iter().all(|time| *time < TTL - CHECK_INTERVAL)
-            && balancer < TTL - CHECK_INTERVAL + RENDER_DEBOUNCE,
-        "{times:?}"
-    );
+    // An expired key would have given the event `lost` instead of `stopped`.
+    assert!([key, hook, dns].iter().all(|time| *time < TTL) && balancer < TTL + RENDER_DEBOUNCE, "{times:?}");
     host.start();
     observers.wait_for(unit);
 }

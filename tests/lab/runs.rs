@@ -141,11 +141,12 @@ fn partitioned_machine_keeps_slot_until_done(lab: &Lab) {
 
 fn agent_crash_does_not_repeat_command(lab: &Lab) {
     let one = lab.machine(1);
-    let script = counting_script("crashed", "sleep 4; echo done it");
+    let script = counting_script("crashed", "until [ -e /root/killed ]; do sleep 0.2; done; echo done it");
     let name = one.ok(&["muster", "run", "--detach", "--", "sh", "-c", &script]);
     for machine in lab.machines() {
         sample_until("the command to start", TIMEOUT, || machine.succeeds(&["test", "-e", "/root/crashed"]));
         machine.ok(&["systemctl", "kill", "--signal=KILL", "muster-agent"]);
+        machine.ok(&["touch", "/root/killed"]);
     }
     let output = one.ok(&["muster", "run", "attach", &name]);
     assert_eq!(output.matches("done it").count(), 3, "{output}");

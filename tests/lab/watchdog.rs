@@ -48,8 +48,8 @@ fn watchdog_reboots_machine_when_store_is_unreachable() {
         "a clean stop must write the magic close character"
     );
 
-    // Without a device, systemd's service watchdog triggers the reboot.
-    one.write(&format!("/etc/systemd/system/{SERVICE}.d/soon.conf"), "[Service]\nWatchdogSec=5s");
+    // Without a device, systemd's service watchdog triggers the reboot. Its timeout outlasts a few slow probes.
+    one.write(&format!("/run/systemd/system/{SERVICE}.d/soon.conf"), "[Service]\nWatchdogSec=15s");
     one.ok(&["systemctl", "daemon-reload"]);
     configure(one, "[agent]\nmachine_watchdog = true\nwatchdog_device = '/dev/none'");
     let log = || one.ok(&["journalctl", "-b", "-o", "cat", "-u", SERVICE]);
