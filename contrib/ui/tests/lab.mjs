@@ -244,6 +244,12 @@ async function machinesOpenByKeyboardAndDrain() {
   await sees(panel(page, "Capacity"), "Memory in use");
   await sees(page.getByRole("log"), "muster");
   await inspect(page, "machine");
+
+  // A scroll event that arrives after the page has changed must not throw.
+  const log = await page.getByRole("log").elementHandle();
+  await visit(page, "", OVERVIEW);
+  await log.evaluate((element) => element.dispatchEvent(new Event("scroll")));
+  await visit(page, `machines/${hostname}`, hostname);
   await act(page, "Cordon", new RegExp(hostname));
   await hasState(page, "cordoned");
   await act(page, "Uncordon", new RegExp(hostname));

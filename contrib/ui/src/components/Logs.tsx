@@ -104,7 +104,9 @@ export function LogsPanel({ machine, unit, children }: { machine: MachineId; uni
     return () => resize.disconnect();
   }, [pause]);
   const pauseIfScrolledUp = () => {
-    const { scrollTop, scrollHeight, clientHeight } = view.current!;
+    // The browser delivers a scroll event with the next frame, when the view may be gone.
+    if (!view.current) return;
+    const { scrollTop, scrollHeight, clientHeight } = view.current;
     if (!pause && scrollTop < lastScrollTop.current && scrollTop < scrollHeight - clientHeight - 20) setPause({ lines, beforeId });
     lastScrollTop.current = scrollTop;
   };
