@@ -54,13 +54,15 @@ const WEB: &str = "[Service]\nType=forking\nExecStart=/usr/local/bin/web\n[X-Fle
 
 const BROKEN: &str = "[Service]\nType=oneshot\nExecStart=/bin/false\n[Install]\nWantedBy=multi-user.target";
 
-/// Kills rebootd once in each phase, as soon as it logs the transition. Ignores the lines from before its installation.
+/// Kills rebootd once in each phase, as soon as it logs the transition. A kill can come between a transition and its
+/// log line, so resuming a phase counts too. Ignores the lines from before its installation.
 const KILLER: &str = r#"#!/bin/bash
 mkdir -p /root/killed
 journalctl -b -f -n all --since "@$(stat -c %.6Y "$0")" -o cat -u muster-rebootd | while read -r said from arrow phase reason; do
     case $said$arrow$phase in
-        reboot:-\>draining | reboot:-\>leaving | reboot:-\>back | reboot:-\>checking | reboot:-\>releasing)
-            mkdir "/root/killed/$phase" && systemctl kill -s KILL muster-rebootd ;;
+        reboot:-\>draining | reboot:-\>leaving | reboot:-\>back | reboot:-\>checking | reboot:-\>releasing | \
+            resumingrebootphase=back | resumingrebootphase=checking | resumingrebootphase=releasing)
+            mkdir "/root/killed/${phase#phase=}" && systemctl kill -s KILL muster-rebootd ;;
     esac
 done"#;
 const KILLER_UNIT: &str = "[Service]\nExecStart=/usr/local/bin/killer\n[Install]\nWantedBy=multi-user.target";
