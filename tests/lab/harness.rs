@@ -245,9 +245,12 @@ fn the_test_runner_lists_failed_tests_with_their_first_panic() {
         <testcase name="a::passes" classname="muster::lab" time="1.0">
         </testcase>
         <testcase name="a::panics" classname="muster::lab" time="1.0">
-            <failure message="thread &apos;a::panics&apos; (7) panicked at tests/a.rs:1:5" type="test failure">thread &apos;a::panics&apos; (7) panicked at tests/a.rs:1:5:
-&quot;m1&quot; is &lt;absent&gt;</failure>
-            <system-err>thread &apos;a::panics&apos; (7) panicked at tests/a.rs:9:5:
+            <failure message="thread &apos;a::panics&apos; (7) panicked at tests/a.rs:9:5" type="test failure">thread &apos;a::panics&apos; (7) panicked at tests/a.rs:9:5:
+step one failed</failure>
+            <system-err>thread &apos;a::panics&apos; (7) panicked at tests/a.rs:1:5:
+&quot;m1&quot; is &lt;absent&gt;
+stack backtrace:
+thread &apos;a::panics&apos; (7) panicked at tests/a.rs:9:5:
 step one failed</system-err>
         </testcase>
         <testcase name="a::hangs" classname="muster::store" time="300.0">
