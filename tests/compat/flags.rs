@@ -20,6 +20,12 @@ const SAMPLE_VALUES: &[&str] = &[
     "exit",
     "1.2",
     "/a",
+    "tcp:80",
+    "2100-01-01",
+    "periodic",
+    "KEY",
+    "ASCEND",
+    "l",
     "1a000000000000000000000000000000",
 ];
 
@@ -27,6 +33,11 @@ pub fn steps_from_help(sandbox: &Sandbox) -> String {
     let mut lines = Vec::new();
     for program in ["muster", "etcd", "etcdctl"] {
         add_command(sandbox, program, &mut lines);
+    }
+    // Version 0.1 has no v3 commands.
+    if sandbox.shell("muster kv --api 3 -h").output().expect("the shell starts").status.success() {
+        add_command(sandbox, "muster kv --api 3", &mut lines);
+        add_command(sandbox, "ETCDCTL_API=3 etcdctl", &mut lines);
     }
     let steps: String = lines.iter().map(|line| format!("$ {line} --help\n")).collect();
     format!(
@@ -39,7 +50,9 @@ fn add_command(sandbox: &Sandbox, command: &str, lines: &mut Vec<String>) {
     assert!(output.status.success(), "{command} has no help");
     let help = String::from_utf8_lossy(&output.stdout);
     // Global flags are checked once, on the top-level command.
-    let end = help.find("Options of every command").filter(|_| command != "muster").unwrap_or(help.len());
+    let is_top_level = command == "muster" || command.ends_with("etcdctl");
+    let global = help.find("Options of every command").or_else(|| help.find("Global options:"));
+    let end = global.filter(|_| !is_top_level).unwrap_or(help.len());
     let flags: Vec<_> =
         help[..end].lines().filter_map(|line| flag_spellings(sandbox, command, line)).collect();
     // A flag may appear only once, so its second spelling needs another command line.
@@ -47,8 +60,13 @@ fn add_command(sandbox: &Sandbox, command: &str, lines: &mut Vec<String>) {
         let words: Vec<_> = flags.iter().filter_map(|spellings| spellings.get(index).cloned()).collect();
         lines.push(format!("{command} {}", words.join(" ")).trim_end().into());
     }
-    let listing = help.lines().skip_while(|line| !line.eq_ignore_ascii_case("commands:")).skip(1);
-    let listing: Vec<_> = listing.take_while(|line| !line.is_empty()).collect();
+    // `muster -h` lists its commands below several headings.
+    let is_listing = |heading: &str| {
+        heading.eq_ignore_ascii_case("commands") || command == "muster" && !heading.starts_with("Options")
+    };
+    let sections = help.split("\n\n").filter_map(|section| section.trim_start().split_once(":\n"));
+    let listing: Vec<_> =
+        sections.filter(|(heading, _)| is_listing(heading)).flat_map(|(_, text)| text.lines()).collect();
     for alias in listing.concat().split("[alias:").skip(1).filter_map(|rest| rest.split(']').next()) {
         lines.push(format!("{command} {}", alias.trim()));
     }
@@ -56,7 +74,8 @@ fn add_command(sandbox: &Sandbox, command: &str, lines: &mut Vec<String>) {
         .iter()
         .filter(|line| !line.starts_with("    "))
         .filter_map(|line| line.split_whitespace().next());
-    for name in names.filter(|name| !name.starts_with("help")) {
+    let has_help = |name: &&str| !name.starts_with("help") && (*name != "completion" || command == "muster");
+    for name in names.filter(has_help) {
         add_command(sandbox, &format!("{command} {name}"), lines);
     }
 }
@@ -68,9 +87,12 @@ fn flag_spellings(sandbox: &Sandbox, command: &str, line: &str) -> Option<Vec<St
     if !is_flag || definition.contains("--help") || definition.contains("--version") {
         return None;
     }
-    // etcd's help shows a default value for every flag.
+    if definition.starts_with("--api ") && command.contains("--api") {
+        return None;
+    }
+    // etcd's help shows a default value for every flag but --snapshot-count.
     if command == "etcd" {
-        return Some(vec![definition.replacen(' ', "=", 1)]);
+        return Some(vec![definition.replacen(' ', "=", 1).replace("count=''", "count='10000'")]);
     }
     let names: Vec<_> = definition.split([' ', ',', '[']).filter(|word| word.starts_with('-')).collect();
     let with_value = |name: &str, separator: char| {

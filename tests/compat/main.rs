@@ -1,6 +1,6 @@
-//! Checks that scripts, programs and configurations written for version 0.1 still work.
+//! Checks that scripts, programs and configurations written for a released version still work.
 //!
-//! `tests/data/0.1/compat` holds transcripts: commands and HTTP requests, each with the facts observed on the released
+//! `tests/data/VERSION/compat` holds transcripts: commands and HTTP requests, each with the facts observed on the released
 //! binary. The tests replay them on the current binary, which must show every recorded fact and may show more.
 
 #[allow(dead_code)] // shared with other test binaries
@@ -23,43 +23,44 @@ use sandbox::Sandbox;
 
 const CURRENT_BINARY: &str = env!("CARGO_BIN_EXE_muster");
 
-fn data_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/0.1/compat")
+/// Returns the path of a file that is named as `VERSION/FILE`.
+fn data_path(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name.replacen('/', "/compat/", 1))
 }
 
 fn read_data(name: &str) -> String {
-    std::fs::read_to_string(data_dir().join(name)).expect(name)
+    std::fs::read_to_string(data_path(name)).expect(name)
 }
 
-fn assert_compatible(name: &str) {
-    let mut sandbox = Sandbox::new(Path::new(CURRENT_BINARY));
-    let failures = transcript::replay(&mut sandbox, &read_data(name));
+fn assert_compatible(binary: &str, name: &str) {
+    let failures = transcript::replay(&mut Sandbox::new(Path::new(binary)), &read_data(name));
     assert!(failures.is_empty(), "{name}: {} steps differ\n\n{}", failures.len(), failures.join("\n"));
 }
 
-#[test]
-fn released_commands_and_flags_are_accepted() {
-    assert_compatible("flags.txt");
+/// Declares a test for each transcript, and `TRANSCRIPTS` with all their names.
+macro_rules! transcripts {
+    ($($test:ident: $name:literal,)*) => {
+        const TRANSCRIPTS: &[&str] = &[$($name),*];
+        $(
+            #[test]
+            fn $test() {
+                assert_compatible(CURRENT_BINARY, $name);
+            }
+        )*
+    };
 }
 
-#[test]
-fn released_settings_are_accepted() {
-    assert_compatible("settings.txt");
-}
-
-#[test]
-fn commands_keep_their_exit_statuses_and_json_fields() {
-    assert_compatible("commands.txt");
-}
-
-#[test]
-fn the_store_keeps_its_routes_and_metrics() {
-    assert_compatible("routes.txt");
-}
-
-#[test]
-fn the_services_keep_their_records_routes_and_metrics() {
-    assert_compatible("cluster.txt");
+transcripts! {
+    released_commands_and_flags_are_accepted: "0.1/flags.txt",
+    released_settings_are_accepted: "0.1/settings.txt",
+    commands_keep_their_exit_statuses_and_json_fields: "0.1/commands.txt",
+    the_store_keeps_its_routes_and_metrics: "0.1/routes.txt",
+    the_services_keep_their_records_routes_and_metrics: "0.1/cluster.txt",
+    commands_and_flags_of_0_2_are_accepted: "0.2/flags.txt",
+    settings_and_commands_of_0_2_keep_their_results: "0.2/commands.txt",
+    the_v3_api_and_the_journal_keep_their_routes_and_metrics: "0.2/routes.txt",
+    the_services_and_the_dashboard_of_0_2_keep_their_records_and_routes: "0.2/cluster.txt",
+    a_data_directory_and_a_backup_of_0_2_open_whole: "0.2/data.txt",
 }
 
 #[test]
@@ -77,16 +78,31 @@ $ echo '{"kept": 1, "added": 2, "retyped": "3"}'
     assert_eq!(missing, ["exit 0", ".removed: number", ".retyped: number"]);
 }
 
-/// Rewrites the facts of all transcripts, or only of the one that `MUSTER_TRANSCRIPT` names.
+/// Returns the binary that `MUSTER_RELEASED_BIN` names, and its version as `major.minor`.
+fn released_binary() -> (String, String) {
+    let binary = std::env::var("MUSTER_RELEASED_BIN").expect("MUSTER_RELEASED_BIN");
+    let output = Sandbox::new(Path::new(&binary)).observe("$ muster --version").output;
+    let number = output.split_whitespace().nth(1).and_then(|number| number.rsplit_once('.'));
+    (binary, number.expect("a version").0.into())
+}
+
+/// Detects a transcript that was adapted to the current binary.
 #[test]
-#[ignore = "needs a binary of version 0.1 in MUSTER_RELEASED_BIN"]
-fn record_the_released_binary() {
-    let binary = std::env::var_os("MUSTER_RELEASED_BIN").expect("MUSTER_RELEASED_BIN");
-    let selected = std::env::var("MUSTER_TRANSCRIPT");
-    let all = vec!["flags.txt", "settings.txt", "commands.txt", "routes.txt", "cluster.txt"];
-    for name in selected.as_deref().map_or(all, |name| vec![name]) {
-        let mut sandbox = Sandbox::new(Path::new(&binary));
-        let steps = if name == "flags.txt" { flags::steps_from_help(&sandbox) } else { read_data(name) };
-        std::fs::write(data_dir().join(name), transcript::record(&mut sandbox, &steps)).expect(name);
-    }
+#[ignore = "tests/run --long runs it with MUSTER_RELEASED_BIN"]
+fn transcripts_hold_only_facts_of_the_released_binary() {
+    let (binary, version) = released_binary();
+    let names: Vec<_> = TRANSCRIPTS.iter().filter(|name| name.starts_with(&format!("{version}/"))).collect();
+    assert!(!names.is_empty(), "version {version} has no transcripts");
+    names.iter().for_each(|name| assert_compatible(&binary, name));
+}
+
+#[test]
+#[ignore = "rewrites the facts of MUSTER_TRANSCRIPT from MUSTER_RELEASED_BIN"]
+fn record_a_transcript() {
+    let (binary, version) = released_binary();
+    let file = std::env::var("MUSTER_TRANSCRIPT").expect("MUSTER_TRANSCRIPT");
+    let name = format!("{version}/{file}");
+    let mut sandbox = Sandbox::new(Path::new(&binary));
+    let steps = if file == "flags.txt" { flags::steps_from_help(&sandbox) } else { read_data(&name) };
+    std::fs::write(data_path(&name), transcript::record(&mut sandbox, &steps)).expect(&name);
 }

@@ -42,7 +42,7 @@ impl Sandbox {
         for name in ["muster", "etcd", "etcd2", "etcdctl", "fleetctl", "locksmithctl"] {
             symlink(&binary, directory.path().join(name)).expect("a link");
         }
-        std::fs::write(directory.path().join("profile"), crate::read_data("profile.sh")).expect("a file");
+        std::fs::write(directory.path().join("profile"), include_str!("profile.sh")).expect("a file");
         let bus = UnixListener::bind(directory.path().join("silent-bus")).expect("a socket");
         let urls = free_ports(URL_VARIABLES.len()).into_iter().map(|port| format!("http://127.0.0.1:{port}"));
         Self {
@@ -85,7 +85,7 @@ impl Sandbox {
     pub fn shell(&self, line: &str) -> Command {
         let mut command = Command::new("/bin/sh");
         command.arg("-c").arg(format!(". ./profile; {line}")).current_dir(self.directory.path());
-        command.env_clear().envs(&self.urls).env("DATA", crate::data_dir());
+        command.env_clear().envs(&self.urls).env("DATA", crate::data_path("0.2/"));
         command
     }
 
@@ -105,7 +105,7 @@ impl Sandbox {
         let format = if body.starts_with(['{', '[']) { "json" } else { "x-www-form-urlencoded" };
         let (host, length) = (connection.host(), body.len());
         let text = format!(
-            "{method} /{path} HTTP/1.1\r\nHost: {host}\r\nFleet-Lock-Protocol: true\r\n\
+            "{method} /{path} HTTP/1.1\r\nHost: {host}\r\nFleet-Lock-Protocol: true\r\nMuster-Dashboard: 1\r\n\
              Content-Type: application/{format}\r\nContent-Length: {length}\r\n\r\n{body}"
         );
         connection.send_raw(text.as_bytes())?;
