@@ -6,6 +6,7 @@
 apt_install() {
     local changes
     command -v apt-get >/dev/null || { echo "needs $*; install them with your package manager" >&2; return 1; }
+    [ "$EUID" = 0 ] || { echo "packages are missing; run as root: apt-get install --no-install-recommends $*" >&2; return 1; }
     apt-get update -q >&2
     changes=$(apt_changes "$@") || { echo "apt-get cannot install $*" >&2; return 1; }
     if [ -n "$changes" ] && [ "${MUSTER_MAY_UPGRADE:-no}" != yes ]; then

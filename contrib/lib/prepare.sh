@@ -33,21 +33,22 @@ prepare_failed() {
     exit 1
 }
 
-# Builds the binary (only with "yes") and the image: prepare YES-OR-NO
+# Builds the binary and the image, each only with "yes": prepare BINARY IMAGE
 prepare() {
-    local build='' image='' end_of_build=-
+    local build='' image='' end_of_build=- with_image=$2
     if [ "$1" = yes ]; then
         prepare_tools
-        say "Building Muster and the machine image in parallel"
+        say "Building Muster"
         # Force cargo's progress bar into the log, where prepare_crates reads it.
         prepare_start "$work/build.log" env CARGO_TERM_PROGRESS_WHEN=always CARGO_TERM_PROGRESS_WIDTH=120 \
             cargo build --profile demo --locked --bin muster --no-default-features --features ring
         build=$started
-    else
-        say "Building the machine image"
     fi
-    prepare_start "$work/image.log" contrib/lab image
-    image=$started
+    if [ "$with_image" = yes ]; then
+        say "Building the machine image"
+        prepare_start "$work/image.log" contrib/lab image
+        image=$started
+    fi
     local said=-100
     while [ -n "$build$image" ]; do
         if [ -n "$build" ] && ! kill -0 "$build" 2>/dev/null; then
@@ -81,7 +82,7 @@ prepare_progress() {
     fi
     if [ -n "$image" ]; then
         words+="  image: $(prepare_step)"
-    else
+    elif [ "$with_image" = yes ]; then
         words+="  image: done"
     fi
     printf '%s\n' "$words"

@@ -4,6 +4,7 @@
 mod common;
 
 mod calendar;
+mod demo;
 mod etcd_link;
 mod etcdctl_link;
 mod etcdctl_pairs;

@@ -76,7 +76,8 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
                 )
                 .await?;
             let text = wait_until_healthy(&client, started_at).await?;
-            let dashboard = format!("{}/ui/", endpoints.first().map_or("", String::as_str));
+            let endpoint = endpoints.first().map_or("", String::as_str);
+            let dashboard = format!("{endpoint}/ui/");
             errln!("demo: the dashboard is at {dashboard} while the demo runs");
             if let Some((program, arguments)) = args.command.split_first() {
                 let mut command = nodes.command(program, directory.path());
@@ -91,7 +92,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
                 out!("{text}");
                 return Ok(());
             }
-            show_live_status(&client, machines, &endpoints.join(","), &dashboard).await
+            show_live_status(&client, machines, endpoint, &dashboard).await
         };
         let shutdown = async {
             loop {
@@ -151,20 +152,19 @@ async fn wait_until_healthy(client: &Client, started_at: Instant) -> Result<Stri
 async fn show_live_status(
     client: &Client,
     mut machines: SimulatedMachines,
-    endpoints: &str,
+    endpoint: &str,
     dashboard: &str,
 ) -> Result<(), Failure> {
     let mut screen = RefreshingScreen::default();
     loop {
         let (_, text) = status::fetch_health_and_status_text(client).await;
         let outage_status = machines.advance_outage_simulation();
+        // The status comes last, because a small terminal cuts off the end.
         screen.show(format!(
-            "{text}\n\
-             {outage_status}\n\
-             In a browser:  {dashboard}\n\
-             In another terminal:  export MUSTER_ENDPOINTS={endpoints}\n\
-             and then, for example:  muster unit ls     muster kv set /hello world     muster help\n\
-             (`muster demo -- bash` starts such a shell.) Ctrl-C stops the demo and deletes its data.\n"
+            "Simulated cluster; Ctrl-C deletes it. Dashboard: {dashboard}\n\
+             For `muster unit ls` and others: export MUSTER_ENDPOINTS={endpoint}\n\
+             {outage_status}\n\n\
+             {text}"
         ))?;
         sleep(REFRESH_INTERVAL).await;
     }
