@@ -9,7 +9,7 @@ mod etcd_link;
 mod etcdctl_link;
 mod etcdctl_pairs;
 mod live;
-mod release_build;
+mod rustc_wrapper;
 mod status_watch;
 mod units_security;
 mod usage;
