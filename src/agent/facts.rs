@@ -1,16 +1,15 @@
 //! Collects facts about this machine: ids, host name, addresses, resources and podman's version.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use nix::sys::socket::SockaddrStorage;
-use tokio::net::UdpSocket;
-use url::Url;
 
-use crate::config::AgentSettings;
+use crate::config::{AgentSettings, is_routable};
 use crate::ids::MachineId;
 use crate::model::machine::{self, MachineInfo, MachineResources};
 use crate::model::resources::ResourceAmounts;
@@ -33,9 +32,6 @@ const GENERATOR_DIRECTORIES: [&str; 4] = [
 const QUADLET_GENERATOR_NAME: &str = "podman-system-generator";
 const PODMAN_VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_PODMAN_VERSION_BYTES: usize = 64;
-
-/// Timeout for resolving the host names of store members.
-const ADDRESS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum FactsError {
@@ -62,10 +58,11 @@ pub fn gather_machine_info(settings: &AgentSettings, since: String) -> Result<Ma
     Ok(MachineInfo {
         hostname: hostname.unwrap_or_else(|| id.short().into()),
         id,
-        addresses: announced_addresses(),
         metadata: settings.metadata.clone(),
         resources: machine_resources(settings),
-        // `MachinePresence` sets the version and keeps it current.
+        // `MachinePresence` sets the addresses and podman's version, and keeps them current.
+        addresses: Vec::new(),
+        announced: Vec::new(),
         podman: None,
         fleetlock_id: machine_id().ok().as_ref().and_then(machine::zincati_id),
         version: env!("CARGO_PKG_VERSION").into(),
@@ -189,87 +186,20 @@ pub fn boot_id() -> Result<String, FactsError> {
 
 /// Returns the machine's IP addresses, except loopback and link-local ones.
 pub fn routable_addresses() -> Vec<String> {
-    addresses_of_interfaces(|_| true)
+    let sorted: BTreeSet<IpAddr> = interface_addresses().into_iter().map(|(_, address)| address).collect();
+    sorted.iter().map(IpAddr::to_string).collect()
 }
 
-/// Returns the IP addresses that this machine publishes for service discovery. Omits podman's bridges, because they
-/// have the same address on every machine and so cannot be reached from another machine.
-pub fn announced_addresses() -> Vec<String> {
-    addresses_of_interfaces(|name| !is_podman_bridge(name))
-}
-
-/// Returns whether `interface` is a default bridge name of podman's network backends, netavark and CNI.
-fn is_podman_bridge(interface: &str) -> bool {
-    let number = interface.trim_start_matches("cni-").strip_prefix("podman");
-    number.is_some_and(|number| number.parse::<u32>().is_ok())
-}
-
-fn addresses_of_interfaces(is_included: impl Fn(&str) -> bool) -> Vec<String> {
-    let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return Vec::new() };
-    let interfaces = interfaces.filter(|interface| is_included(&interface.interface_name));
-    let mut all: Vec<IpAddr> =
-        interfaces.filter_map(|interface| to_ip_address(&interface.address?)).filter(is_routable).collect();
-    all.sort();
-    all.dedup();
-    all.iter().map(IpAddr::to_string).collect()
-}
-
-/// Returns the URL at which other machines reach the listener `listen`, or `None` if it listens on loopback.
-///
-/// A wildcard address is replaced by the local address that this machine uses to reach the store. Other local addresses,
-/// such as that of a container bridge, may be unreachable from outside.
-pub async fn advertised_url(listen: &Url, store: &[Url], addresses: &[String]) -> Option<String> {
-    let mut url = listen.clone();
-    let host: Option<IpAddr> = url.host_str().and_then(|host| host.trim_matches(['[', ']']).parse().ok());
-    match host {
-        Some(host) if host.is_loopback() => return None,
-        Some(host) if host.is_unspecified() => {
-            let address = match tokio::time::timeout(ADDRESS_LOOKUP_TIMEOUT, source_address_for(store)).await
-            {
-                Ok(Some(address)) => address,
-                _ => addresses.first()?.parse().ok()?,
-            };
-            url.set_ip_host(address).ok()?;
-        }
-        // A host name or specific address is advertised unchanged.
-        _ => {}
-    }
-    Some(url.as_str().trim_end_matches('/').into())
-}
-
-/// Returns the local IP address from which this machine reaches one of `urls`, skipping loopback and link-local
-/// addresses. No packets are sent to those hosts.
-async fn source_address_for(urls: &[Url]) -> Option<IpAddr> {
-    for url in urls {
-        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_string();
-        let found = tokio::net::lookup_host((host, url.port_or_known_default().unwrap_or_default())).await;
-        for destination in found.into_iter().flatten() {
-            let any = if destination.is_ipv4() {
-                IpAddr::V4(Ipv4Addr::UNSPECIFIED)
-            } else {
-                Ipv6Addr::UNSPECIFIED.into()
-            };
-            let Ok(socket) = UdpSocket::bind((any, 0)).await else { continue };
-            let source = socket.connect(destination).await.and_then(|()| socket.local_addr());
-            if let Some(source) = source.ok().map(|source| source.ip()).filter(is_routable) {
-                return Some(source);
-            }
-        }
-    }
-    None
+/// Returns the routable addresses with the names of their interfaces, in the kernel's order.
+pub(super) fn interface_addresses() -> Vec<(String, IpAddr)> {
+    let entries = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let entries = entries.filter_map(|entry| Some((entry.interface_name, to_ip_address(&entry.address?)?)));
+    entries.filter(|(_, address)| is_routable(address)).collect()
 }
 
 fn to_ip_address(address: &SockaddrStorage) -> Option<IpAddr> {
     let v4 = address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
     v4.or_else(|| address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
-}
-
-fn is_routable(address: &IpAddr) -> bool {
-    let link_local = match address {
-        IpAddr::V4(v4) => v4.is_link_local(),
-        IpAddr::V6(v6) => v6.is_unicast_link_local(),
-    };
-    !address.is_loopback() && !link_local
 }
 
 fn read_trimmed(path: &'static str) -> Result<String, FactsError> {
@@ -286,12 +216,6 @@ fn meminfo_bytes(meminfo: &str, label: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn podman_bridges_are_recognized_by_name() {
-        assert!(["podman0", "podman12", "cni-podman0"].into_iter().all(is_podman_bridge));
-        assert!(!["eth0", "br0", "podman", "podman-uplink"].into_iter().any(is_podman_bridge));
-    }
 
     #[test]
     fn total_memory_is_parsed_as_bytes() {
@@ -319,39 +243,5 @@ mod tests {
         std::fs::remove_file(&high).unwrap();
         std::os::unix::fs::symlink("/dev/null", &high).unwrap();
         assert_eq!(probe.version_from_generator_dirs(&directories).await, None, "the generator is masked");
-    }
-
-    #[tokio::test]
-    async fn advertised_url_is_reachable_from_other_machines() {
-        let at = async |listen: &str, store: &str, addresses: &[&str]| {
-            let addresses: Vec<String> = addresses.iter().map(|address| address.to_string()).collect();
-            advertised_url(&listen.parse().unwrap(), &[store.parse().unwrap()], &addresses).await
-        };
-        let store = "https://127.0.0.1:2379";
-        assert_eq!(at("http://127.0.0.1:2390", store, &["10.0.0.1"]).await, None);
-        let own = at("https://10.0.0.2:2390", store, &["10.0.0.1"]).await;
-        assert_eq!(own.as_deref(), Some("https://10.0.0.2:2390"));
-        let every = at("https://[::]:2390", store, &["10.0.0.1"]).await;
-        assert_eq!(every.as_deref(), Some("https://10.0.0.1:2390"));
-        assert_eq!(
-            at("https://0.0.0.0:2390", store, &["fd00::1"]).await.as_deref(),
-            Some("https://[fd00::1]:2390")
-        );
-        assert_eq!(at("https://0.0.0.0:2390", store, &[]).await, None);
-        let named = at("https://m1.example.org:2390", store, &[]).await;
-        assert_eq!(named.as_deref(), Some("https://m1.example.org:2390"));
-    }
-
-    #[test]
-    fn loopback_and_link_local_addresses_are_not_routable() {
-        for (address, public) in [
-            ("127.0.0.1", false),
-            ("::1", false),
-            ("169.254.1.1", false),
-            ("fe80::1", false),
-            ("10.0.0.1", true),
-        ] {
-            assert_eq!(is_routable(&address.parse().unwrap()), public, "{address}");
-        }
     }
 }

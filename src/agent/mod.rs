@@ -110,8 +110,7 @@ pub async fn run(
     let adopted = AdoptedUnitObserver::new(&context, info.since.clone(), ttl);
     let mut driver = UnitDriver::new(context).await?;
     let (me, store_status) = (info.id.clone(), Arc::clone(&reachability));
-    let presence =
-        MachinePresence::new(client.clone(), info, ttl, reachability.clone(), epoch, published, registered);
+    let presence = MachinePresence::new(&client, info, settings, &reachability, epoch, published, registered);
     notify::ready();
     notify::status("registering this machine");
     let shutdown = stop.child_token();

@@ -48,11 +48,8 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
     block_on(async {
         let stop = ShutdownSignals::cancellation_token()?;
         tokio::spawn(watchdog::keep_alive(Vec::new()));
-        let mut info = facts::gather_machine_info(&settings, format!("{:.0}", wall_time()))
+        let info = facts::gather_machine_info(&settings, format!("{:.0}", wall_time()))
             .map_err(failure_with_causes)?;
-        if let Some((url, _)) = &settings.listen {
-            info.api_url = facts::advertised_url(url, &client_settings.endpoints, &info.addresses).await;
-        }
         let client = Client::new(&client_settings).map_err(failure_with_causes)?;
         client.choose_preferred_endpoint();
         let endpoints = client_settings.endpoints.clone();

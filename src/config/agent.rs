@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
+use super::address::AddressSelector;
 use super::capacity::{CapacitySettings, PerResourceSetting};
 use super::listen::{ListenUrlWithTls, parse_listen};
 use super::lists::deserialize_string_list;
@@ -41,6 +42,7 @@ pub struct AgentFragment {
     pub overcommit: Option<PerResourceSetting>,
     #[serde(default, deserialize_with = "deserialize_string_list")]
     pub beats: Option<Vec<String>>,
+    pub address: Option<String>,
     pub listen: Option<String>,
     pub tls: Option<ListenerTlsFragment>,
     pub machine_watchdog: Option<bool>,
@@ -75,6 +77,8 @@ pub struct AgentSettings {
     pub capacity: CapacitySettings,
     /// Local systemd units for which the agent sends heartbeats.
     pub heartbeat_units: Vec<UnitName>,
+    /// Selects the announced address. `None` selects the address from which the machine reaches the store.
+    pub address: Option<AddressSelector>,
     /// Network address on which the agent serves its API, in addition to the local Unix socket.
     pub listen: Option<ListenUrlWithTls>,
     /// Whether the machine reboots itself after it loses contact with the cluster.
@@ -99,6 +103,7 @@ impl TryFrom<AgentFragment> for AgentSettings {
 
     fn try_from(fragment: AgentFragment) -> Result<Self, ConfigError> {
         let machine_id = fragment.machine_id.map(|text| text.parse()).transpose();
+        let address = fragment.address.map(|text| text.parse::<AddressSelector>()).transpose();
         let metadata = fragment.metadata.unwrap_or_default();
         if let Some(key) = metadata.keys().find(|key| key.is_empty() || key.contains('=')) {
             return Err(ConfigError::for_key(
@@ -120,6 +125,7 @@ impl TryFrom<AgentFragment> for AgentSettings {
             metadata,
             capacity: CapacitySettings::new(fragment.reserve, fragment.overcommit)?,
             heartbeat_units: parse_unit_names(fragment.beats.unwrap_or_default())?,
+            address: address.map_err(|error| ConfigError::for_key("agent", "address", error))?,
             listen: parse_secure_listener(fragment.listen.as_deref(), fragment.tls)?,
             machine_watchdog: fragment.machine_watchdog.unwrap_or_default(),
             watchdog_device: validate_absolute_path(

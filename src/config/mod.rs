@@ -6,6 +6,7 @@
 //! Files are read in the order of [`DEFAULT_PATHS`]. Later files override earlier ones, and `MUSTER_SECTION_KEY`
 //! variables override files.
 
+mod address;
 mod agent;
 mod capacity;
 mod client;
@@ -26,6 +27,7 @@ mod sources;
 mod store;
 mod tls;
 
+pub use address::{AddressSelector, is_routable};
 pub use agent::{AgentFragment, AgentSettings};
 pub use client::{ClientApi, ClientFragment, ClientSettings, Credentials};
 pub use dns::{DnsFragment, DnsSettings};

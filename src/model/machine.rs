@@ -16,9 +16,13 @@ pub struct MachineInfo {
     pub id: MachineId,
     #[serde(deserialize_with = "deserialize_sanitized")]
     pub hostname: String,
-    /// IP addresses of the machine, excluding loopback and link-local addresses and those of podman's bridges.
+    /// IP addresses of the machine, excluding loopback and link-local addresses and those of podman's bridges. The
+    /// announced address comes first.
     #[serde(default)]
     pub addresses: Vec<String>,
+    /// Addresses for DNS answers, at most one per IP version. Agents of earlier releases leave it empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub announced: Vec<String>,
     /// Metadata from the agent's configuration.
     #[serde(default)]
     pub metadata: BTreeMap<String, String>,

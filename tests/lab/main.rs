@@ -11,6 +11,7 @@ macro_rules! step {
 }
 
 mod adopt_apply;
+mod availability;
 mod budgets;
 mod cloudinit;
 mod commands;

@@ -5,6 +5,7 @@
 //! write of the machine info is conditional, so only one of two machines with the same id succeeds. The agent then
 //! writes the unit states and updates the info. Only after that does the scheduler place new units here.
 
+mod address;
 mod publish;
 mod refresh;
 mod tracked_client;
@@ -21,6 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::claim::{self, DuplicateMachineId, StoredRegistration};
 use crate::client::{Backoff, Client, ClientError, KeyNode, PutOptions};
 use crate::clock::wall_time;
+use crate::config::AgentSettings;
 use crate::ids::UnitName;
 use crate::model::duplicate_id::MachineIdOwner;
 use crate::model::machine::{MachineInfo, RefusedMachineRecord};
@@ -29,7 +31,8 @@ use crate::model::{self, RecordTime};
 use crate::repeats::LogThrottle;
 use crate::schedule::StoreReachability;
 
-use super::facts::{self, PodmanProbe};
+use super::facts::PodmanProbe;
+use address::AddressAnnouncer;
 use publish::{PublishError, StatePublisher};
 use refresh::PresenceRefresher;
 use tracked_client::ReachabilityTrackingClient;
@@ -43,6 +46,7 @@ pub type UnitStates = BTreeMap<UnitName, UnitState>;
 pub struct MachinePresence {
     store: ReachabilityTrackingClient,
     info: MachineInfo,
+    addresses: AddressAnnouncer,
     podman: PodmanProbe,
     ttl: Duration,
     states: watch::Receiver<UnitStates>,
@@ -63,16 +67,18 @@ struct MachineRegistration {
 
 impl MachinePresence {
     pub fn new(
-        client: Client,
+        client: &Client,
         info: MachineInfo,
-        ttl: Duration,
-        reachability: Arc<Mutex<StoreReachability>>,
+        settings: &AgentSettings,
+        reachability: &Arc<Mutex<StoreReachability>>,
         epoch: Instant,
         states: watch::Receiver<UnitStates>,
         registered: watch::Sender<Option<watch::Receiver<Instant>>>,
     ) -> Self {
-        let store = ReachabilityTrackingClient { client, reachability, epoch };
-        Self { store, info, podman: PodmanProbe::default(), ttl, states, registered }
+        let (addresses, ttl) = (AddressAnnouncer::new(settings, &client.endpoints()), settings.presence_ttl);
+        let store =
+            ReachabilityTrackingClient { client: client.clone(), reachability: reachability.clone(), epoch };
+        Self { store, info, addresses, podman: PodmanProbe::default(), ttl, states, registered }
     }
 
     /// Keeps this machine registered in the store until `stop` is cancelled. Then records that the agent has stopped,
@@ -136,6 +142,7 @@ impl MachinePresence {
         publisher: &mut StatePublisher,
         mut expiry: watch::Receiver<Instant>,
     ) {
+        self.refresh_addresses().await;
         let mut states = self.states.clone();
         let until = expiry.clone();
         // This watch detects that the store was restored from a backup. A restore ends all watches, and may revert
@@ -173,7 +180,7 @@ impl MachinePresence {
             tokio::select! {
                 () = wait_for_change(&mut states) => {}
                 () = wait_for_change(&mut expiry) => {
-                    self.info.addresses = facts::announced_addresses();
+                    self.refresh_addresses().await;
                     self.info.podman = self.podman.version().await;
                     info_watch.get_or_insert_with(|| self.store.client.watch(&info_key, false, None));
                 }
@@ -187,6 +194,11 @@ impl MachinePresence {
         }
     }
 
+    async fn refresh_addresses(&mut self) {
+        self.addresses.look_up_store(&self.store.client).await;
+        self.addresses.update_info(&mut self.info);
+    }
+
     /// Registers this machine by creating its directory in the store. If the directory already exists and no other
     /// machine owns it, reuses the directory.
     async fn register(&mut self) -> Result<MachineRegistration, DuplicateMachineId> {
@@ -195,6 +207,7 @@ impl MachinePresence {
         let mut backoff = Backoff::for_ttl_refresh(self.ttl);
         let outage_log = LogThrottle::log_once_until_reset();
         loop {
+            self.addresses.update_info(&mut self.info);
             match self.try_register().await? {
                 Ok(registration) => return Ok(registration),
                 Err(error) => {

@@ -56,7 +56,8 @@ impl Zone {
         for (key, file) in &machines.files {
             let Some((id, MachineKey::Info)) = model::parse_machine_key(key) else { continue };
             let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value) else { continue };
-            let addresses = info.addresses.iter().filter_map(|text| text.parse().ok());
+            let announced = if info.announced.is_empty() { &info.addresses } else { &info.announced };
+            let addresses = announced.iter().filter_map(|text| text.parse().ok());
             let addresses: Vec<IpAddr> =
                 addresses.filter(|address| !is_loopback_or_link_local(address)).collect();
             let name = info.hostname.to_lowercase();
@@ -263,5 +264,19 @@ pub(super) mod tests {
             );
         }
         assert!(resolve_name("+a090909.addr").is_empty() && resolve_name("x.addr").is_empty());
+    }
+
+    #[test]
+    fn only_announced_addresses_are_served() {
+        let info = r#"{"id":"x","hostname":"m1","boot_id":"b","addresses":["10.7.0.1","10.0.3.1"],"announced":["10.7.0.1"]}"#;
+        let zone = Zone::new(
+            &tree(&[("/muster/heartbeats/web/i1", "")]),
+            &tree(&[("/muster/machines/i1/info", info)]),
+        );
+        let announced: [IpAddr; 1] = ["10.7.0.1".parse().unwrap()];
+        assert_eq!(zone.lookup("m1.machine"), ZoneLookupResult::Machine(&announced));
+        assert!(
+            matches!(zone.lookup("web.service"), ZoneLookupResult::Service(all) if all[0].addresses == announced)
+        );
     }
 }
