@@ -179,7 +179,7 @@ async fn wait_for_registration(
     let is_unreachable =
         reachability.lock().expect("reachability lock poisoned").earliest_declare_dead_time().is_none();
     if is_unreachable {
-        driver.start_saved_units(saved).await;
+        return Box::pin(driver.start_saved_units(saved, id_claim.wait_for_registration())).await;
     }
     id_claim.wait_for_registration().await
 }

@@ -50,11 +50,15 @@ impl UnitDriver {
             self.update_fetches
                 .insert(unit.clone(), UnitPrefetchHandle { hash: hash.clone(), cancel: cancel.clone() });
         }
+        let saved = self.offline_units.as_ref().and_then(|saved| saved.units.get(&unit)).cloned();
         let number = self.next_job_number();
         let on_panic = |unit| DriverTaskResult::Deferred { unit, problem: TASK_PANIC_MESSAGE.into() };
         let task = self.spawn_task(unit.clone(), on_panic, async move {
             let prepare = async {
-                let text = unit_text::fetch_unit_file(&client, &unit, &hash).await;
+                let text = match saved {
+                    Some(saved) => Ok(saved.text),
+                    None => unit_text::fetch_unit_file(&client, &unit, &hash).await,
+                };
                 let text = text.map_err(FetchOutcome::ReadFailed)?;
                 let service = containers::convert_quadlet(&unit, &text)
                     .await

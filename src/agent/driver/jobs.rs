@@ -105,8 +105,20 @@ impl UnitDriver {
         }))
     }
 
+    /// Returns the job that makes `unit` run. A restart or reload applies once, to a unit that was here before the
+    /// request. After a boot or a move the unit needs a plain start.
+    fn job_type_for(&self, unit: &UnitName, request: UnitRequest) -> UnitJobType {
+        let is_new =
+            self.completed_request(unit).is_some_and(|completed| completed.request < request.request);
+        if is_new { request.job_type } else { UnitJobType::Start }
+    }
+
+    pub(super) fn completed_request(&self, unit: &UnitName) -> Option<UnitRequest> {
+        Some(self.managed.get(unit)?.completed.as_ref()?.request)
+    }
+
     pub(super) fn spawn_job(&mut self, unit: UnitName, request: Option<UnitRequest>, start: bool) {
-        let verb = request.map(|request| request.job_type).filter(|_| start);
+        let verb = request.map(|request| self.job_type_for(&unit, request)).filter(|_| start);
         let job_name = match verb {
             None => "stopping",
             Some(UnitJobType::Start) => "starting",
@@ -119,7 +131,7 @@ impl UnitDriver {
             start && self.managed.get(&unit).is_some_and(|installed| installed.stop_within.is_some());
         let (systemd, client, me) =
             (self.context.systemd.clone(), self.context.client.clone(), self.context.machine_id.clone());
-        let (is_offline, files) = (self.is_offline_start, self.context.files.clone());
+        let (is_offline, files) = (self.offline_units.is_some(), self.context.files.clone());
         let has_failed = self.statuses.get(&unit).is_some_and(|status| status.active == "failed");
         // A start in the journal proves nothing if the unit is already starting, or if its start check may refuse it.
         let is_stopped = self.statuses.get(&unit).is_some_and(|status| !status.is_running());
@@ -280,7 +292,7 @@ impl UnitDriver {
         ended: &JobReport,
         missing_target: Option<UnitName>,
     ) {
-        let verb = match request.map(|request| request.job_type) {
+        let verb = match request.map(|request| self.job_type_for(&unit, request)) {
             Some(UnitJobType::Reload) if start => "reload",
             Some(UnitJobType::Restart) if start => "restart",
             _ if start => "start",

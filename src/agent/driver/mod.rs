@@ -115,8 +115,8 @@ pub struct UnitDriver {
     /// Name of the systemd service that holds this machine's lease. `OnPartition=stop` units stop when that service
     /// exits.
     lease_guard_unit: UnitName,
-    /// Whether the store was unreachable at boot, so that the driver is starting the units from its saved list.
-    is_offline_start: bool,
+    /// The saved list, while the driver starts units from it because the store is unreachable.
+    offline_units: Option<SavedUnits>,
     has_checked_interrupted_starts: bool,
 }
 
@@ -149,7 +149,7 @@ impl UnitDriver {
             journal_permits: Arc::new(Semaphore::new(MAX_JOURNAL_READERS)),
             jobs: JoinSet::new(),
             lease_guard_unit: partition::LEASE_GUARD_SERVICE.parse().expect("constant is a valid unit name"),
-            is_offline_start: false,
+            offline_units: None,
             has_checked_interrupted_starts: false,
             context,
         };
@@ -171,7 +171,6 @@ impl UnitDriver {
     /// Keeps this machine's units in their desired state until `stop` is cancelled. Units and systemd jobs keep running
     /// afterwards.
     pub async fn run(mut self, stop: CancellationToken) {
-        self.is_offline_start = false;
         let DriverContext { client, machine_id: me, assignments, files, id_claim, .. } = &self.context;
         let cleanup = clean_up_placeholder_states(
             client.clone(),
@@ -183,30 +182,36 @@ impl UnitDriver {
         let _cleanup = AbortOnDropHandle::new(tokio::spawn(cleanup));
         loop {
             let wake = self.reconcile_once().await;
-            let earliest_round = Instant::now() + MIN_RECONCILE_INTERVAL;
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = self.context.assignments.changed() => {}
-                () = self.pending_moves.wait_for_completed_move() => {}
-                () = self.context.id_claim.changed() => {}
-                () = wait_for_heartbeat_losses(&mut self.context.lost_heartbeats) => {}
-                change = self.changes.recv() => self.handle_unit_change(change),
-                Some(outcome) = self.jobs.join_next(), if !self.jobs.is_empty() => self.handle_task_result(outcome),
-                () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
+            if stop.run_until_cancelled(self.wait_for_changes(wake)).await.is_none() {
+                return;
             }
-            sleep_until(earliest_round).await;
-            loop {
-                match self.changes.try_recv() {
-                    Ok(change) => self.handle_unit_change(Ok(change)),
-                    Err(broadcast::error::TryRecvError::Lagged(_)) => {
-                        self.handle_unit_change(Ok(UnitChange::Everything))
-                    }
-                    Err(_) => break,
+        }
+    }
+
+    /// Waits until another round is needed, at the latest until `wake`. Cancel-safe.
+    async fn wait_for_changes(&mut self, wake: Option<Instant>) {
+        let earliest_round = Instant::now() + MIN_RECONCILE_INTERVAL;
+        tokio::select! {
+            () = self.context.assignments.changed() => {}
+            () = self.pending_moves.wait_for_completed_move() => {}
+            () = self.context.id_claim.changed() => {}
+            () = wait_for_heartbeat_losses(&mut self.context.lost_heartbeats) => {}
+            change = self.changes.recv() => self.handle_unit_change(change),
+            Some(outcome) = self.jobs.join_next(), if !self.jobs.is_empty() => self.handle_task_result(outcome),
+            () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
+        }
+        sleep_until(earliest_round).await;
+        loop {
+            match self.changes.try_recv() {
+                Ok(change) => self.handle_unit_change(Ok(change)),
+                Err(broadcast::error::TryRecvError::Lagged(_)) => {
+                    self.handle_unit_change(Ok(UnitChange::Everything))
                 }
+                Err(_) => break,
             }
-            while let Some(outcome) = self.jobs.try_join_next() {
-                self.handle_task_result(outcome);
-            }
+        }
+        while let Some(outcome) = self.jobs.try_join_next() {
+            self.handle_task_result(outcome);
         }
     }
 
@@ -249,9 +254,6 @@ impl UnitDriver {
                 self.resolve_interrupted_starts().await;
             }
             self.apply_assignments(&desired).await;
-            self.problems.update(&desired, |unit| {
-                self.retry_times.contains_key(unit) || self.running_jobs.contains_key(unit)
-            });
             self.save_running_units();
             let of_interest = |unit: &UnitName| {
                 *unit == self.lease_guard_unit
@@ -265,9 +267,14 @@ impl UnitDriver {
                 self.statuses.remove(&unit);
             }
         }
+        self.finish_round(retry_at)
+    }
+
+    /// Publishes the unit states. Returns the time of the next round, which is no later than `retry_at`.
+    fn finish_round(&mut self, retry_at: Option<Instant>) -> Option<Instant> {
         self.spawn_exit_log_readers();
         self.publish_states();
-        retry_at = retry_at.or_else(|| (!self.stale_statuses.is_empty()).then_some(now));
+        let retry_at = retry_at.or_else(|| (!self.stale_statuses.is_empty()).then(Instant::now));
         self.retry_times.values().copied().chain(retry_at).min()
     }
 
@@ -281,6 +288,9 @@ impl UnitDriver {
         }
         self.cancel_obsolete_fetches(desired);
         self.apply_steps(desired).await;
+        self.problems.update(desired, |unit| {
+            self.retry_times.contains_key(unit) || self.running_jobs.contains_key(unit)
+        });
     }
 
     /// Returns the units that are assigned to this machine. Returns `None` if the assignments have not been loaded from

@@ -1,8 +1,10 @@
 //! Saves the units that run here, and starts them after a boot if the store is unreachable.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 
-use crate::agent::containers;
+use tokio::time::Instant;
+
 use crate::agent::saved_units::{SavedUnit, SavedUnits};
 use crate::agent::steps::{UnitAssignment, UnitRequest};
 use crate::ids::UnitName;
@@ -10,46 +12,64 @@ use crate::model::unit::{AssignmentRecord, DesiredUnitState};
 use crate::model::{self, unitfile};
 
 use super::UnitDriver;
-use super::jobs::FetchOutcome;
 
 impl UnitDriver {
-    /// Starts the units that were running before the reboot. Does not contact the store, and therefore skips
-    /// `OnPartition=stop` units.
-    pub async fn start_saved_units(&mut self, saved: &SavedUnits) {
-        let is_missing = |unit: &UnitName| !self.managed.contains_key(unit);
-        let missing: Vec<_> = saved
-            .units
-            .iter()
-            .filter(|(unit, entry)| is_missing(unit) && entry.assignment.stop_seconds.is_none())
-            .collect();
-        if missing.is_empty() {
-            return;
+    /// Starts the units that were running before the reboot, and leaves all other units alone. Does not contact the
+    /// store. Keeps reconciling until `until` resolves, because starts may wait for each other or need a retry.
+    pub async fn start_saved_units<T>(&mut self, saved: &SavedUnits, until: impl Future<Output = T>) -> T {
+        self.resolve_interrupted_starts().await;
+        let to_start = |(unit, saved): (&UnitName, &SavedUnit)| {
+            Some((unit.clone(), self.offline_assignment(unit, saved)?))
+        };
+        let mut desired: BTreeMap<_, _> = saved.units.iter().filter_map(to_start).collect();
+        if desired.is_empty() {
+            return until.await;
         }
         tracing::warn!(
-            units = missing.len(),
+            units = desired.len(),
             "store unreachable; starting the units that were running before this machine rebooted"
         );
-        let mut desired = BTreeMap::new();
-        for (unit, SavedUnit { assignment: assigned, text }) in missing {
-            let (hash, generation, request) =
-                (unitfile::hash(text), assigned.generation, assigned.unit_generation);
-            let outcome = match containers::convert_quadlet(unit, text).await {
-                Ok(service) => FetchOutcome::Ready(text.clone(), service),
-                Err(error) => FetchOutcome::ConversionFailed(error),
-            };
-            self.handle_fetch_outcome(unit.clone(), hash.clone(), outcome);
-            let unit_request =
-                UnitRequest { generation, request, launched: true, job_type: assigned.job_type };
-            desired.insert(
-                unit.clone(),
-                UnitAssignment::Assigned { hash, request: unit_request, stop_within: None },
-            );
-            self.stale_statuses.insert(unit.clone());
+        for unit in self.managed.keys() {
+            desired.entry(unit.clone()).or_insert(UnitAssignment::Unchanged);
         }
-        self.is_offline_start = true;
-        self.refresh_statuses(None).await;
-        self.apply_assignments(&desired).await;
-        self.publish_states();
+        self.stale_statuses.extend(desired.keys().cloned());
+        self.offline_units = Some(saved.clone());
+        let mut until = pin!(until);
+        loop {
+            self.retry_times.retain(|_, due| *due > Instant::now());
+            let retry_at = self.refresh_statuses(None).await;
+            self.apply_assignments(&desired).await;
+            let wake = self.finish_round(retry_at);
+            tokio::select! {
+                output = &mut until => {
+                    self.offline_units = None;
+                    return output;
+                }
+                () = self.wait_for_changes(wake) => {}
+            }
+        }
+    }
+
+    /// Returns the assignment that starts a saved unit. Returns `None` if the agent has handled the unit since the
+    /// boot, or if the unit has `OnPartition=stop`.
+    fn offline_assignment(&self, unit: &UnitName, saved: &SavedUnit) -> Option<UnitAssignment> {
+        let (assigned, installed) = (&saved.assignment, self.managed.get(unit));
+        if assigned.stop_seconds.is_some()
+            || installed.is_some_and(|it| it.completed.is_some() || it.stop_within.is_some())
+        {
+            return None;
+        }
+        // A soft-reboot keeps the installed file, which may be newer than the saved one.
+        let (hash, generation) = installed
+            .and_then(|installed| Some((installed.hash.clone(), installed.generation?)))
+            .unwrap_or_else(|| (unitfile::hash(&saved.text), assigned.generation));
+        let request = UnitRequest {
+            generation,
+            request: assigned.unit_generation,
+            launched: true,
+            job_type: assigned.job_type,
+        };
+        Some(UnitAssignment::Assigned { hash, request, stop_within: None })
     }
 
     /// Updates the saved list of running units if their assignments have changed. After a reboot, the agent starts the
@@ -84,3 +104,7 @@ impl UnitDriver {
         });
     }
 }
+
+#[cfg(test)]
+#[path = "offline_start_test.rs"]
+mod tests;
