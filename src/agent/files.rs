@@ -27,6 +27,9 @@ const HASH_LINE_PREFIX: &str = "# text ";
 /// units have this line.
 const STOP_TIMEOUT_LINE_PREFIX: &str = "# stops within ";
 
+/// Lies among the completed requests, so that a soft-reboot clears it. The dot sets it apart from unit names.
+const STOPPED_DEPENDENTS_FILE_NAME: &str = ".dependents";
+
 #[derive(Debug, thiserror::Error)]
 #[error("{what} {}", path.display())]
 pub struct AgentFileError {
@@ -92,6 +95,27 @@ impl PendingStart {
         completed.generation >= self.request.generation && completed.request >= self.request.request
     }
 }
+
+/// A unit that systemd has stopped, or is about to stop, because Muster stops units that it depends on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoppedDependent {
+    /// The unit belongs to the machine, not to the cluster.
+    pub is_local: bool,
+    /// The unit's last completed request at the time of the stop.
+    pub request: Option<UnitRequest>,
+    pub causes: BTreeMap<UnitName, ResumeCondition>,
+}
+
+/// The state that a stopped unit must reach before its dependents start again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ResumeCondition {
+    Running,
+    /// For a unit that Muster only loads, so that its dependents have to pull it in.
+    Installed,
+}
+
+pub type StoppedDependents = BTreeMap<UnitName, StoppedDependent>;
 
 /// Origin of a unit file that the agent generated from a Quadlet.
 #[derive(Serialize, Deserialize)]
@@ -341,6 +365,16 @@ impl AgentFiles {
     pub fn remove_completed_request(&self, unit: &UnitName) -> Result<(), AgentFileError> {
         remove_if_exists(&self.pending_start_path(unit))?;
         remove_if_exists(&self.completed_request_path(unit))
+    }
+
+    pub fn read_stopped_dependents(&self) -> StoppedDependents {
+        let bytes = std::fs::read(self.completed_requests_dir.join(STOPPED_DEPENDENTS_FILE_NAME));
+        serde_json::from_slice(&bytes.unwrap_or_default()).unwrap_or_default()
+    }
+
+    pub fn write_stopped_dependents(&self, dependents: &StoppedDependents) -> Result<(), AgentFileError> {
+        let text = serde_json::to_string(dependents).unwrap_or_default();
+        write_atomically(&self.completed_requests_dir.join(STOPPED_DEPENDENTS_FILE_NAME), &text)
     }
 
     /// Returns the unit's serialized health history, or an empty string if none has been saved.

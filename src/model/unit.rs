@@ -389,6 +389,9 @@ pub struct UnitState {
     pub error: String,
 }
 
+/// Start of [`UnitState::error`] for a unit that systemd has skipped because of a condition.
+pub const UNMET_CONDITION_PREFIX: &str = "not started: ";
+
 impl UnitState {
     /// Returns whether the machine refused to load this cluster unit because of its name. The name is either reserved or
     /// already used by a unit installed on the machine. The systemd state fields then hold only placeholders.

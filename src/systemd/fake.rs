@@ -244,6 +244,11 @@ impl ServiceManager for FakeSystemd {
         self.run_job("stop", unit).boxed()
     }
 
+    /// The fake propagates no stops.
+    fn dependents<'a>(&'a self, _: &'a UnitName) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>> {
+        async { Ok(Vec::new()) }.boxed()
+    }
+
     fn last_lines<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Vec<String>> {
         self.panic_if_scripted("last_lines");
         async move { vec![format!("the last line of {unit}")] }.boxed()

@@ -11,6 +11,7 @@
 mod aliases;
 mod boot;
 mod bus;
+mod dependents;
 mod details;
 pub mod fake;
 pub mod install;
@@ -259,6 +260,9 @@ pub trait ServiceManager: Send + Sync {
 
     /// Stops a unit (mode `replace`) and resolves when the job has ended. Succeeds if the unit is not loaded.
     fn stop<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<JobResult, BusError>>;
+
+    /// Returns the loaded units to which systemd propagates a stop of `unit`, directly or through other units.
+    fn dependents<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>>;
 
     /// Returns a unit's last journal lines of this boot, oldest first.
     fn last_lines<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Vec<String>>;

@@ -224,6 +224,10 @@ impl ServiceManager for DbusServiceManager {
         .boxed()
     }
 
+    fn dependents<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>> {
+        self.collect_dependents(unit).boxed()
+    }
+
     fn last_lines<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Vec<String>> {
         super::journal::last_lines(unit).boxed()
     }

@@ -46,3 +46,54 @@ fn services_are_announced_at_the_address_that_reaches_the_store() {
     configure("[agent]\naddress = 'br7'");
     expect("10.0.3.1", "10.77.0.7");
 }
+
+const DEPENDENTS_RUN: &str = "for unit in db.socket web part setup local; do systemctl is-active $unit; done";
+
+#[test]
+fn dependents_run_again_after_their_dependency() {
+    let lab = Lab::up(1);
+    let one = lab.machine(1);
+    step!(start_a_database_with_dependents(one));
+    step!(an_update_resumes_the_dependents_that_ran(one));
+    step!(dependents_wait_for_a_stopped_or_broken_dependency(one));
+    step!(apply_starts_a_unit_that_is_inactive(one));
+}
+
+fn start_a_database_with_dependents(one: Machine<'_>) {
+    let needs_db = "[Unit]\nRequires=db.service\nAfter=db.service\nStartLimitIntervalSec=0";
+    sh(one, "mkdir /root/app");
+    one.write("/root/app/db.service", &format!("{DAEMON}\n"));
+    one.write("/root/app/web.service", &format!("{needs_db}\n{DAEMON}\n[X-Fleet]\nMachineOf=db.service\n"));
+    one.write("/root/app/part.service", &format!("[Unit]\nPartOf=web.service\n{DAEMON}"));
+    one.write("/root/db.socket", "[Unit]\nPartOf=db.service\n[Socket]\nListenStream=/run/db.sock");
+    let oneshot = "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/true";
+    one.write("/root/app/setup.service", &format!("{needs_db}\n{oneshot}"));
+    one.write("/root/idle.service", &format!("{needs_db}\n{DAEMON}"));
+    one.write("/etc/systemd/system/local.service", &format!("[Unit]\nBindsTo=db.service\n{DAEMON}"));
+    sh(one, "cd /root; muster unit load app/db.service; muster unit start db.socket; muster apply app");
+    sh(one, "muster unit start /root/idle.service; systemctl stop idle; systemctl start local");
+}
+
+fn an_update_resumes_the_dependents_that_ran(one: Machine<'_>) {
+    for files in ["db.service", "db.service web.service"] {
+        sh(one, &format!("cd /root/app; echo '#' | tee -a {files}; muster apply .; systemctl is-active web"));
+        wait_until(one, DEPENDENTS_RUN);
+    }
+    assert!(!one.succeeds(&["systemctl", "is-active", "idle"]));
+}
+
+fn dependents_wait_for_a_stopped_or_broken_dependency(one: Machine<'_>) {
+    sh(one, "muster unit stop db; systemctl reset-failed; systemctl restart muster-agent");
+    wait_until(one, "muster unit status web | grep 'stopped until db.service runs again'");
+    assert!(!one.succeeds(&["systemctl", "is-active", "db"]));
+    one.write("/root/db.service", &format!("{DAEMON}\nExecStartPre=/bin/false"));
+    assert!(!one.succeeds(&["muster", "unit", "start", "--replace", "/root/db.service"]));
+    sh(one, "muster unit start --replace /root/app/db.service");
+    wait_until(one, DEPENDENTS_RUN);
+}
+
+fn apply_starts_a_unit_that_is_inactive(one: Machine<'_>) {
+    sh(one, "systemctl stop part");
+    wait_until(one, "muster apply --dry-run /root/app | grep 'start.*part.service.*inactive on m1'");
+    sh(one, "muster apply /root/app; systemctl is-active part");
+}

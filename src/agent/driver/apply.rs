@@ -56,11 +56,21 @@ impl UnitDriver {
         // Reload systemd only if a file has changed. Otherwise every retry of a failing write would cause a reload.
         let has_new_files =
             !written.is_empty() || self.needs_reload.iter().any(|unit| !self.retry_times.contains_key(unit));
-        for step in steps {
+        // Some steps end without an event, so request the round in which their dependents can resume.
+        let may_resume_dependents = |step: &UnitStep| match step {
+            UnitStep::MarkCompleted { unit, request } => request.launched || written.contains(unit),
+            step => matches!(step, UnitStep::Remove { .. }),
+        };
+        if steps.iter().any(may_resume_dependents) {
+            self.stale_statuses.extend(self.stopped_dependents.keys().cloned());
+        }
+        for step in self.prepare_stops(steps).await {
             match step {
                 UnitStep::Reload if !has_new_files => {}
                 UnitStep::Start { unit, .. }
-                    if deferred.contains(&unit) || self.must_wait_for_dependency(&unit, desired) => {}
+                    if deferred.contains(&unit)
+                        || self.is_dependency_stopping(&unit)
+                        || self.must_wait_for_dependency(&unit, desired) => {}
                 step => self.apply_step(step).await,
             }
         }
@@ -113,6 +123,9 @@ impl UnitDriver {
     }
 
     pub(super) async fn apply_step(&mut self, step: UnitStep) {
+        if let UnitStep::Start { unit, .. } = &step {
+            self.forget_stopped_dependent(unit);
+        }
         match step {
             UnitStep::Fetch { unit, hash } => self.spawn_fetch(unit, hash),
             // `apply_steps` has already run these as a batch.

@@ -107,7 +107,7 @@ impl UnitDriver {
 
     /// Returns the job that makes `unit` run. A restart or reload applies once, to a unit that was here before the
     /// request. After a boot or a move the unit needs a plain start.
-    fn job_type_for(&self, unit: &UnitName, request: UnitRequest) -> UnitJobType {
+    pub(super) fn job_type_for(&self, unit: &UnitName, request: UnitRequest) -> UnitJobType {
         let is_new =
             self.completed_request(unit).is_some_and(|completed| completed.request < request.request);
         if is_new { request.job_type } else { UnitJobType::Start }

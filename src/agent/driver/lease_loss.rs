@@ -1,11 +1,12 @@
 //! Restarts the `OnPartition=stop` units that systemd stopped because this machine lost its lease.
 
-use crate::agent::files::CompletedRequest;
+use crate::agent::files::{CompletedRequest, ResumeCondition};
 use crate::chain::format_error_chain;
 use crate::ids::UnitName;
 use crate::systemd::UnitStatus;
 
 use super::UnitDriver;
+use super::dependents::read_dependents;
 
 /// Tolerance, in microseconds, for deciding whether a unit stopped because this machine lost its lease. A unit that
 /// stopped more than this long before the lease was lost must have stopped for another reason.
@@ -14,14 +15,17 @@ const LEASE_LOSS_TOLERANCE_US: u64 = 2_000_000;
 impl UnitDriver {
     /// Deletes the record that a unit was already started, once a lease loss has stopped the unit. The next
     /// reconciliation then starts it again.
-    pub(super) fn restart_after_guard_failure(&mut self) {
+    pub(super) async fn restart_after_guard_failure(&mut self) {
         let failed_guard = self.statuses.get(&self.lease_guard_unit).filter(|guard| guard.active == "failed");
         let guard_failed_at_us = failed_guard.map(|guard| guard.since_us);
         for (unit, completed) in self.started_guarded_units() {
             let Some(status) = self.statuses.get(&unit) else { continue };
             let lease_lost_at_us =
                 find_stopping_loss(status, [completed.lease_lost_at_us, guard_failed_at_us]);
-            if lease_lost_at_us.is_some() && !status.is_running() {
+            if let Some(lost_at_us) = lease_lost_at_us.filter(|_| !status.is_running()) {
+                if completed.request.launched {
+                    self.record_dependents_of_guarded_unit(&unit, lost_at_us).await;
+                }
                 self.forget_start(unit);
             } else if lease_lost_at_us != completed.lease_lost_at_us {
                 // Record the loss, because the guard may be running again by the time the unit has stopped.
@@ -41,7 +45,24 @@ impl UnitDriver {
             .collect()
     }
 
-    fn forget_start(&mut self, unit: UnitName) {
+    /// Records the unguarded units that stopped together with `unit`, because of the lease loss at `lost_at_us`.
+    async fn record_dependents_of_guarded_unit(&mut self, unit: &UnitName, lost_at_us: u64) {
+        match read_dependents(&self.context.systemd, unit).await {
+            Ok(mut dependents) => {
+                dependents.retain(|it| {
+                    let is_guarded = self.managed.get(&it.name).is_some_and(|it| it.stop_within.is_some());
+                    !is_guarded && it.since_us != 0 && is_stopped_by_lease_loss(it, lost_at_us)
+                });
+                self.record_stopped_dependents(unit, ResumeCondition::Running, dependents);
+            }
+            Err(error) => tracing::warn!(
+                %unit, error = %format_error_chain(&error),
+                "cannot find the dependents that a lease loss has stopped; they stay stopped"
+            ),
+        }
+    }
+
+    pub(super) fn forget_start(&mut self, unit: UnitName) {
         if let Err(error) = self.context.files.remove_completed_request(&unit) {
             self.retry_after_transient_error(unit, format_error_chain(&error));
         } else if let Some(installed) = self.managed.get_mut(&unit) {

@@ -4,6 +4,7 @@
 
 mod apply;
 mod dependencies;
+mod dependents;
 mod fetch;
 mod install;
 mod interrupted_starts;
@@ -39,7 +40,7 @@ use crate::systemd::{Systemd, UnitChange, UnitStatus};
 
 use crate::agent::assignments;
 use crate::agent::drift::detect_drift;
-use crate::agent::files::{AgentFileError, AgentFiles, ManagedUnit};
+use crate::agent::files::{AgentFileError, AgentFiles, ManagedUnit, StoppedDependents};
 use crate::agent::handover::PendingMoves;
 use crate::agent::metrics::AgentMetrics;
 use crate::agent::name_check::UnitNameChecker;
@@ -105,6 +106,7 @@ pub struct UnitDriver {
     retry_times: BTreeMap<UnitName, Instant>,
     problems: UnitProblems,
     pending_moves: PendingMoves,
+    stopped_dependents: StoppedDependents,
     /// Last journal lines of each unit that has failed or exited, paired with an id of that exit
     /// ([`Self::last_exit_id`]). The lines are `None` while they are being read.
     failure_output: BTreeMap<UnitName, (u64, Option<Vec<String>>)>,
@@ -145,6 +147,7 @@ impl UnitDriver {
             retry_times: BTreeMap::new(),
             problems: UnitProblems::default(),
             pending_moves: PendingMoves::new(context.client.clone()),
+            stopped_dependents: context.files.read_stopped_dependents(),
             failure_output: BTreeMap::new(),
             journal_permits: Arc::new(Semaphore::new(MAX_JOURNAL_READERS)),
             jobs: JoinSet::new(),
@@ -238,7 +241,7 @@ impl UnitDriver {
         }
         // Do this even while the machine is unregistered. Otherwise, after an outage, the agent would report a job that
         // was stopped by the lease loss as complete, and the scheduler would not repeat that job.
-        self.restart_after_guard_failure();
+        self.restart_after_guard_failure().await;
         if let Some(desired) = desired.filter(|_| holds_id) {
             // Stop retrying units that are neither assigned nor installed here.
             let is_relevant = |unit: &UnitName| {
@@ -287,6 +290,7 @@ impl UnitDriver {
             units.into_iter().for_each(|unit| self.retry_after_transient_error(unit, problem.clone()));
         }
         self.cancel_obsolete_fetches(desired);
+        self.resume_dependents(desired);
         self.apply_steps(desired).await;
         self.problems.update(desired, |unit| {
             self.retry_times.contains_key(unit) || self.running_jobs.contains_key(unit)

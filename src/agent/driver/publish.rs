@@ -5,7 +5,7 @@ use tokio::time::Instant;
 use crate::agent::presence::UnitStates;
 use crate::agent::report;
 use crate::ids::UnitName;
-use crate::model::unit::UnitState;
+use crate::model::unit::{UNMET_CONDITION_PREFIX, UnitState};
 use crate::systemd::UnitStatus;
 
 use super::UnitDriver;
@@ -46,14 +46,19 @@ impl UnitDriver {
                 _ => {}
             }
             let installed = self.managed.get(unit);
-            let completed = installed.and_then(|installed| installed.completed.as_ref());
+            // Report a stopped dependent as not yet started, or the scheduler would take it for failed or finished.
+            let waiting = self.stopped_dependent_message(status);
+            let completed =
+                installed.and_then(|installed| installed.completed.as_ref()).filter(|_| waiting.is_none());
             let problem = self.problems.error_message(unit).filter(|_| !(starts && status.is_running()));
-            let problem =
-                problem.or(completed.map(|completed| completed.problem.as_str())).unwrap_or_default();
+            let problem = problem
+                .or(waiting.as_deref())
+                .or(completed.map(|completed| completed.problem.as_str()))
+                .unwrap_or_default();
             let hint = match completed {
                 _ if !problem.is_empty() || status.active != "inactive" => String::new(),
                 _ if !status.failed_condition.is_empty() => {
-                    format!("not started: {} is not met", status.failed_condition)
+                    format!("{UNMET_CONDITION_PREFIX}{} is not met", status.failed_condition)
                 }
                 Some(completed) if completed.failed && completed.request.launched => {
                     format!("systemd refused to start the unit; run `muster unit logs {unit}` for details")

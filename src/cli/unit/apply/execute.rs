@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::plan::{ApplyAction, ApplyPlan, ApplyStep, replicas_or_self, running_replicas_or_self};
+use super::plan::{
+    ApplyAction, ApplyPlan, ApplyStep, replicas_or_self, running_replicas_or_self, should_be_running,
+};
 use crate::cli::terminal::tree::read_tree;
-use crate::cli::unit::wait::DEFAULT_TIMEOUT;
+use crate::cli::unit::progress::AwaitedUnitState;
+use crate::cli::unit::wait::{DEFAULT_TIMEOUT, wait_for_unit_states};
 use crate::cli::unit::{DryRunArgs, WaitArgs, change, combine_failures, lifecycle, scale};
 use crate::cli::{Failure, budget};
 use crate::client::Client;
@@ -99,7 +102,7 @@ pub(super) async fn execute(
             pending.retain(|step| !round.contains(step));
             apply_steps(client, &round, wait_args).await?;
         }
-        Ok::<(), Failure>(())
+        wait_for_interrupted_units(client, plan, view, wait_args).await
     }
     .await;
     let mut failures: Vec<Failure> = outcome.err().into_iter().collect();
@@ -109,6 +112,26 @@ pub(super) async fn execute(
     }
     failures.extend(tag_units_with_folder(client, plan, view).await.err());
     combine_failures(failures)
+}
+
+/// Waits for the folder's units that ran `before` the plan and are down now, such as the dependents of an updated unit.
+async fn wait_for_interrupted_units(
+    client: &Client,
+    plan: &ApplyPlan,
+    before: &ClusterView,
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    if wait_args.no_block || plan.changes().next().is_none() {
+        return Ok(());
+    }
+    let view = ClusterView::load(client).await?;
+    let is_interrupted = |unit: &UnitName| {
+        let is_preempted = view.placements.get(unit).is_some_and(|placement| placement.preempted.is_some());
+        should_be_running(&view, unit) && !is_preempted && view.machine_running_unit(unit).is_none()
+    };
+    let ran = plan.steps.iter().flat_map(|step| running_replicas_or_self(before, &step.unit));
+    let goals = ran.filter(is_interrupted).map(|unit| (unit, AwaitedUnitState::Started(0))).collect();
+    wait_for_unit_states(client, goals, wait_args).await
 }
 
 /// Returns the `pending` steps that the disruption budgets allow now, and reserves budget slots for them. If the

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::folder::{FolderFile, UnitFolder};
-use crate::ids::UnitName;
+use crate::ids::{MachineId, UnitName};
 use crate::model::specifiers::HostSpecifiers;
-use crate::model::unit::{DesiredUnitState, UnitRecord};
+use crate::model::unit::{DesiredUnitState, UNMET_CONDITION_PREFIX, UnitRecord};
 use crate::model::{replicas, trigger, unitfile};
 use crate::overview::ClusterView;
 use crate::overview::update_status::{UpdateState, UpdateStatus};
@@ -181,26 +181,17 @@ fn plan_step_for_file(
 ) -> ApplyStep {
     let (record, stored) = (&file.parsed.record, stored_record(view, unit));
     let count = replicas::count(unit, record);
-    let (desired, role) = match (trigger, count) {
-        (_, None) if unit.is_template() => (DesiredUnitState::Inactive, Some("template, only stored".into())),
-        (Some(trigger), _) => {
-            // A timer's service can stay inactive, because Muster loads it automatically along with the timer.
-            let is_timer_service = trigger.suffix() == "timer" && unit.suffix() == "service";
-            let desired =
-                if is_timer_service { DesiredUnitState::Inactive } else { DesiredUnitState::Loaded };
-            (desired, Some(format!("activated by {trigger}")))
-        }
-        (None, count) => (DesiredUnitState::Launched, count.map(|count| format!("{count} replica(s)"))),
-    };
+    let (desired, role) = desired_state_and_role(unit, trigger, count);
     // A changed `Replicas=` needs no scale step: replacing the file clears the count set by `muster unit scale`.
     let stored_count = stored
         .filter(|stored| stored.options.replicas == record.options.replicas)
         .and_then(|stored| replicas::count(unit, stored));
     let scale_to = count.filter(|count| stored_count.is_some_and(|stored| stored != *count));
+    let stopped_on = machine_with_stopped_copy(view, unit).filter(|_| desired == DesiredUnitState::Launched);
     let action = match stored {
         None => ApplyAction::Create,
         Some(stored) if stored.hash != record.hash && !has_same_text => ApplyAction::Update,
-        Some(stored) if stored.desired < desired => ApplyAction::Start,
+        Some(stored) if stored.desired < desired || stopped_on.is_some() => ApplyAction::Start,
         Some(_) if scale_to.is_some() => ApplyAction::Scale,
         Some(_) => ApplyAction::Unchanged,
     };
@@ -222,6 +213,9 @@ fn plan_step_for_file(
         ApplyAction::Update if !running_replicas_or_self(view, unit).is_empty() => {
             notes.push("restarts".into())
         }
+        ApplyAction::Start => {
+            notes.extend(stopped_on.map(|id| format!("inactive on {}", view.machine_name(id))))
+        }
         ApplyAction::Unchanged => notes.extend(unchanged_unit_note(view, unit)),
         _ => {}
     }
@@ -238,6 +232,48 @@ fn plan_step_for_file(
         has_update_policy,
         notes,
     }
+}
+
+/// Returns the state that the folder asks for, and a note that explains it. `count` is the number of replicas.
+fn desired_state_and_role(
+    unit: &UnitName,
+    trigger: Option<&UnitName>,
+    count: Option<u32>,
+) -> (DesiredUnitState, Option<String>) {
+    match (trigger, count) {
+        (_, None) if unit.is_template() => (DesiredUnitState::Inactive, Some("template, only stored".into())),
+        (Some(trigger), _) => {
+            // A timer's service can stay inactive, because Muster loads it automatically along with the timer.
+            let is_timer_service = trigger.suffix() == "timer" && unit.suffix() == "service";
+            let desired =
+                if is_timer_service { DesiredUnitState::Inactive } else { DesiredUnitState::Loaded };
+            (desired, Some(format!("activated by {trigger}")))
+        }
+        (None, count) => (DesiredUnitState::Launched, count.map(|count| format!("{count} replica(s)"))),
+    }
+}
+
+/// Returns whether `unit` is started and is expected to run all the time.
+pub(super) fn should_be_running(view: &ClusterView, unit: &UnitName) -> bool {
+    let is_started =
+        |it: &UnitRecord| it.desired == DesiredUnitState::Launched && !it.options.job.is_scheduled();
+    view.units.get(unit).is_some_and(is_started) && !view.is_finished(unit)
+}
+
+/// Returns a machine on which `unit` or one of its replicas should run but is inactive, if a start can change that.
+fn machine_with_stopped_copy<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a MachineId> {
+    if UpdateStatus::latest_for_template(view, unit).is_some_and(|update| update.state != UpdateState::Done) {
+        return None;
+    }
+    replicas_or_self(view, unit).iter().filter(|unit| should_be_running(view, unit)).find_map(|unit| {
+        let is_global = view.units.get(unit)?.options.global;
+        let (id, _) = view.states.get(unit)?.iter().find(|(id, state)| {
+            let is_expected =
+                state.finished || state.refused || state.error.starts_with(UNMET_CONDITION_PREFIX);
+            state.active == "inactive" && !is_expected && (is_global || view.placed_on(unit) == Some(*id))
+        })?;
+        Some(id)
+    })
 }
 
 /// Returns a note for the plan if a unit's file is unchanged, but the unit has failed or its rolling update is
@@ -384,5 +420,26 @@ mod tests {
         };
         assert_eq!(id("1", "2"), id("1", "2"));
         assert!(id("1", "2") != id("1", "3") && id("1", "2") != id("0", "2"));
+    }
+
+    #[test]
+    fn a_unit_that_should_run_and_is_inactive_is_started() {
+        let files = [("a.service", SERVICE), ("b@.service", REPLICAS)];
+        let changes_with = |unit: &str, machine: &str, fields: &str| {
+            let mut view = applied(&files);
+            let placement = r#"{"machine":"m1","generation":7,"reason":"","since":""}"#;
+            let state = format!(
+                r#"{{"{machine}":{{"load":"loaded","active":"inactive","sub":"dead","generation":7{fields}}}}}"#
+            );
+            view.placements.insert(unit.parse().unwrap(), serde_json::from_str(placement).unwrap());
+            view.states.insert(unit.parse().unwrap(), serde_json::from_str(&state).unwrap());
+            changes(&plan(&files, &view, "prod"))
+        };
+        assert_eq!(changes_with("a.service", "m1", ""), ["start a.service launched"]);
+        assert_eq!(changes_with("b@2.service", "m1", ""), ["start b@.service launched"]);
+        assert_eq!(changes_with("a.service", "m2", ""), [""; 0]);
+        for expected in [r#","finished":true"#, r#","refused":true"#, r#","problem":"not started: x""#] {
+            assert_eq!(changes_with("a.service", "m1", expected), [""; 0]);
+        }
     }
 }

@@ -1,0 +1,193 @@
+//! Starts units again that systemd stopped because Muster stopped a unit that they depend on.
+//!
+//! systemd propagates a stop along `Requires=`, `PartOf=` and their relatives, but not the start that follows. The
+//! driver therefore records the running dependents on disk before each stop or restart.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+
+use super::UnitDriver;
+use crate::agent::files::{ResumeCondition, StoppedDependent};
+use crate::agent::steps::{UnitAssignment, UnitStep};
+use crate::chain::format_error_chain;
+use crate::ids::UnitName;
+use crate::model::unit::UnitJobType;
+use crate::systemd::{BusError, JobResult, Systemd, UnitStatus};
+
+impl UnitDriver {
+    /// Records the dependents that `steps` will stop. Returns the steps that may run now.
+    pub(super) async fn prepare_stops(&mut self, steps: Vec<UnitStep>) -> Vec<UnitStep> {
+        let stops: Vec<_> = steps.iter().map(|step| self.unit_stopped_by(step)).collect();
+        let systemd = &self.context.systemd;
+        let queries = stops.into_iter().map(|stop| async move {
+            let (unit, condition) = stop?;
+            Some((read_dependents(systemd, &unit).await, unit, condition))
+        });
+        let is_start_planned = |name: &UnitName| {
+            steps.iter().any(|step| matches!(step, UnitStep::Start { unit, .. } if unit == name))
+        };
+        let mut allowed = Vec::new();
+        for (step, stop) in steps.iter().zip(join_all(queries).await) {
+            match stop {
+                Some((Err(error), unit, _)) => {
+                    self.retry_after_transient_error(unit, format_error_chain(&error));
+                    continue;
+                }
+                Some((Ok(mut dependents), unit, condition)) => {
+                    dependents.retain(|it| {
+                        it.is_running() && it.active != "deactivating"
+                            || self.stopped_dependents.contains_key(&it.name)
+                            || self.running_jobs.contains_key(&it.name)
+                            || is_start_planned(&it.name)
+                    });
+                    self.record_stopped_dependents(&unit, condition, dependents);
+                }
+                None => {}
+            }
+            allowed.push(step.clone());
+        }
+        // Starts come last, so that `is_dependency_stopping` sees the stops of this round.
+        allowed.sort_by_key(|step| matches!(step, UnitStep::Start { .. }));
+        allowed
+    }
+
+    fn unit_stopped_by(&self, step: &UnitStep) -> Option<(UnitName, ResumeCondition)> {
+        match step {
+            UnitStep::Stop { unit, request: None }
+                if self.completed_request(unit).is_some_and(|it| !it.launched) =>
+            {
+                Some((unit.clone(), ResumeCondition::Installed))
+            }
+            UnitStep::Stop { unit, .. } => Some((unit.clone(), ResumeCondition::Running)),
+            // systemd restarts the dependents itself, but only if the restart succeeds.
+            UnitStep::Start { unit, request }
+                if self.job_type_for(unit, *request) == UnitJobType::Restart =>
+            {
+                Some((unit.clone(), ResumeCondition::Running))
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn record_stopped_dependents(
+        &mut self,
+        cause: &UnitName,
+        condition: ResumeCondition,
+        dependents: Vec<UnitStatus>,
+    ) {
+        if dependents.is_empty() {
+            return;
+        }
+        for UnitStatus { name, .. } in dependents {
+            let (is_local, request) = (!self.managed.contains_key(&name), self.completed_request(&name));
+            let new = StoppedDependent { is_local, request, causes: BTreeMap::new() };
+            self.stopped_dependents.entry(name).or_insert(new).causes.insert(cause.clone(), condition);
+        }
+        self.save_stopped_dependents();
+    }
+
+    pub(super) fn forget_stopped_dependent(&mut self, unit: &UnitName) {
+        if self.stopped_dependents.remove(unit).is_some() {
+            self.save_stopped_dependents();
+        }
+    }
+
+    fn save_stopped_dependents(&self) {
+        if let Err(error) = self.context.files.write_stopped_dependents(&self.stopped_dependents) {
+            tracing::warn!(
+                error = %format_error_chain(&error),
+                "cannot record the dependents of a stopped unit; a restarted agent may leave them stopped"
+            );
+        }
+    }
+
+    /// Returns whether a start of `unit` would cancel the stop of one of its dependencies.
+    pub(super) fn is_dependency_stopping(&self, unit: &UnitName) -> bool {
+        let mut causes = self.stopped_dependents.get(unit).into_iter().flat_map(|it| it.causes.keys());
+        causes.any(|cause| self.running_jobs.get(cause).is_some_and(|job| !job.is_start))
+    }
+
+    /// Returns the message to publish for a started unit that is down until its dependencies are back.
+    pub(super) fn stopped_dependent_message(&self, status: &UnitStatus) -> Option<String> {
+        let dependent = self.stopped_dependents.get(&status.name).filter(|_| !status.is_running())?;
+        let causes: Vec<&str> = dependent.causes.keys().map(UnitName::as_str).collect();
+        self.completed_request(&status.name)?
+            .launched
+            .then(|| format!("stopped until {} runs again", causes.join(" and ")))
+    }
+
+    /// Starts the stopped dependents whose dependencies are back, and forgets those that should no longer run.
+    pub(super) fn resume_dependents(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
+        for (unit, dependent) in self.stopped_dependents.clone() {
+            let start_request = match desired.get(&unit) {
+                _ if dependent.is_local => None,
+                Some(UnitAssignment::Unchanged) => continue,
+                Some(UnitAssignment::Assigned { request, .. }) if request.launched => Some(*request),
+                Some(UnitAssignment::Assigned { request, .. }) if dependent.request == Some(*request) => None,
+                _ => {
+                    self.forget_stopped_dependent(&unit);
+                    continue;
+                }
+            };
+            let is_back = |(cause, condition): (&UnitName, &ResumeCondition)| match desired.get(cause) {
+                Some(assignment) => self.is_dependency_back(&unit, cause, *condition, assignment),
+                // If the unit needs the removed one, systemd refuses the start and the scheduler tries other machines.
+                None => start_request.is_some() && !self.managed.contains_key(cause),
+            };
+            if self.running_jobs.contains_key(&unit) || !dependent.causes.iter().all(is_back) {
+                continue;
+            }
+            tracing::info!(%unit, "resuming a unit that was stopped together with a dependency");
+            // Request the start at once if it has to replace a queued stop job, or to precede a socket's service.
+            let is_urgent =
+                |it: &UnitStatus| it.active == "active" || it.is_running() && unit.suffix() == "socket";
+            if start_request.is_none() || self.statuses.get(&unit).is_some_and(is_urgent) {
+                tokio::spawn(start_without_request(self.context.systemd.clone(), unit.clone()));
+            } else {
+                self.forget_start(unit.clone());
+            }
+            self.forget_stopped_dependent(&unit);
+        }
+    }
+
+    fn is_dependency_back(
+        &self,
+        dependent: &UnitName,
+        cause: &UnitName,
+        condition: ResumeCondition,
+        assignment: &UnitAssignment,
+    ) -> bool {
+        let UnitAssignment::Assigned { hash, request, .. } = assignment else { return false };
+        let observed = self.observe_unit(cause);
+        if observed.busy || observed.is_running.is_none() {
+            return false;
+        }
+        // systemd refuses to start a socket once its service runs.
+        if dependent.suffix() == "socket"
+            && dependent.stem() == cause.stem()
+            && request.launched
+            && observed.completed != Some(*request)
+        {
+            return observed.is_running == Some(false);
+        }
+        let has_run = |status: &UnitStatus| status.active == "active" || status.finished && request.launched;
+        observed.file_hash.as_ref() == Some(hash)
+            && observed.completed == Some(*request)
+            && (condition == ResumeCondition::Installed || self.statuses.get(cause).is_some_and(has_run))
+    }
+}
+
+pub(super) async fn read_dependents(systemd: &Systemd, unit: &UnitName) -> Result<Vec<UnitStatus>, BusError> {
+    let dependents = systemd.dependents(unit).await?;
+    if dependents.is_empty() { Ok(Vec::new()) } else { systemd.status(&dependents).await }
+}
+
+async fn start_without_request(systemd: Systemd, unit: UnitName) {
+    let error = match systemd.start(&unit, &|| {}).await {
+        Ok(JobResult::Done | JobResult::Skipped) => return,
+        Ok(result) => result.as_str().into(),
+        Err(error) => format_error_chain(&error),
+    };
+    tracing::warn!(%unit, %error, "cannot start a unit that was stopped together with a dependency");
+}
