@@ -35,6 +35,7 @@ const PURE_MODULES: &[&str] = &[
     "schedule/updates/",
     "agent/assignments",
     "agent/host_units",
+    "agent/move_health",
     "agent/steps",
     "heartbeat/statistics",
     "reboot/semaphore",

@@ -15,7 +15,7 @@ use super::steps::{UnitAssignment, UnitRequest};
 pub struct MachineAssignments {
     /// Desired state of each unit. A unit without an entry is not wanted on this machine.
     pub units: BTreeMap<UnitName, UnitAssignment>,
-    /// Units that are moving to another machine. Each unit keeps running on this machine until it has started on the new
+    /// Units that are moving to another machine. Each unit keeps running on this machine until it is healthy on the new
     /// machine.
     pub moved_away: BTreeMap<UnitName, UnitMove>,
 }

@@ -1,112 +1,219 @@
-//! Tracks moved units, which keep running here until they are active on their new machine.
+//! Tracks moved units, which keep running here until they are healthy on their new machine.
+//!
+//! If a new copy fails, this machine says so in the state of its own copy, and the scheduler tries another machine.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tokio::task::JoinSet;
+use futures_util::future::select_all;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::{Backoff, Client, ClientError, GetOptions};
-use crate::ids::UnitName;
-use crate::model;
-use crate::model::unit::UnitState;
+use crate::client::{Client, GetOptions, Mirror};
+use crate::ids::{MachineId, UnitName};
+use crate::model::options::UnitOptions;
+use crate::model::unit::FailedMoves;
+use crate::model::{self, HEARTBEATS_DIR};
+use crate::schedule::updates::ReplicaReport;
 
 use super::assignments::UnitMove;
+use super::move_health::{CopyHealth, MoveProgress, MoveVerdict};
 
+/// Time between two evaluations of the mirrored states and heartbeats.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) struct PendingMoves {
     client: Client,
-    in_progress: BTreeMap<UnitName, (UnitMove, tokio::task::AbortHandle)>,
-    complete: BTreeMap<UnitName, UnitMove>,
-    wait_tasks: JoinSet<(UnitName, UnitMove)>,
+    me: MachineId,
+    moves: BTreeMap<UnitName, TrackedMove>,
+    /// Mirrors by directory, shared by all moves and closed after the last one.
+    mirrors: BTreeMap<String, Mirror>,
+}
+
+struct TrackedMove {
+    target: UnitMove,
+    /// Units that this one needs on its machine.
+    machine_of: Vec<UnitName>,
+    earlier_failures: FailedMoves,
+    verdict: watch::Receiver<Option<MoveVerdict>>,
+    _observer: AbortOnDropHandle<()>,
 }
 
 impl PendingMoves {
-    pub fn new(client: Client) -> Self {
-        Self { client, in_progress: BTreeMap::new(), complete: BTreeMap::new(), wait_tasks: JoinSet::new() }
+    pub fn new(client: Client, me: MachineId) -> Self {
+        Self { client, me, moves: BTreeMap::new(), mirrors: BTreeMap::new() }
     }
 
-    /// Replaces the set of tracked unit moves with `wanted`. Returns the units that are not active on their new machine
-    /// yet.
-    pub fn update(&mut self, wanted: &BTreeMap<UnitName, UnitMove>) -> Vec<UnitName> {
-        self.complete.retain(|unit, handover| wanted.get(unit) == Some(handover));
-        self.in_progress.retain(|unit, (handover, wait)| {
-            let is_wanted = wanted.get(unit) == Some(handover);
-            if !is_wanted {
-                wait.abort();
+    /// Replaces the set of tracked moves with `wanted`. `machine_of` returns the units that a unit needs beside it.
+    pub fn update(
+        &mut self,
+        wanted: &BTreeMap<UnitName, UnitMove>,
+        machine_of: impl Fn(&UnitName) -> Vec<UnitName>,
+    ) {
+        self.moves.retain(|unit, _| wanted.contains_key(unit));
+        if wanted.is_empty() {
+            self.mirrors.clear();
+        }
+        for (unit, target) in wanted {
+            if self.moves.get(unit).is_none_or(|tracked| tracked.target != *target) {
+                self.track(unit, target, machine_of(unit));
             }
-            is_wanted
+        }
+    }
+
+    fn track(&mut self, unit: &UnitName, target: &UnitMove, machine_of: Vec<UnitName>) {
+        tracing::info!(
+            %unit, machine = %target.to,
+            "unit reassigned to another machine; the local instance stops once the new one is healthy"
+        );
+        let mut earlier_failures = self.failures(unit);
+        earlier_failures.remove(&target.to);
+        let mut mirror = |dir: String| {
+            self.mirrors.entry(dir).or_insert_with_key(|dir| Mirror::open(&self.client, dir)).clone()
+        };
+        let [old, new] =
+            [(&self.me, 0), (&target.to, target.generation)].map(|(machine, generation)| CopyObserver {
+                client: self.client.clone(),
+                unit: unit.clone(),
+                machine: machine.clone(),
+                generation,
+                machine_dir: mirror(model::machine_dir(machine)),
+                heartbeats: mirror(HEARTBEATS_DIR.into()),
+                hash: String::new(),
+                options: UnitOptions::default(),
+            });
+        let ((sender, verdict), failure_count) = (watch::channel(None), earlier_failures.len());
+        let observer = tokio::spawn(async move {
+            let observe = || AssertUnwindSafe(observe_move(old.clone(), new.clone(), failure_count, &sender));
+            while observe().catch_unwind().await.is_err() {
+                tracing::error!(unit = %new.unit, "panic while waiting for a moved unit to start on its new machine; waiting again");
+                sleep(RETRY_DELAY).await;
+            }
         });
-        for (unit, handover) in wanted {
-            if !self.complete.contains_key(unit) && !self.in_progress.contains_key(unit) {
-                tracing::info!(
-                    %unit, machine = %handover.to,
-                    "unit reassigned to another machine; the local instance stops once the new one is active"
-                );
-                let (client, name, wait) = (self.client.clone(), unit.clone(), handover.clone());
-                let wait = self.wait_tasks.spawn(async move {
-                    while AssertUnwindSafe(wait_until_active_on_destination(&client, &name, &wait))
-                        .catch_unwind()
-                        .await
-                        .is_err()
-                    {
-                        tracing::error!(unit = %name, "panic while waiting for a moved unit to start on its new machine; waiting again");
-                        tokio::time::sleep(RETRY_DELAY).await;
-                    }
-                    (name, wait)
-                });
-                self.in_progress.insert(unit.clone(), (handover.clone(), wait));
-            }
-        }
-        self.in_progress.keys().cloned().collect()
+        let _observer = AbortOnDropHandle::new(observer);
+        self.moves.insert(
+            unit.clone(),
+            TrackedMove { target: target.clone(), machine_of, earlier_failures, verdict, _observer },
+        );
     }
 
-    /// Waits until a unit that is moving away has become active on its new machine. Waits forever if no unit is moving.
-    pub async fn wait_for_completed_move(&mut self) {
-        loop {
-            match self.wait_tasks.join_next().await {
-                Some(Ok((unit, handover))) => {
-                    self.in_progress.remove(&unit);
-                    self.complete.insert(unit, handover);
-                    return;
+    /// Returns the moves of `unit` and of the units that follow it through a chain of `MachineOf=`.
+    fn group(&self, unit: &UnitName) -> Vec<(&UnitName, &TrackedMove)> {
+        let (mut group, mut next) = (Vec::from_iter(self.moves.get_key_value(unit)), 0);
+        while let Some((leader, _)) = group.get(next).copied() {
+            for (name, tracked) in &self.moves {
+                if tracked.machine_of.contains(leader) && group.iter().all(|(known, _)| *known != name) {
+                    group.push((name, tracked));
                 }
-                // The move was cancelled.
-                Some(Err(_)) => {}
-                None => std::future::pending().await,
+            }
+            next += 1;
+        }
+        group
+    }
+
+    pub fn incomplete(&self) -> impl Iterator<Item = &UnitName> {
+        self.moves.keys().filter(|unit| !self.is_complete(unit))
+    }
+
+    /// Returns whether `unit` and its followers are healthy on their new machine.
+    pub fn is_complete(&self, unit: &UnitName) -> bool {
+        self.moves.contains_key(unit)
+            && self.group(unit).iter().all(|(_, it)| *it.verdict.borrow() == Some(MoveVerdict::Complete))
+    }
+
+    /// Includes the failures of followers, because they can try another machine only if `unit` does.
+    pub fn failures(&self, unit: &UnitName) -> FailedMoves {
+        let mut failures = self.moves.get(unit).map(|it| it.earlier_failures.clone()).unwrap_or_default();
+        for (name, tracked) in self.group(unit) {
+            if let Some(MoveVerdict::Failed(reason)) = &*tracked.verdict.borrow() {
+                let reason = if name == unit { reason.clone() } else { format!("{name} {reason}") };
+                failures.entry(tracked.target.to.clone()).or_insert(reason);
             }
         }
+        failures
+    }
+
+    /// Waits until a move completes or fails. Waits forever if no unit is moving. Cancel-safe.
+    pub async fn changed(&mut self) {
+        let mut changes: Vec<_> = self.moves.values_mut().map(|it| Box::pin(it.verdict.changed())).collect();
+        while !changes.is_empty() {
+            match select_all(changes).await {
+                (Ok(()), ..) => return,
+                // That move has completed earlier.
+                (Err(_), _, others) => changes = others,
+            }
+        }
+        std::future::pending().await
     }
 }
 
-/// Waits until a moved unit is active on its destination machine. Ignores state reports from before the move.
-async fn wait_until_active_on_destination(client: &Client, unit: &UnitName, handover: &UnitMove) {
-    let key = model::unit_state_key(&handover.to, unit);
-    let is_active = |value: Option<&str>| {
-        let state = value.and_then(|value| serde_json::from_str::<UnitState>(value).ok());
-        state.is_some_and(|state| state.active == "active" && state.generation >= handover.generation)
-    };
-    let mut backoff = Backoff::new(RETRY_DELAY, MAX_RETRY_DELAY);
+/// Sends the first failure of a move, if any, and then its completion.
+async fn observe_move(
+    mut old: CopyObserver,
+    mut new: CopyObserver,
+    earlier_failures: usize,
+    sender: &watch::Sender<Option<MoveVerdict>>,
+) {
+    let (began, mut progress) = (Instant::now(), MoveProgress::new(earlier_failures));
     loop {
-        let index = match client.get(&key, &GetOptions::linearizable()).await {
-            Ok(response) if is_active(response.node.value.as_deref()) => return,
-            Ok(response) => Some(response.index),
-            Err(error) if error.is_not_found() => error.etcd_error().map(|api| api.index),
-            Err(_) => None,
-        };
-        if let Some(index) = index {
-            let mut watch = client.watch(&key, false, Some(index));
-            let error: ClientError = loop {
-                match watch.next().await {
-                    Ok(event) if is_active(event.node.value.as_deref()) => return,
-                    Ok(_) => {}
-                    Err(error) => break error,
-                }
-            };
-            tracing::debug!(key, %error, "watch of a moved unit failed; reading its state again");
+        let old_health = old.health().await.unwrap_or(CopyHealth::Starting);
+        let new_health = new.health().await.unwrap_or(CopyHealth::Starting);
+        let policy = new.options.update.as_deref().cloned().unwrap_or_default();
+        match progress.observe(old_health, new_health, &policy, began.elapsed()) {
+            Some(MoveVerdict::Complete) => return drop(sender.send_replace(Some(MoveVerdict::Complete))),
+            Some(MoveVerdict::Failed(reason)) if sender.borrow().is_none() => {
+                tracing::warn!(unit = %new.unit, machine = %new.machine, %reason, "the new copy of a moved unit has failed; the local one keeps running");
+                sender.send_replace(Some(MoveVerdict::Failed(reason)));
+            }
+            _ => {}
         }
-        backoff.wait().await;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Reads the health of a unit on one machine.
+#[derive(Clone)]
+struct CopyObserver {
+    client: Client,
+    unit: UnitName,
+    machine: MachineId,
+    /// Generation of the placement that the machine must have applied.
+    generation: u64,
+    machine_dir: Mirror,
+    heartbeats: Mirror,
+    /// Hash of the unit file from which `options` were read. The two copies may run different files.
+    hash: String,
+    options: UnitOptions,
+}
+
+impl CopyObserver {
+    /// Returns `None` if the machine reports no state, or if the store has not answered.
+    async fn health(&mut self) -> Option<CopyHealth> {
+        let report = {
+            let (machine_dir, heartbeats) = (self.machine_dir.lock(), self.heartbeats.lock());
+            ReplicaReport::read(machine_dir.tree()?, heartbeats.tree()?, &self.unit, &self.machine)
+        };
+        let state = report.state.filter(|state| !state.hash.is_empty())?;
+        if state.hash != self.hash {
+            match self.client.get(&model::unit_file_key(&state.hash), &GetOptions::linearizable()).await {
+                // The options were validated when the unit was submitted.
+                Ok(file) => {
+                    self.options = UnitOptions::parse(&self.unit, &file.node.value?).unwrap_or_default()
+                }
+                // A newer file has replaced it, so only systemd's state is left to judge by.
+                Err(error) if error.is_not_found() => {}
+                Err(error) => {
+                    tracing::debug!(unit = %self.unit, %error, "cannot read the file of a moved unit; retrying");
+                    sleep(RETRY_DELAY).await;
+                    return None;
+                }
+            }
+            self.hash.clone_from(&state.hash);
+        }
+        Some(CopyHealth::new(&state, self.generation, report.has_heartbeat || !self.options.has_heartbeat))
     }
 }

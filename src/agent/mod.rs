@@ -24,6 +24,7 @@ pub mod host_units;
 pub mod lease_guard;
 pub mod members;
 mod metrics;
+mod move_health;
 mod name_check;
 pub mod presence;
 mod report;

@@ -1,6 +1,6 @@
 //! Constructors for published unit states.
 
-use crate::model::unit::UnitState;
+use crate::model::unit::{FailedMoves, UnitState};
 use crate::systemd::UnitStatus;
 
 use super::steps::UnitRequest;
@@ -29,6 +29,7 @@ pub fn unit_state(
         refused: false,
         drift: Vec::new(),
         heartbeat_lost_at: None,
+        failed_moves: FailedMoves::new(),
         error: problem.into(),
     }
 }
@@ -52,6 +53,7 @@ pub fn not_installed_state(problem: &str) -> UnitState {
         refused: false,
         drift: Vec::new(),
         heartbeat_lost_at: None,
+        failed_moves: FailedMoves::new(),
         error: problem.into(),
     }
 }

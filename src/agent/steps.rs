@@ -40,7 +40,7 @@ pub enum UnitAssignment {
         stop_within: Option<u64>,
     },
     /// Leave the unit as it is. This applies if the unit's assignment is missing or invalid. It also applies while a
-    /// moved unit has not yet started on its new machine.
+    /// moved unit is not yet healthy on its new machine.
     Unchanged,
 }
 

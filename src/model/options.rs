@@ -65,8 +65,8 @@ pub struct UnitOptions {
     /// Policy for updating replicas to a new unit file. If `None`, all restart at once, without health checks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update: Option<Box<UpdatePolicy>>,
-    /// Whether a replica must send heartbeats to count as healthy during an update or after a move. It is set only for
-    /// templates with `Replicas=`.
+    /// Whether the unit must send heartbeats to count as healthy during an update or after a move. Earlier releases
+    /// stored it only for templates with `Replicas=`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "heartbeat")]
     pub has_heartbeat: bool,
@@ -142,8 +142,7 @@ impl UnitOptions {
         }
         self.update = UpdatePolicy::parse(&own)?.map(Box::new);
         let heartbeat = muster_entries().rfind(|entry| entry.key == "Heartbeat");
-        self.has_heartbeat = self.replicas.is_some()
-            && heartbeat.is_some_and(|entry| unitfile::parse_bool(&entry.value) != Some(false));
+        self.has_heartbeat = heartbeat.is_some_and(|entry| unitfile::parse_bool(&entry.value) != Some(false));
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! Unit records: desired state, placement, assignment and reported state.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -287,7 +288,7 @@ pub struct AssignmentRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "earlier")]
     pub previous_stop_seconds: Option<u64>,
-    /// Machine to which the unit is moving. The current machine keeps running the unit until it has started on the new
+    /// Machine to which the unit is moving. The current machine keeps running the unit until it is healthy on the new
     /// machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<MachineId>,
@@ -383,11 +384,17 @@ pub struct UnitState {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "lost")]
     pub heartbeat_lost_at: Option<RecordTime>,
+    /// Set by the machine that a unit is leaving, while its copy waits for a healthy successor.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub failed_moves: FailedMoves,
     /// Human-readable error that keeps the unit from its desired state.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[serde(rename = "problem")]
     pub error: String,
 }
+
+/// The machines on which the new copy of a moving unit did not become healthy, each with the reason.
+pub type FailedMoves = BTreeMap<MachineId, String>;
 
 /// Start of [`UnitState::error`] for a unit that systemd has skipped because of a condition.
 pub const UNMET_CONDITION_PREFIX: &str = "not started: ";
@@ -464,6 +471,7 @@ mod tests {
             refused: false,
             drift: Vec::new(),
             heartbeat_lost_at: None,
+            failed_moves: FailedMoves::new(),
             error: String::new(),
         };
         let text = serde_json::to_string(&state).unwrap();

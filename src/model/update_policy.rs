@@ -165,7 +165,12 @@ impl UpdatePolicy {
 
     /// Returns how long an updated replica must stay healthy before it counts as successfully updated.
     pub fn min_healthy_time(&self) -> Duration {
-        self.healthy_ms.map_or(DEFAULT_MIN_HEALTHY_TIME, Duration::from_millis)
+        self.configured_healthy_time().unwrap_or(DEFAULT_MIN_HEALTHY_TIME)
+    }
+
+    /// Returns `UpdateHealthy=` if the unit file sets it.
+    pub fn configured_healthy_time(&self) -> Option<Duration> {
+        self.healthy_ms.map(Duration::from_millis)
     }
 
     /// Returns the timeout for updating one replica. Within this time, the replica must start and then stay healthy for

@@ -303,7 +303,7 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
     }
 }
 
-/// Returns whether a moving unit may keep running on its old machine until it has started on the new one.
+/// Returns whether a moving unit may keep running on its old machine until it is healthy on the new one.
 ///
 /// Only `OnPartition=keep` units may. Such a unit qualifies if its desired state is `launched`. A finished oneshot
 /// service also qualifies while it runs again, for example because its timer fired.
@@ -376,6 +376,7 @@ fn stale_assignment_action(
         // A scheduled job never keeps running during a move, because moving it ends the current run.
         Some(record) if record.options.job.is_scheduled() => revoked(),
         Some(_) if claims::is_preempted_on(cluster, unit, id) => revoked(),
+        Some(_) if cluster.move_failure(unit, id).is_some() => revoked(),
         Some(record) if !record.options.global => {
             match cluster
                 .placements

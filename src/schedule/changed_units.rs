@@ -102,6 +102,7 @@ impl ClusterState {
         move_entry(unit, &mut partial.finished, &mut self.finished);
         move_entry(unit, &mut partial.job_states, &mut self.job_states);
         move_entry(unit, &mut partial.failed, &mut self.failed);
+        move_entry(unit, &mut partial.failed_moves, &mut self.failed_moves);
         move_entry(unit, &mut partial.refused, &mut self.refused);
         move_entry(unit, &mut partial.reported_by, &mut self.reported_by);
         self.assignments.retain(|_, units| {

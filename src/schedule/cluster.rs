@@ -12,7 +12,9 @@ use crate::model::machine::{self, MachineInfo, MachineSettings};
 use crate::model::reboot::{self, RebootPhase, RebootRecord};
 use crate::model::resources::ResourceAmounts;
 use crate::model::tree::VersionedValue;
-use crate::model::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
+use crate::model::unit::{
+    AssignmentRecord, DesiredUnitState, FailedMoves, PlacementRecord, UnitRecord, UnitState,
+};
 use crate::model::update::{self, UpdateProgress};
 use crate::model::{self, MachineKey, replicas, timer_services};
 
@@ -47,6 +49,8 @@ pub struct ClusterState {
     pub failed: BTreeMap<UnitName, UnitFailure>,
     /// Units that their assigned machine refused to load. Each value has that machine and the reason that it gave.
     pub refused: BTreeMap<UnitName, (MachineId, String)>,
+    /// Failed new copies of moving units, as reported by the machines that still run an old copy.
+    pub failed_moves: BTreeMap<UnitName, FailedMoves>,
     /// For each unit, the machines that report a state for it.
     pub reported_by: BTreeMap<UnitName, BTreeSet<MachineId>>,
     /// Machines whose lease for running `OnPartition=stop` units is missing from the store. Each value is the time since
@@ -133,6 +137,11 @@ impl ClusterState {
     pub fn has_failed_on(&self, unit: &UnitName, machine: &MachineId) -> bool {
         let known = self.units.get(unit).zip(self.placements.get(unit));
         known.is_some_and(|(record, placement)| placement.failures.has_failed_on(record.generation, machine))
+    }
+
+    /// Returns why the unit's ongoing move has failed on `machine`, if it has.
+    pub fn move_failure(&self, unit: &UnitName, machine: &MachineId) -> Option<&String> {
+        self.failed_moves.get(unit)?.get(machine)
     }
 
     /// Returns whether an update has told the unit to leave service discovery, because the unit is about to stop.
@@ -277,6 +286,9 @@ impl ClusterState {
             "inactive" | "failed" if is_job => {}
             _ if state.heartbeat_lost_at.is_some() && is_latest => self.record_failure(unit, id, state),
             "active" | "reloading" | "activating" => {
+                if !state.failed_moves.is_empty() {
+                    self.failed_moves.entry(unit.clone()).or_default().extend(state.failed_moves.clone());
+                }
                 self.running.entry(unit).or_default().insert(id);
             }
             "failed" if is_latest => self.record_failure(unit, id, state),

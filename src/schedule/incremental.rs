@@ -55,10 +55,7 @@ impl IncrementalPlanner {
     /// Creates an incremental planner. All placements in `cluster` must be up to date. Returns `None` if a delayed
     /// action is pending, such as the retry of a failed unit, because only the full planner handles those.
     pub fn new(cluster: &ClusterState) -> Option<Self> {
-        if !cluster.may_declare_dead
-            || retry::failed_unit_retries(cluster).next().is_some()
-            || retry::refused_unit_retries(cluster).next().is_some()
-        {
+        if !cluster.may_declare_dead || retry::all_retries(cluster).next().is_some() {
             return None;
         }
         let mut planner = Self::default();
@@ -241,6 +238,7 @@ impl IncrementalPlanner {
             || cluster.unreadable_units.contains(unit)
             || cluster.finished.contains_key(unit)
             || cluster.failed.contains_key(unit)
+            || cluster.failed_moves.contains_key(unit)
             || cluster.refused.contains_key(unit)
             || placement.is_some_and(|record| record.finished_generation.is_some());
         is_simple && !concerns_others && stays && !needs_full_plan && !unit.is_template()

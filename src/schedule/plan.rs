@@ -106,8 +106,7 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
         }
         actions.extend(planner.plan_pending_reason(unit, &reason, eviction.as_deref()));
     }
-    let retries = retry::failed_unit_retries(cluster).chain(retry::refused_unit_retries(cluster));
-    actions.extend(retries.filter_map(|retry| planner.plan_retry(retry)));
+    actions.extend(retry::all_retries(cluster).filter_map(|retry| planner.plan_retry(retry)));
     // Skip units that this plan moves, because their new placement record already marks them as finished.
     let unmoved = finished::unrecorded_completions(cluster).filter(|(unit, id)| {
         planner.find_unit_by_name(unit).and_then(|unit| unit.placed_on).is_none_or(|to| to == *id)
@@ -161,6 +160,9 @@ impl<'a> Planner<'a> {
         if retry.refused {
             others.remove_all(&failed);
         }
+        if let Some(tried) = self.cluster.failed_moves.get(unit) {
+            others.remove_all(&self.machines.machine_set_from_ids(tried.keys()));
+        }
         let best = self.best_machine(number, others, &failed).filter(|_| retry.prefers_move);
         let id = best
             .map(|choice| self.machines.ids[choice.machine])
@@ -169,9 +171,12 @@ impl<'a> Planner<'a> {
         let id = id?;
         let hostname = self.cluster.machines.get(from).map_or(from.short(), |machine| &machine.hostname);
         let limit = if limit == u32::MAX { String::new() } else { format!(" of {limit}") };
-        let reason = match (self.cluster.refused.get(unit), retry.is_heartbeat_lost) {
+        let reason = match (self.cluster.refused.get(unit), self.cluster.move_failure(unit, from)) {
             (Some((_, cause)), _) => format!("refused by {hostname}: {cause}"),
-            (_, true) => format!("heartbeat lost on {hostname}; retry {}{limit}", failures.count),
+            (_, Some(cause)) => format!("move to {hostname} failed: {cause}"),
+            _ if retry.is_heartbeat_lost => {
+                format!("heartbeat lost on {hostname}; retry {}{limit}", failures.count)
+            }
             _ => format!("failed on {hostname}; retry {}{limit}", failures.count),
         };
         Some(PlacementAction::Retry { unit: unit.clone(), machine: id.clone(), reason, failures })

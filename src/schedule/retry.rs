@@ -1,4 +1,5 @@
-//! Decides whether, when and where to restart units that failed, lost their heartbeat or were refused.
+//! Decides whether, when and where to restart units that failed, lost their heartbeat, were refused, or did not become
+//! healthy after a move.
 
 use std::time::Duration;
 
@@ -28,6 +29,10 @@ pub(super) struct UnitRetry<'a> {
     pub max_retries: u32,
     /// Time left to wait before the unit may be restarted.
     pub backoff: Duration,
+}
+
+pub(super) fn all_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
+    failed_unit_retries(cluster).chain(refused_unit_retries(cluster)).chain(failed_move_retries(cluster))
 }
 
 /// Returns the retries of failed units, including those still in backoff.
@@ -79,7 +84,7 @@ pub(super) fn failed_unit_retries(cluster: &ClusterState) -> impl Iterator<Item 
 
 /// Returns a retry for each unit that its machine has refused to load. The retry moves the unit to another machine if
 /// possible.
-pub(super) fn refused_unit_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
+fn refused_unit_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
     cluster.refused.iter().filter_map(|(unit, (from, _))| {
         let (record, placement) = (cluster.units.get(unit)?, cluster.placements.get(unit)?);
         let failures = placement.failures.with_failure_on(record.generation, from);
@@ -93,6 +98,28 @@ pub(super) fn refused_unit_retries(cluster: &ClusterState) -> impl Iterator<Item
             refused: true,
             failures,
             max_retries: u32::MAX,
+            backoff: Duration::ZERO,
+        })
+    })
+}
+
+/// Returns a retry for each moving unit whose new copy crashes or stays unhealthy. If no other machine is left, that copy
+/// is not restarted, because it may only be slow.
+fn failed_move_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
+    cluster.failed_moves.iter().filter_map(|(unit, tried)| {
+        let (record, placement) = (cluster.units.get(unit)?, cluster.placements.get(unit)?);
+        let failed_on = placement.machine.as_ref().filter(|id| tried.contains_key(*id))?;
+        let has_other_retry = cluster.failed.contains_key(unit) || cluster.refused.contains_key(unit);
+        let max_retries = record.options.failure_limit();
+        (!has_other_retry && tried.len() <= max_retries as usize).then(|| UnitRetry {
+            unit,
+            failed_on,
+            prefers_move: true,
+            may_restart_in_place: false,
+            is_heartbeat_lost: false,
+            refused: false,
+            failures: placement.failures.with_failure_on(record.generation, failed_on),
+            max_retries,
             backoff: Duration::ZERO,
         })
     })
@@ -236,5 +263,21 @@ mod tests {
         let mut split = cluster(OnFailure::GiveUp, FailureHistory::default());
         split.running.insert(unit(), BTreeSet::from([id("m3")]));
         assert_eq!(planned_retry(&split), Some(("m3".into(), 1)));
+    }
+
+    #[test]
+    fn an_unhealthy_new_copy_tries_each_other_machine_once() {
+        let next_machine = |tried: &[&str], is_drained| {
+            let mut moving = cluster(OnFailure::GiveUp, FailureHistory::default());
+            moving.failed.clear();
+            moving.machines.get_mut(&id("m3")).unwrap().drained = is_drained;
+            moving.running.insert(unit(), BTreeSet::from([id("m1"), id("m3")]));
+            moving.failed_moves.insert(unit(), tried.iter().map(|name| (id(name), "why".into())).collect());
+            planned_retry(&moving).map(|(machine, _)| machine)
+        };
+        assert_eq!(next_machine(&["m1"], true), Some("m2".into()));
+        assert_eq!(next_machine(&["m1"], false), Some("m3".into()), "the old copy may stay");
+        assert_eq!(next_machine(&["m1", "m2"], true), None);
+        assert_eq!(next_machine(&["m2"], true), None, "the copy on m1 has not failed");
     }
 }

@@ -97,3 +97,37 @@ fn apply_starts_a_unit_that_is_inactive(one: Machine<'_>) {
     wait_until(one, "muster apply --dry-run /root/app | grep 'start.*part.service.*inactive on m1'");
     sh(one, "muster apply /root/app; systemctl is-active part");
 }
+
+#[test]
+fn a_drain_keeps_the_old_copy_until_a_new_one_is_healthy() {
+    let lab = Lab::up(3);
+    let (one, two, three) = (lab.machine(1), lab.machine(2), lab.machine(3));
+    let check = "[X-Muster]\nHeartbeat=yes\nHealthCheck=/bin/test -e /etc/healthy";
+    let follows = "[Unit]\nRequires=db.service\nAfter=db.service\n[X-Fleet]\nMachineOf=db.service";
+    let crash =
+        "ExecStart=/bin/sh -c 'test -e /etc/healthy && exec sleep infinity'\nRestart=always\nRestartSec=3";
+    one.write("/root/db.service", DAEMON);
+    one.write("/root/web.service", &format!("{DAEMON}\n{check}\nHeartbeatTTL=60"));
+    one.write("/root/crash.service", &format!("[Service]\n{crash}"));
+    one.write("/root/sick@.service", &format!("{follows}\n{DAEMON}\n{check}\nReplicas=1\nUpdateHealthy=1"));
+    three.write("/etc/healthy", "");
+    sh(one, "touch /etc/healthy; muster machine cordon m2; muster machine cordon m3");
+    sh(
+        one,
+        "cd /root; muster unit start db.service; muster unit start web.service crash.service sick@.service",
+    );
+    wait_until(one, "muster heartbeat ls | grep web; muster heartbeat ls | grep sick");
+
+    sh(one, "muster machine uncordon m2; muster machine drain m1 --wait 1s || true");
+    let state = "muster kv get /muster/machines/$(cat /etc/machine-id)/units/sick@1.service";
+    wait_until(one, &format!("! systemctl is-active sick@1 || {state} | grep 'not healthy after 8s'"));
+    sh(one, "for unit in db web crash sick@1; do systemctl is-active $unit; done");
+
+    sh(one, "muster machine uncordon m3");
+    wait_until(three, "systemctl is-active crash; systemctl is-active sick@1");
+    wait_until(one, "! systemctl is-active crash db sick@1");
+    sh(one, "muster unit status crash | grep 'move to m2 failed'");
+    two.write("/etc/healthy", "");
+    wait_until(one, "! systemctl is-active web");
+    wait_until(two, "! systemctl is-active crash db sick@1");
+}

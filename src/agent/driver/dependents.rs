@@ -34,6 +34,9 @@ impl UnitDriver {
                     self.retry_after_transient_error(unit, format_error_chain(&error));
                     continue;
                 }
+                Some((Ok(dependents), unit, _)) if self.is_needed_by_moving_unit(&unit, &dependents) => {
+                    continue;
+                }
                 Some((Ok(mut dependents), unit, condition)) => {
                     dependents.retain(|it| {
                         it.is_running() && it.active != "deactivating"
@@ -50,6 +53,12 @@ impl UnitDriver {
         // Starts come last, so that `is_dependency_stopping` sees the stops of this round.
         allowed.sort_by_key(|step| matches!(step, UnitStep::Start { .. }));
         allowed
+    }
+
+    /// Returns whether `unit` has moved, but must keep running for an old copy that still awaits its own successor.
+    fn is_needed_by_moving_unit(&self, unit: &UnitName, dependents: &[UnitStatus]) -> bool {
+        self.pending_moves.is_complete(unit)
+            && self.pending_moves.incomplete().any(|other| dependents.iter().any(|it| it.name == *other))
     }
 
     fn unit_stopped_by(&self, step: &UnitStep) -> Option<(UnitName, ResumeCondition)> {

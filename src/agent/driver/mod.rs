@@ -33,6 +33,7 @@ use crate::chain::format_error_chain;
 use crate::claim::MachineIdClaim;
 use crate::client::{Client, Mirror};
 use crate::ids::{MachineId, UnitName};
+use crate::model::options::UnitOptions;
 use crate::model::partition;
 use crate::model::tree::DirectoryTree;
 use crate::repeats::LogThrottle;
@@ -146,7 +147,7 @@ impl UnitDriver {
             needs_reload: BTreeSet::new(),
             retry_times: BTreeMap::new(),
             problems: UnitProblems::default(),
-            pending_moves: PendingMoves::new(context.client.clone()),
+            pending_moves: PendingMoves::new(context.client.clone(), context.machine_id.clone()),
             stopped_dependents: context.files.read_stopped_dependents(),
             failure_output: BTreeMap::new(),
             journal_permits: Arc::new(Semaphore::new(MAX_JOURNAL_READERS)),
@@ -196,7 +197,7 @@ impl UnitDriver {
         let earliest_round = Instant::now() + MIN_RECONCILE_INTERVAL;
         tokio::select! {
             () = self.context.assignments.changed() => {}
-            () = self.pending_moves.wait_for_completed_move() => {}
+            () = self.pending_moves.changed() => {}
             () = self.context.id_claim.changed() => {}
             () = wait_for_heartbeat_losses(&mut self.context.lost_heartbeats) => {}
             change = self.changes.recv() => self.handle_unit_change(change),
@@ -303,11 +304,17 @@ impl UnitDriver {
         let assignments = self.context.assignments.read(DirectoryTree::clone)?;
         let managed = self.managed.keys().cloned().collect();
         let mut desired = assignments::parse_assignments(&assignments, &managed);
-        // A moved unit keeps running here until it runs on its new machine.
+        // A moved unit keeps running here until it is healthy on its new machine.
         let is_running = |unit: &UnitName| self.statuses.get(unit).is_none_or(UnitStatus::is_running);
         desired.moved_away.retain(|unit, _| is_running(unit));
-        for unit in self.pending_moves.update(&desired.moved_away) {
-            desired.units.insert(unit, UnitAssignment::Unchanged);
+        self.pending_moves.update(&desired.moved_away, |unit| {
+            // A oneshot service in mid-run must not keep its timer here, which could start it again.
+            let is_active = self.statuses.get(unit).is_none_or(|status| status.active == "active");
+            let text = self.context.files.read_unit_source(unit).ok().filter(|_| is_active);
+            text.and_then(|text| UnitOptions::parse(unit, &text).ok()).unwrap_or_default().machine_of
+        });
+        for unit in self.pending_moves.incomplete() {
+            desired.units.insert(unit.clone(), UnitAssignment::Unchanged);
         }
         Some(desired.units)
     }

@@ -78,7 +78,11 @@ impl UnitDriver {
                 && completed.is_some_and(|completed| completed.request.launched && !completed.failed);
             let finished = state.finished || was_done && problem.is_empty();
             let lost = self.context.lost_heartbeats.borrow().get(unit).map(|loss| loss.since);
-            Some((unit.clone(), UnitState { log, drift, finished, heartbeat_lost_at: lost, ..state }))
+            let failed_moves = self.pending_moves.failures(unit);
+            Some((
+                unit.clone(),
+                UnitState { log, drift, finished, heartbeat_lost_at: lost, failed_moves, ..state },
+            ))
         };
         let known = self.statuses.iter().filter(|(unit, _)| {
             self.managed.contains_key(*unit)
@@ -88,8 +92,13 @@ impl UnitDriver {
         let blocked = blocked.map(|(unit, problem)| (unit.clone(), report::not_installed_state(problem)));
         let mut states: UnitStates =
             known.filter_map(state).chain(blocked).chain(self.name_checker.refused_unit_states()).collect();
-        // Publish an "unknown" state rather than none. The scheduler takes a missing state as proof that the unit does
-        // not run here.
+        self.add_unknown_states(&mut states);
+        self.send_states(states);
+    }
+
+    /// Publishes an "unknown" state rather than none. The scheduler takes a missing state as proof that the unit does
+    /// not run here.
+    fn add_unknown_states(&self, states: &mut UnitStates) {
         for (unit, installed) in &self.managed {
             let needs_state = installed.stop_within.is_some() || !self.statuses.contains_key(unit);
             if needs_state && !states.contains_key(unit) {
@@ -100,7 +109,6 @@ impl UnitDriver {
                 states.insert(unit.clone(), state);
             }
         }
-        self.send_states(states);
     }
 
     fn send_states(&self, states: UnitStates) {

@@ -50,8 +50,8 @@ enum MachineSubcommand {
     Uncordon(MachineNamesArgs),
     /// Move all units off a machine and place none there until `undrain`
     ///
-    /// Each unit keeps running until it runs elsewhere. Global units and units that fit nowhere else stay. Ctrl-C stops
-    /// waiting; the drain continues.
+    /// Each unit keeps running until it is healthy elsewhere. Global units and units that fit nowhere else stay. Ctrl-C
+    /// stops waiting; the drain continues.
     Drain {
         /// Host name, machine-id, or a prefix of either
         machine: String,

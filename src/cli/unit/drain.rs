@@ -162,12 +162,21 @@ fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> Drai
             if is_mid_run { "still running its job" } else { "not placed elsewhere yet" }.into(),
         );
     }
+    let old_state = view.states.get(unit).and_then(|states| states.get(machine));
+    if let Some((id, reason)) = view.placed_on(unit).and_then(|id| old_state?.failed_moves.get_key_value(id))
+    {
+        return DrainState::Pending(format!(
+            "move to {} failed: {reason}; the old copy keeps running",
+            view.machine_name(id)
+        ));
+    }
     let new_state = view.placed_on(unit).and_then(|id| view.states.get(unit)?.get(id));
     let is_refused = new_state.is_some_and(|state| state.refused);
     match unit_operation_status(view, unit, AwaitedUnitState::Started(0)) {
-        UnitOperationStatus::Reached(_)
-            if view.states.get(unit).is_some_and(|states| states.contains_key(machine)) =>
-        {
+        UnitOperationStatus::Reached(message) if old_state.is_some_and(|state| state.active == "active") => {
+            DrainState::Pending(format!("{message}; waiting until it and its dependents are healthy there"))
+        }
+        UnitOperationStatus::Reached(_) if old_state.is_some() => {
             DrainState::Pending("stopping on the drained machine".into())
         }
         UnitOperationStatus::Reached(message) => DrainState::Moved(message),
@@ -252,8 +261,15 @@ mod tests {
             r#"{"m2""#,
             r#"{"m1":{"load":"loaded","active":"active","sub":"running","generation":7},"m2""#,
         );
+        let waiting = "active (running) on two/m2; waiting until it and its dependents are healthy there";
+        assert_eq!(place(&on(&m2), &both), (1, pending(waiting)));
+        let stuck = both.replacen('}', r#","failed_moves":{"m2":"why"}}"#, 1);
         assert_eq!(
-            place(&on(&m2), &both),
+            place(&on(&m2), &stuck).1,
+            pending("move to two/m2 failed: why; the old copy keeps running")
+        );
+        assert_eq!(
+            place(&on(&m2), &both.replacen(r#":"active""#, r#":"deactivating""#, 1)),
             (1, pending("stopping on the drained machine")),
             "it is waited for"
         );

@@ -33,7 +33,7 @@ pub(super) async fn rebalance(
         return Ok(());
     }
     let (mut live, mut request) = (LiveClusterView::open(client), Mirror::open(client, REBALANCE_DIR));
-    let deadline = Instant::now() + wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
+    let mut deadline = Instant::now() + wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
     let mut reported = before.clone();
     loop {
         // Read the rebalance request before the placements. The scheduler deletes the request only after it has written
@@ -44,6 +44,10 @@ pub(super) async fn rebalance(
             for (unit, id) in machine_by_unit(&view) {
                 if reported.insert(unit.clone(), id.clone()).is_some_and(|from| from != id) {
                     outln!("{unit}: moving to {}", view.machine_name(&id));
+                    // Each move waits for health, so the default timeout applies to one move.
+                    if wait_args.wait.is_none() {
+                        deadline = Instant::now() + DEFAULT_TIMEOUT;
+                    }
                 }
             }
             if is_done == Some(true) {

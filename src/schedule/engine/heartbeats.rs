@@ -6,11 +6,7 @@ use tokio::time::Instant;
 
 use super::ActiveScheduler;
 use crate::client::Mirror;
-use crate::ids::{MachineId, UnitName};
-use crate::model::heartbeat_record::{HeartbeatRecord, heartbeat_key, machine_heartbeat_key};
-use crate::model::tree::DirectoryTree;
-use crate::model::unit::UnitState;
-use crate::model::{self, HEARTBEATS_DIR};
+use crate::model::HEARTBEATS_DIR;
 use crate::schedule::budget::moved_units_needing_heartbeat;
 use crate::schedule::cluster::ClusterState;
 use crate::schedule::updates::ReplicaReport;
@@ -34,7 +30,7 @@ impl ActiveScheduler<'_> {
         let heartbeats = self.slot_heartbeats.get_or_insert_with(open);
         let (machines, heartbeats) = (self.mirrors.units.machines.lock(), heartbeats.lock());
         if let Some((machines, heartbeats)) = machines.tree().zip(heartbeats.tree()) {
-            waiting.retain(|(unit, id)| !read_replica_report(machines, heartbeats, unit, id).has_heartbeat);
+            waiting.retain(|(unit, id)| !ReplicaReport::read(machines, heartbeats, unit, id).has_heartbeat);
         }
         if waiting.is_empty() {
             return None;
@@ -45,23 +41,4 @@ impl ActiveScheduler<'_> {
         self.cache.request_full_round();
         Some(Instant::now() + SLOT_POLL_INTERVAL)
     }
-}
-
-/// Looks up the state and heartbeat of `unit` on machine `id`. The heartbeat may be in either `machines`
-/// (`/muster/machines`) or `heartbeats` (`/muster/heartbeats`).
-pub(super) fn read_replica_report(
-    machines: &DirectoryTree,
-    heartbeats: &DirectoryTree,
-    unit: &UnitName,
-    id: &MachineId,
-) -> ReplicaReport {
-    let state = machines.files.get(&model::unit_state_key(id, unit));
-    let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
-    let heartbeat = unit.as_str().parse().ok().and_then(|name| {
-        let own_ttl = || heartbeats.files.get(&heartbeat_key(&name, id));
-        let file = machines.files.get(&machine_heartbeat_key(id, &name)).or_else(own_ttl)?;
-        serde_json::from_str::<HeartbeatRecord>(&file.value).ok()
-    });
-    let has_heartbeat = heartbeat.zip(state.as_ref()).is_some_and(|(beat, state)| beat.pid == state.main_pid);
-    ReplicaReport { state, has_heartbeat }
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::ActiveScheduler;
-use super::heartbeats::read_replica_report;
 use crate::client::{GetOptions, Mirror};
 use crate::ids::UnitName;
 use crate::model::update::{UpdateProgress, progress_key};
@@ -105,7 +104,7 @@ impl ActiveScheduler<'_> {
         Some(updates::plan_updates(
             cluster,
             timers,
-            |unit, id| read_replica_report(machines, heartbeats, unit, id),
+            |unit, id| ReplicaReport::read(machines, heartbeats, unit, id),
             now,
         ))
     }

@@ -9,7 +9,8 @@ mod replica;
 mod step;
 
 pub(super) use plan::{UpdatePlan, plan_updates, unfinished_updates};
-pub(super) use replica::{ReplicaReport, ReplicaTimers};
+pub(crate) use replica::ReplicaReport;
+pub(super) use replica::ReplicaTimers;
 pub use step::UpdateStep;
 pub(super) use step::apply_step;
 

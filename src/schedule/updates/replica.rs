@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::ids::UnitName;
+use crate::ids::{MachineId, UnitName};
+use crate::model;
+use crate::model::heartbeat_record::{HeartbeatRecord, heartbeat_key, machine_heartbeat_key};
+use crate::model::tree::DirectoryTree;
 use crate::model::unit::{PlacementRecord, UnitRecord, UnitState};
 use crate::model::update_policy::UpdatePolicy;
 use crate::schedule::cluster::ClusterState;
@@ -15,10 +18,32 @@ const HEARTBEAT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The stored state and heartbeat of a replica on the machine where it is placed.
 #[derive(Clone, Debug, Default)]
-pub(in crate::schedule) struct ReplicaReport {
+pub(crate) struct ReplicaReport {
     pub state: Option<UnitState>,
     /// Whether the store has a heartbeat from the replica's current main process.
     pub has_heartbeat: bool,
+}
+
+impl ReplicaReport {
+    /// Looks up the state and heartbeat of `unit` on machine `id`. The heartbeat may be in either `machines`
+    /// (`/muster/machines`) or `heartbeats` (`/muster/heartbeats`).
+    pub fn read(
+        machines: &DirectoryTree,
+        heartbeats: &DirectoryTree,
+        unit: &UnitName,
+        id: &MachineId,
+    ) -> Self {
+        let state = machines.files.get(&model::unit_state_key(id, unit));
+        let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
+        let heartbeat = unit.as_str().parse().ok().and_then(|name| {
+            let own_ttl = || heartbeats.files.get(&heartbeat_key(&name, id));
+            let file = machines.files.get(&machine_heartbeat_key(id, &name)).or_else(own_ttl)?;
+            serde_json::from_str::<HeartbeatRecord>(&file.value).ok()
+        });
+        let has_heartbeat =
+            heartbeat.zip(state.as_ref()).is_some_and(|(beat, state)| beat.pid == state.main_pid);
+        Self { state, has_heartbeat }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
