@@ -11,8 +11,8 @@ const MAX_MUTATIONS: usize = 5000;
 /// Time limit for the mutations of one target.
 const MUTATION_TIME_LIMIT: Duration = Duration::from_secs(2);
 
-/// Time limit for one input, sized for a debug build on a busy machine.
-const INPUT_TIME_LIMIT: Duration = Duration::from_secs(10);
+/// Time after which one input counts as a hang. `contrib/fuzz` has the limit that finds slow inputs.
+const INPUT_TIME_LIMIT: Duration = Duration::from_secs(120);
 
 const MUTATORS: [Mutator; 6] = [
     |input, chance, _| flip(input, chance),

@@ -121,6 +121,8 @@ impl PasswordCache {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
     #[tokio::test]
@@ -130,12 +132,11 @@ mod tests {
         assert!(passwords.verify(&hash, "secret\0ä".as_bytes()).await);
         assert!(!passwords.verify(&hash, b"secret").await);
         assert!(!passwords.verify(&hash, b"").await);
-        let began = Instant::now();
-        for _ in 0..100 {
-            assert!(passwords.verify(&hash, "secret\0ä".as_bytes()).await);
-            assert!(!passwords.verify(&hash, b"secret").await);
-        }
-        assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
+        // Without permits, only the cache can answer.
+        let _all =
+            passwords.permits.acquire_many(passwords.permits.available_permits() as u32).await.unwrap();
+        assert_eq!(passwords.verify(&hash, "secret\0ä".as_bytes()).now_or_never(), Some(true));
+        assert_eq!(passwords.verify(&hash, b"secret").now_or_never(), Some(false));
     }
 
     #[tokio::test]

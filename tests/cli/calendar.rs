@@ -54,12 +54,11 @@ fn is_same_local_time(zone: &str, (one, other): (&Timestamp, &Timestamp)) -> boo
 /// Returns a seeded generator, the number of rounds and the seed; `None` without systemd-analyze.
 fn setup() -> Option<(TestRunner, u32, u64)> {
     if Command::new("systemd-analyze").arg("--version").output().is_err() {
-        assert!(std::env::var_os("MUSTER_TEST_NEEDS_ALL").is_none(), "there is no systemd-analyze");
-        eprintln!("left out: there is no systemd-analyze to compare with");
+        crate::common::skip("there is no systemd-analyze to compare with");
         return None;
     }
     let rounds: u32 = std::env::var("MUSTER_TEST_TIMES").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
-    let seed: u64 = std::env::var("MUSTER_TEST_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
+    let seed: u64 = crate::common::seed();
     let mut bytes = [0; 32];
     bytes[..8].copy_from_slice(&seed.to_le_bytes());
     let runner =

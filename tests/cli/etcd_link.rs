@@ -4,13 +4,12 @@ use crate::common;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::Duration;
 
 use common::daemon::Daemon;
 use common::etcd::Etcd;
-use common::http;
 use common::ports::free_ports;
 use common::wait_for;
+use common::{TIMEOUT, http};
 use tempfile::TempDir;
 
 /// Creates a temporary directory with an `etcd` symlink to Muster.
@@ -148,7 +147,7 @@ fn last_value_of_repeated_flag_wins() {
     for (program, data, client, peer) in list {
         let mut node = start(&program, &data, client, peer);
         node.wait_for_http_ok(&url(client), "/health");
-        wait_for("the member to publish its name", Duration::from_secs(30), || {
+        wait_for("the member to publish its name", TIMEOUT, || {
             let members = http::request(&url(client), "GET", "/v2/members", None).expect("a response").json();
             let member = &members["members"][0];
             members["members"].as_array().map(Vec::len) == Some(1)

@@ -6,12 +6,10 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use common::store::Cluster;
-use common::{skip, wait_for};
+use common::{TIMEOUT, skip, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 const MUSTER: &str = env!("CARGO_BIN_EXE_muster");
 
 /// An interactive shell on a terminal of its own (script(1)).

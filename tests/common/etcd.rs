@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::ports::free_ports;
 
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = crate::common::TIMEOUT;
 
 /// An etcd process with its own ports and data directory. Killed on drop.
 pub struct Etcd {

@@ -115,7 +115,7 @@ impl Connection {
     /// Connects to `http://host:port`, or to `https://address:port` after [`configure_tls`].
     pub fn open(url: &str) -> io::Result<Self> {
         let stream = TcpStream::connect(split_url(url).1)?;
-        Self::from_socket(stream, url, Duration::from_secs(15))
+        Self::from_socket(stream, url, Duration::from_secs(60))
     }
 
     /// Connects with a timeout that also applies to each read. The URL must contain an IP address.

@@ -16,13 +16,18 @@ use muster::systemd::fake::FakeSystemd;
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio_util::sync::CancellationToken;
 
-pub const PRESENCE_TTL: Duration = Duration::from_secs(3);
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The TTL of [`Machine::with_short_ttl`].
+pub const PRESENCE_TTL: Duration = Duration::from_secs(6);
+/// A TTL that outlasts a stall of the computer.
+const LONG_TTL: Duration = Duration::from_secs(30);
+pub const WAIT_TIMEOUT: Duration = crate::common::TIMEOUT;
 
 /// A machine whose systemd and disk outlive its agent.
 pub struct Machine {
     pub name: String,
     pub boot_id: String,
+    /// TTL of the presence and of the scheduler lease.
+    pub ttl: Duration,
     pub disk: tempfile::TempDir,
     pub systemd: FakeSystemd,
     pub agent: Option<(CancellationToken, JoinHandle<Result<(), AgentError>>)>,
@@ -34,10 +39,16 @@ impl Machine {
         Self {
             name: name.into(),
             boot_id: format!("boot-of-{name}"),
+            ttl: LONG_TTL,
             disk,
             systemd: FakeSystemd::default(),
             agent: None,
         }
+    }
+
+    /// Returns a machine for a test about the expiry or refresh of its presence.
+    pub fn with_short_ttl(name: &str) -> Self {
+        Self { ttl: PRESENCE_TTL, ..Self::new(name) }
     }
 
     pub fn start_agent(&mut self, etcd: &Etcd) {
@@ -46,7 +57,8 @@ impl Machine {
 
     pub fn start_agent_at(&mut self, url: &str) {
         let fragment: AgentFragment =
-            toml::from_str("presence_ttl = '3s'\nlease_ttl = '2s'").expect("settings");
+            toml::from_str(&format!("presence_ttl = '{0:?}'\nlease_ttl = '{0:?}'", self.ttl))
+                .expect("settings");
         let mut settings: AgentSettings = fragment.try_into().expect("settings");
         settings.run_directory = self.disk.path().join("run");
         settings.systemd_directory = self.disk.path().join("systemd");

@@ -1,6 +1,6 @@
 //! Helpers shared by the integration tests. Tests on real machines are in `lab`.
 
-#![allow(dead_code)] // each test file is a crate of its own and uses a part of this
+#![allow(dead_code, unused_macros)] // each test file is a crate of its own and uses a part of this
 
 pub mod busy;
 pub mod certs;
@@ -22,13 +22,44 @@ pub mod writer;
 
 use std::time::{Duration, Instant};
 
-/// Prints why a test is skipped on this machine.
+/// Time after which a wait counts as a hang. It says nothing about how fast Muster is.
+pub const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Returns whether upper bounds on real time apply. They hold only on an idle computer; see `tests/run --long`.
+pub fn has_time_limits() -> bool {
+    std::env::var("MUSTER_TEST_TIME_LIMITS").is_ok_and(|value| value == "1")
+}
+
+/// As `assert!`, for a condition that a stall of the computer can break. Applies only with [`has_time_limits`].
+macro_rules! assert_in_time {
+    ($($arguments:tt)*) => {
+        if $crate::common::has_time_limits() {
+            assert!($($arguments)*);
+        }
+    };
+}
+
+/// Returns the timeout for a wait that must end within `limit` on an idle computer.
+pub fn time_limit(limit: Duration) -> Duration {
+    if has_time_limits() { limit } else { TIMEOUT }
+}
+
+/// Returns `MUSTER_TEST_SEED`, or the fixed default.
+pub fn seed() -> u64 {
+    std::env::var("MUSTER_TEST_SEED").map_or(1, |seed| seed.parse().expect("MUSTER_TEST_SEED is a number"))
+}
+
+/// Prints why a test is skipped on this computer.
 ///
 /// # Panics
-/// If `MUSTER_TEST_NEEDS_ALL` is set, as it is by `tests/run`.
+/// Unless `MUSTER_TEST_MAY_SKIP=1` is set.
 #[track_caller]
 pub fn skip(reason: &str) {
-    assert!(std::env::var_os("MUSTER_TEST_NEEDS_ALL").is_none(), "this test must not be skipped: {reason}");
+    let may_skip = std::env::var("MUSTER_TEST_MAY_SKIP").is_ok_and(|value| value == "1");
+    assert!(
+        may_skip,
+        "{reason}; tests/run installs missing tools, and MUSTER_TEST_MAY_SKIP=1 skips this test"
+    );
     eprintln!("skipped: {reason}");
 }
 

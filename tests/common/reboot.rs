@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 
 use super::etcd::Etcd;
 
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = crate::common::TIMEOUT;
 
 pub fn id(text: &str) -> MachineId {
     text.parse().expect("a machine id")

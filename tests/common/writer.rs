@@ -44,7 +44,7 @@ impl Writer {
             move || write(&urls, &directory, interval, &stop, &acknowledged)
         });
         let writer = Self { directory: directory.to_string(), stop, acknowledged, thread: Some(thread) };
-        wait_for("the first writes", Duration::from_secs(30), || {
+        wait_for("the first writes", super::TIMEOUT, || {
             writer.acknowledged.lock().expect("the writer has not panicked").len() > 10
         });
         writer

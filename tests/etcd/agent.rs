@@ -18,7 +18,7 @@ use muster::systemd::{Systemd, UnitLookupResult};
 #[test]
 fn units_spread_and_move_or_stay_pending_after_machine_loss() {
     with_etcd(async |etcd| {
-        let mut machines = ["m1", "m2", "m3"].map(Machine::new);
+        let mut machines = ["m1", "m2", "m3"].map(Machine::with_short_ttl);
         machines.iter_mut().for_each(|machine| machine.start_agent(&etcd));
         let client = client(&etcd);
         for unit in ["web@1.service", "web@2.service", "web@3.service"] {
@@ -43,7 +43,7 @@ fn units_spread_and_move_or_stay_pending_after_machine_loss() {
         let took =
             until("the free unit elsewhere", async || survivors.iter().any(|m| m.is_active("free.service")))
                 .await;
-        assert!(took <= PRESENCE_TTL + Duration::from_secs(2), "it took {took:?}");
+        assert_in_time!(took <= PRESENCE_TTL + Duration::from_secs(2), "it took {took:?}");
         until("a reason", async || {
             read_placement(&client, unplaced).await.is_some_and(|record| record.machine.is_none())
         })
@@ -117,7 +117,7 @@ fn bad_units_block_no_others_and_manual_stop_is_kept() {
 #[test]
 fn duplicate_machine_id_is_rejected_and_recorded() {
     with_etcd(async |etcd| {
-        let mut one = Machine::new("twin");
+        let mut one = Machine::with_short_ttl("twin");
         one.start_agent(&etcd);
         let client = client(&etcd);
         launch(&client, "a.service", PLAIN_UNIT).await;
@@ -128,7 +128,7 @@ fn duplicate_machine_id_is_rejected_and_recorded() {
         let before = read_presence(&client, "twin").await.expect("the first");
         // Repeat, so that the outcome cannot depend on timing.
         for round in 0..3 {
-            let mut two = Machine { boot_id: format!("another-{round}"), ..Machine::new("twin") };
+            let mut two = Machine { boot_id: format!("another-{round}"), ..Machine::with_short_ttl("twin") };
             two.start_agent(&etcd);
             let (_, task) = two.agent.take().expect("an agent");
             let ended =
@@ -147,7 +147,9 @@ fn duplicate_machine_id_is_rejected_and_recorded() {
 
 #[test]
 fn reboot_within_presence_ttl_is_not_a_duplicate() {
-    with_machine(async |etcd, mut machine, client| {
+    with_etcd(async |etcd| {
+        let (client, mut machine) = (client(&etcd), Machine::with_short_ttl("m1"));
+        machine.start_agent(&etcd);
         until("the machine", async || read_presence(&client, "m1").await.is_some()).await;
         machine.kill_agent();
         machine.boot_id = "the-next-boot".into();
@@ -166,14 +168,14 @@ fn reboot_within_presence_ttl_is_not_a_duplicate() {
 fn partitioned_agent_exits_if_its_id_was_taken() {
     with_etcd(async |etcd| {
         let relay = Relay::start(&etcd.url(), |_| RelayAction::Forward);
-        let mut one = Machine::new("twin");
+        let mut one = Machine::with_short_ttl("twin");
         one.start_agent_at(&relay.url);
         let client = client(&etcd);
         launch(&client, "a.service", PLAIN_UNIT).await;
         until("the first machine's unit", async || one.is_active("a.service")).await;
         relay.cut();
         until("the end of its presence", async || read_presence(&client, "twin").await.is_none()).await;
-        let mut two = Machine { boot_id: "another".into(), ..Machine::new("twin") };
+        let mut two = Machine { boot_id: "another".into(), ..Machine::with_short_ttl("twin") };
         two.start_agent(&etcd);
         until("the second", async || {
             read_presence(&client, "twin").await.is_some_and(|(boot_id, _)| boot_id == "another")
@@ -204,12 +206,12 @@ fn presence_survives_slow_state_publishing() {
             }
             _ => RelayAction::Forward,
         });
-        let mut machine = Machine::new("m1");
+        let mut machine = Machine::with_short_ttl("m1");
         machine.start_agent_at(&slow.url);
         let client = client(&etcd);
         until("the machine", async || read_presence(&client, "m1").await.is_some()).await;
         let (_, created) = read_presence(&client, "m1").await.expect("the machine");
-        // Publishing these states sequentially would take ten presence TTLs.
+        // Publishing these states sequentially would take five presence TTLs.
         let units: Vec<String> = (0..100).map(|n| format!("u{n}.service")).collect();
         for unit in &units {
             launch(&client, unit, PLAIN_UNIT).await;

@@ -4,6 +4,7 @@ use crate::common;
 
 use std::time::Duration;
 
+use common::TIMEOUT;
 use common::etcd::Etcd;
 use muster::client::{Client, ClientError, DeleteOptions, GetOptions, KeyWatch, PutOptions, WatchEvent};
 use muster::config::{ClientFragment, ClientSettings, HumanDuration};
@@ -22,10 +23,7 @@ fn value(text: &str) -> PutOptions {
 }
 
 async fn next_event(watch: &mut KeyWatch) -> WatchEvent {
-    tokio::time::timeout(Duration::from_secs(20), watch.next())
-        .await
-        .expect("an event in time")
-        .expect("an event")
+    tokio::time::timeout(TIMEOUT, watch.next()).await.expect("an event in time").expect("an event")
 }
 
 #[tokio::test]
@@ -202,7 +200,7 @@ async fn watch_reports_cleared_history() {
         client.put("/elsewhere", &value(&n.to_string())).await.expect("a key");
     }
     let mut watch = client.watch("/w", false, Some(start));
-    let error = tokio::time::timeout(Duration::from_secs(20), watch.next())
+    let error = tokio::time::timeout(TIMEOUT, watch.next())
         .await
         .expect("a result before the timeout")
         .expect_err("gone");
@@ -223,7 +221,7 @@ async fn watch_reports_recreated_store() {
     assert!(tokio::time::timeout(Duration::from_millis(300), watch.next()).await.is_err());
     etcd.kill();
     etcd.restart_empty();
-    let error = tokio::time::timeout(Duration::from_secs(20), watch.next())
+    let error = tokio::time::timeout(TIMEOUT, watch.next())
         .await
         .expect("a result before the timeout")
         .expect_err("gone");

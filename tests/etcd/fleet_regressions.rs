@@ -49,7 +49,7 @@ fn restarted_agent_adopts_running_units() {
 #[test]
 fn store_outage_longer_than_ttl_moves_and_stops_no_unit() {
     with_etcd(async |mut etcd| {
-        let mut machines = ["m1", "m2"].map(Machine::new);
+        let mut machines = ["m1", "m2"].map(Machine::with_short_ttl);
         machines.iter_mut().for_each(|machine| machine.start_agent(&etcd));
         let units = ["a.service", "b.service", "c.service"];
         for unit in units {
@@ -130,7 +130,7 @@ fn stop_keeps_unit_loaded_and_destroy_removes_it() {
 fn old_copy_stops_after_partition_once_new_copy_runs() {
     with_etcd(async |etcd| {
         let relay = Relay::start(&etcd.url(), |_| RelayAction::Forward);
-        let [mut one, mut two] = ["m1", "m2"].map(Machine::new);
+        let [mut one, mut two] = ["m1", "m2"].map(Machine::with_short_ttl);
         one.start_agent_at(&relay.url);
         let client = client(&etcd);
         launch(&client, "a.service", PLAIN_UNIT).await;
@@ -228,7 +228,7 @@ fn count_active(node: &KeyNode) -> usize {
 #[test]
 fn idle_units_cause_no_store_writes() {
     with_etcd(async |etcd| {
-        let mut machines = ["m1", "m2", "m3"].map(Machine::new);
+        let mut machines = ["m1", "m2", "m3"].map(Machine::with_short_ttl);
         machines.iter_mut().for_each(|machine| machine.start_agent(&etcd));
         let client = client(&etcd);
         for number in 0..150 {
@@ -250,7 +250,7 @@ fn idle_units_cause_no_store_writes() {
         .await;
         let (started, before) = (Instant::now(), index().await);
         until("the measurement period", async || started.elapsed() > Duration::from_secs(4)).await;
-        // Three machines refresh their presence each second, and one its lease every 0.7 s.
+        // Three machines refresh their presence every 2 s, and one its lease.
         let (writes, seconds) = (index().await - before, started.elapsed().as_secs_f64());
         assert!((writes as f64) < 8.0 * seconds, "{writes} writes in {seconds:.1} s");
     });

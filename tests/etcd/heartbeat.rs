@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use common::TIMEOUT;
 use common::etcd::Etcd;
 use muster::client::{Client, GetOptions, KeyWatch};
 use muster::config::{ClientFragment, ClientSettings};
@@ -17,8 +18,6 @@ use muster::model::HEARTBEATS_DIR;
 use muster::model::heartbeat_record::{HeartbeatName, HeartbeatRecord, HeartbeatSource};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn client(etcd: &Etcd) -> Client {
     let fragment = ClientFragment { endpoints: Some(vec![etcd.url()]), ..ClientFragment::default() };
@@ -81,7 +80,7 @@ async fn heartbeat_expires_within_one_second_after_ttl() {
     let after = Instant::now();
     assert_eq!(next_action(&mut events).await, "expire");
     assert!(before.elapsed() >= Duration::from_secs(5), "after {:?}", before.elapsed());
-    assert!(after.elapsed() <= Duration::from_secs(6), "after {:?}", after.elapsed());
+    assert_in_time!(after.elapsed() <= Duration::from_secs(6), "after {:?}", after.elapsed());
 }
 
 #[tokio::test]

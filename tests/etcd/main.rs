@@ -1,5 +1,6 @@
 //! Tests the client, agent, rebootd and heartbeats against a real etcd.
 
+#[macro_use]
 #[path = "../common/mod.rs"]
 mod common;
 

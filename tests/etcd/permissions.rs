@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
+use common::TIMEOUT;
 use common::reboot::{Machine, run_machine};
 use common::store::Cluster;
 use muster::agent::api::AgentApi;
@@ -40,8 +41,6 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio_util::sync::CancellationToken;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// m1 runs the agent and m2 reboots. On one machine, the agent's and the coordinator's boot ids would conflict.
 const MACHINES: [&str; 2] = ["m1", "m2"];
@@ -455,7 +454,7 @@ async fn a_log_stream_ends_when_its_reader_loses_the_right() {
     let (revoked, mut last) = (Instant::now(), String::new());
     while let Some(line) = lines.next_line().await.expect("a line") {
         assert!(
-            revoked.elapsed() < Duration::from_secs(20),
+            revoked.elapsed() < crate::common::time_limit(Duration::from_secs(20)),
             "entries still arrive after the role was revoked"
         );
         last = line;

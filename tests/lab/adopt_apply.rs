@@ -1,13 +1,12 @@
 //! Adopting services of the host, and applying a folder of units.
 
 use std::path::Path;
-use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, Machine, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
 const SITE: &str = "[Unit]\nConditionPathExists=!/root/hold\n[Service]\nExecStart=/bin/sleep infinity\n\
                     [Install]\nWantedBy=multi-user.target\n";
 const SLEEP: &str = "[Service]\nExecStart=/bin/sleep infinity\n";

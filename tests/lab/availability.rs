@@ -1,10 +1,8 @@
 //! Services stay reachable when addresses, their dependencies or their machines change.
 
-use std::time::Duration;
-
+use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, Machine, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
 const DAEMON: &str = "[Service]\nExecStart=/bin/sleep infinity";
 
 #[track_caller]

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use common::TIMEOUT;
 use common::lab::{Lab, Machine, SAMPLE_INTERVAL, wait_for};
 use serde_json::Value;
 
-const TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for a round, in which three disruptions run in sequence.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(300);
 const DB: &str =
@@ -38,8 +38,7 @@ fn unavailable_units(lab: &Lab) -> Vec<&'static str> {
 fn concurrent_reboots_drains_and_stops_respect_budget() {
     let rounds: usize =
         std::env::var("MUSTER_TEST_TIMES").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
-    let mut seed: usize =
-        std::env::var("MUSTER_TEST_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
+    let mut seed: usize = crate::common::seed();
     let lab = Lab::up(3);
     let one = lab.machine(1);
     one.write("/root/db@.service", DB);

@@ -2,12 +2,8 @@
 
 use crate::common;
 
-use std::time::Duration;
-
-use common::http;
 use common::lab::{Lab, Machine, wait_for};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
+use common::{TIMEOUT, http};
 
 /// File name of cloud-init's drop-in for the etcd unit.
 const DROP_IN: &str = "20-cloudinit.conf";

@@ -2,11 +2,8 @@
 
 use crate::common;
 
-use std::time::Duration;
-
+use common::TIMEOUT;
 use common::lab::{Lab, Machine, wait_for};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a command, asserts its exit status and returns its standard output and error.
 #[track_caller]
@@ -253,7 +250,7 @@ fn a_unit_that_is_still_starting_can_be_stopped(machine: Machine<'_>) {
     for verb in ["stop", "destroy"] {
         machine.ok(&["muster", "unit", "start", "--no-block", "/root/slow.service"]);
         wait_for("the unit to be starting", TIMEOUT, || state(machine, "slow") == "activating");
-        expect_exit(machine, 0, &["muster", "unit", verb, "--wait", "20s", "slow"]);
+        expect_exit(machine, 0, &["muster", "unit", verb, "--wait", "2m", "slow"]);
         assert!(["inactive", "failed"].contains(&state(machine, "slow").as_str()));
     }
 }
@@ -435,7 +432,7 @@ fn cordon_drain_rebalance_and_machine_selection_work() {
         output.contains("cannot be placed") && output.contains("it keeps running unchanged on m2"),
         "{output}"
     );
-    assert!(one.ok(&["muster", "unit", "rebalance", "--wait", "20s"]).contains("0 unit(s) moved"));
+    assert!(one.ok(&["muster", "unit", "rebalance", "--wait", "2m"]).contains("0 unit(s) moved"));
     let output = one.ok(&["muster", "machine", "status", "m2"]);
     assert!(
         output.contains("existing units move away")

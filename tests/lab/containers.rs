@@ -1,10 +1,7 @@
 //! Quadlet files as units, on machines with podman.
 
-use std::time::Duration;
-
+use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, Machine, wait_for};
-
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 const WEB: &str = "[Container]
 Image=localhost/web:1

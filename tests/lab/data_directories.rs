@@ -3,11 +3,9 @@
 
 use crate::common;
 
-use std::time::Duration;
-
+use common::TIMEOUT;
 use common::lab::{Lab, Machine, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(90);
 const STORE: &str = "muster-store.service";
 
 #[test]

@@ -7,13 +7,12 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::http;
 use common::lab::{Lab, WEB_SERVER, binary, sample_until, wait_for};
+use common::{TIMEOUT, http};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const REBOOT_TIMEOUT: Duration = Duration::from_secs(150);
 /// Heartbeat TTL, equal to the machine's presence TTL.
 const TTL: Duration = Duration::from_secs(6);
@@ -179,8 +178,11 @@ impl<'a> Observers<'a> {
             "  {fault}: key gone after {key:.1?}, hook {hook:.1?}, DNS {dns:.1?}, HAProxy {balancer:.1?}"
         );
         assert!(times.iter().all(|time| *time >= TTL - CHECK_INTERVAL), "{fault}: {times:?}");
-        assert!([key, hook, dns].iter().all(|time| *time <= TTL + election + SLACK), "{fault}: {times:?}");
-        assert!(balancer <= TTL + election + SLACK + RENDER_DEBOUNCE, "{fault}: {times:?}");
+        assert_in_time!(
+            [key, hook, dns].iter().all(|time| *time <= TTL + election + SLACK),
+            "{fault}: {times:?}"
+        );
+        assert_in_time!(balancer <= TTL + election + SLACK + RENDER_DEBOUNCE, "{fault}: {times:?}");
     }
 }
 
@@ -276,7 +278,10 @@ fn poweroff_drops_service_before_ttl(observers: &Observers<'_>, unit: &str) {
     println!("  switched off: {times:.1?}");
     let [key, hook, dns, balancer] = times;
     // An expired key would have given the event `lost` instead of `stopped`.
-    assert!([key, hook, dns].iter().all(|time| *time < TTL) && balancer < TTL + RENDER_DEBOUNCE, "{times:?}");
+    assert_in_time!(
+        [key, hook, dns].iter().all(|time| *time < TTL) && balancer < TTL + RENDER_DEBOUNCE,
+        "{times:?}"
+    );
     host.start();
     observers.wait_for(unit);
 }

@@ -2,12 +2,9 @@
 
 use crate::common;
 
-use std::time::Duration;
-
+use common::TIMEOUT;
 use common::lab::{Lab, Machine, wait_for};
 use serde_json::Value;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the name, message and suggested fix of each failed check.
 fn failed_checks(machine: Machine<'_>) -> Vec<[String; 3]> {

@@ -13,6 +13,7 @@ use std::process::{Child, ChildStdin, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use common::TIMEOUT;
 use common::daemon::Daemon;
 use common::lab::{Lab, expect_success, wait_for};
 
@@ -21,7 +22,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to wait for a command such as `logs -f` to exit after it has printed the expected output.
 const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(8);
 /// Time allowed for a change to reach every machine.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Marker printed after each command's output.
 const END_MARKER: &str = "@@end";
 
@@ -358,9 +359,7 @@ fn other_examples_match_output() {
     for number in 2..=3 {
         lab.machine(number).ok(&["sh", "-c", &line]);
     }
-    wait_for("all machines", Duration::from_secs(60), || {
-        (1..=3).all(|number| lab.machine(1).sees(&format!("m{number}")))
-    });
+    wait_for("all machines", TIMEOUT, || (1..=3).all(|number| lab.machine(1).sees(&format!("m{number}"))));
     let _old = start_etcd(&lab);
     let mismatches: Vec<String> = other_pages().iter().flat_map(|page| check_page(&lab, page, 4)).collect();
     assert_no_mismatches(&mismatches);

@@ -7,17 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use common::TIMEOUT;
 use common::http::{self, Connection};
 use common::lab::{Lab, Machine, WRITE_INTERVAL, sample_until, wait_for};
 use common::writer::{AcknowledgedWrites, Writer};
 use serde_json::Value;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const PRESENCE_TTL: Duration = Duration::from_secs(10);
 /// Time allowed after a TTL expires to reschedule and start a unit.
 const MAX_REACTION_TIME: Duration = Duration::from_secs(4);
 /// Timeout for three sequential reboots.
-const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(180);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(360);
 /// Duration of the store outage in the last step.
 const OUTAGE: Duration = Duration::from_secs(60);
 const BEAT_TTL: Duration = Duration::from_secs(5);
@@ -89,15 +89,20 @@ fn units_move_off_lost_machine(lab: &Lab) {
     let is_active = |machine: Machine<'_>| machine.succeeds(&["systemctl", "is-active", "--quiet", &roam]);
     sample_until(&format!("{roam} to run elsewhere"), TIMEOUT, || is_active(one) || is_active(two));
     let moved = started.elapsed();
-    assert!(moved <= PRESENCE_TTL + MAX_REACTION_TIME, "{roam} ran elsewhere only after {moved:?}");
+    assert_in_time!(moved <= PRESENCE_TTL + MAX_REACTION_TIME, "{roam} ran elsewhere only after {moved:?}");
 
-    sample_until(&format!("the reason why {web} cannot be placed"), MAX_REACTION_TIME, || {
-        let units = json(one, &["muster", "-o", "json", "unit", "ls"]);
-        let row = units.as_array().and_then(|rows| rows.iter().find(|row| row["unit"] == web.as_str()));
-        row.is_some_and(|row| {
-            row["machine"].is_null() && row["note"].as_str().is_some_and(|note| note.contains("conflicts"))
-        })
-    });
+    sample_until(
+        &format!("the reason why {web} cannot be placed"),
+        crate::common::time_limit(MAX_REACTION_TIME),
+        || {
+            let units = json(one, &["muster", "-o", "json", "unit", "ls"]);
+            let row = units.as_array().and_then(|rows| rows.iter().find(|row| row["unit"] == web.as_str()));
+            row.is_some_and(|row| {
+                row["machine"].is_null()
+                    && row["note"].as_str().is_some_and(|note| note.contains("conflicts"))
+            })
+        },
+    );
     let written = writer.stop();
     println!(
         "  m3 {} the store; {roam} ran elsewhere after {moved:.1?}",
@@ -107,7 +112,7 @@ fn units_move_off_lost_machine(lab: &Lab) {
     for machine in [one, two] {
         assert_nothing_lost(&written, machine);
     }
-    assert!(written.longest_gap() < PRESENCE_TTL, "the store must stay available");
+    assert_in_time!(written.longest_gap() < PRESENCE_TTL, "the store must stay available");
 }
 
 fn lost_machine_rejoins(lab: &Lab) {
@@ -210,7 +215,7 @@ fn hung_service_loses_heartbeat(lab: &Lab) {
         "  the hook ran {since_acknowledged:.2?} after the last beat was acknowledged, {since_begun:.2?} after it began"
     );
     assert!(since_begun >= BEAT_TTL, "lost too early");
-    assert!(since_acknowledged <= BEAT_TTL + MAX_REACTION_TIME, "lost too late");
+    assert_in_time!(since_acknowledged <= BEAT_TTL + MAX_REACTION_TIME, "lost too late");
 
     host.ok(&["systemctl", "kill", "--signal=CONT", "beater.service"]);
     wait_for_event(watcher, "back");

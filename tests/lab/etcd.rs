@@ -3,12 +3,10 @@
 use crate::common;
 
 use std::process::{Child, Stdio};
-use std::time::Duration;
 
 use common::lab::{Lab, Machine, expect_success, wait_for};
-use common::skip;
+use common::{TIMEOUT, skip};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const STORE_URL: &str = "http://10.77.0.1:2379";
 const CONFLICTING_UNIT: &str =
     "[Service]\nExecStart=/bin/sleep infinity\n[X-Fleet]\nConflicts=web@*.service\n";

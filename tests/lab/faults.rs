@@ -6,9 +6,8 @@ use std::collections::BTreeMap;
 use std::thread::sleep;
 use std::time::Duration;
 
+use common::TIMEOUT;
 use common::lab::{Lab, Machine, wait_for};
-
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long after the start of a unit the agents are killed, in milliseconds.
 const KILL_DELAYS_MS: [u64; 6] = [0, 30, 60, 120, 250, 500];

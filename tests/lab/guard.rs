@@ -5,10 +5,9 @@ use crate::common;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use common::TIMEOUT;
 use common::lab::{Lab, Machine, sample_until, step, wait_for};
 use common::seeded_rng::SeededRng;
-
-const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A unit that logs the host's uptime, which all lab machines share, ten times a second.
 const GUARDED_UNIT: &str = "[Service]
@@ -78,7 +77,7 @@ fn partitioned_unit_stops_before_it_starts_elsewhere() {
     let first = first_beat(second, cut);
     let (_, last) = run_span(host, cut).expect("timestamps on the old machine");
     assert!(last < first, "it has run twice from {first} to {last}, cut off at {cut}");
-    assert!(first - cut < 45.0, "it took {} s", first - cut);
+    assert_in_time!(first - cut < 45.0, "it took {} s", first - cut);
     assert!(!is_active(host));
     host.heal();
     wait_for("the machine", TIMEOUT, || one.sees(&host.name()));
@@ -275,7 +274,7 @@ impl Fault {
 fn guarded_unit_never_runs_twice_under_random_faults() {
     let number = |name: &str| std::env::var(name).ok().and_then(|value| value.parse::<u64>().ok());
     let rounds = number("MUSTER_TEST_ROUNDS").unwrap_or(2);
-    let seed = number("MUSTER_TEST_SEED").unwrap_or_else(|| u64::from(std::process::id()));
+    let seed = crate::common::seed();
     let mut rng = SeededRng::new(seed, 0);
     let lab = Lab::up(3);
     // Each line holds the start time of the run and the current time.

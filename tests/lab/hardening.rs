@@ -4,11 +4,10 @@ use crate::common;
 
 use std::time::Duration;
 
+use common::TIMEOUT;
 use common::lab::{Lab, Machine, wait_for};
 use muster::systemd::Bus;
 use muster::systemd::transient::{TransientCommand, TransientUnitOutcome, run};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Drop-in that sets a short watchdog timeout and enables fault injection.
 const WATCHDOG_DROP_IN: &str = "[Service]\nWatchdogSec=4s\nEnvironment=MUSTER_TEST_HANG=1\n\

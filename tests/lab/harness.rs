@@ -5,11 +5,9 @@ use crate::common;
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
+use common::TIMEOUT;
 use common::lab::{Lab, Machine, binary, expect_success, wait_for};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn reaches(from: Machine<'_>, to: Machine<'_>) -> bool {
     from.succeeds(&["ping", "-q", "-c1", "-W1", &to.address()])

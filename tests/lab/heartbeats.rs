@@ -4,10 +4,10 @@ use crate::common;
 
 use std::time::{Duration, Instant};
 
+use common::TIMEOUT;
 use common::lab::{Lab, Machine, WEB_SERVER, wait_for};
 use serde_json::Value;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const REBOOT_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Returns the host names of the machines that have a heartbeat called `name`.

@@ -1,10 +1,8 @@
 //! Installs, upgrades and removes the bare binary on one machine, including common first-time mistakes.
 
-use std::time::Duration;
-
+use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, Machine, binary, expect_success, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
 const CARGO_BINARY: &str = "/root/.cargo/bin/muster";
 
 #[track_caller]

@@ -1,12 +1,9 @@
 //! Scheduled jobs, and timers that bring their services.
 
-use std::time::Duration;
-
 use serde_json::Value;
 
+use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, Machine, wait_for};
-
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Counts its runs, waits while `/root/hold` exists, and exits with the status in `/root/status`.
 const SCRIPT: &str = "printf x >>/root/runs; echo \"run $(wc -c </root/runs)\"\n\

@@ -5,10 +5,9 @@ use crate::common;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use common::TIMEOUT;
 use common::lab::{Lab, Machine, sample_until, wait_for};
 use common::seeded_rng::SeededRng;
-
-const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Shorter than the time after which systemd kills a service that does not stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(45);
@@ -47,7 +46,7 @@ fn holder<'a>(lab: &'a Lab) -> Option<Machine<'a>> {
 fn lock_stays_exclusive_when_holder_fails() {
     let rounds: usize =
         std::env::var("MUSTER_TEST_TIMES").ok().and_then(|text| text.parse().ok()).unwrap_or(2);
-    let seed = std::env::var("MUSTER_TEST_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
+    let seed = crate::common::seed();
     let mut rng = SeededRng::new(seed, 0);
     let lab = Lab::up(3);
     for machine in lab.machines() {

@@ -8,9 +8,9 @@ use std::process::{Child, Output};
 use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
 
+use common::TIMEOUT;
 use common::lab::{Lab, Machine, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// A unit that logs the current time five times a second.
 const TICK: &str = "[Service]\nExecStart=/bin/sh -c 'while :; do date +%%s%%N; sleep 0.2; done'\n";
 
@@ -112,7 +112,7 @@ fn follow_is_faster_than_journalctl(one: Machine<'_>) {
     println!(
         "a line until it is printed, median: {ours} us on another machine, journalctl on its own {theirs} us"
     );
-    assert!(ours * 2 < theirs, "{ours} us, journalctl itself {theirs} us");
+    assert_in_time!(ours * 2 < theirs, "{ours} us, journalctl itself {theirs} us");
 }
 
 fn roles_restrict_log_access(one: Machine<'_>) {

@@ -1,5 +1,6 @@
 //! Tests on real systemd machines. Each test boots its own lab with `contrib/lab`.
 
+#[macro_use]
 #[path = "../common/mod.rs"]
 mod common;
 

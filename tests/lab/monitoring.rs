@@ -6,11 +6,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
+use common::TIMEOUT;
 use common::lab::{Lab, expect_success, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const SETTINGS: &str =
     "[rebootd]\nlisten = \"127.0.0.1:2391\"\nmetrics = true\n\n[dns]\nmetrics = \"127.0.0.1:8601\"";
 

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use common::TIMEOUT;
 use common::lab::{
     Lab, Machine, REPORT_TIMEOUT, WRITE_INTERVAL, binary, expect_success, sample_until, wait_for,
 };
 use common::writer::Writer;
 use tempfile::TempDir;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const SERVICES: [&str; 4] =
     ["muster-store", "muster-agent", "muster-rebootd", "muster-heartbeat@dbus.service.service"];
 const WEB: &str = "[Service]\nExecStart=/bin/sleep infinity";
@@ -153,7 +153,7 @@ fn concurrent_upgrade_loses_no_write_and_restarts_no_unit() {
         assert!(!machine.succeeds(&["systemctl", "is-failed", "--quiet", "muster-store-restart"]));
     }
     println!("{} writes, the longest gap {:?}", written.count(), written.longest_gap());
-    assert!(written.longest_gap() < Duration::from_secs(3), "{:?}", written.longest_gap());
+    assert_in_time!(written.longest_gap() < Duration::from_secs(3), "{:?}", written.longest_gap());
     assert_eq!(units(), before, "an upgrade touches no unit");
 }
 
@@ -264,9 +264,7 @@ fn sysext_joins_at_first_boot_and_survives_reboot() {
         let before = machine.boot_id().expect("the machine is up");
         machine.run(&["systemctl", "reboot"]);
         machine.wait_until_booted(Some(&before));
-        wait_for("both machines in the cluster", Duration::from_secs(120), || {
-            one.sees("m1") && one.sees("m2")
-        });
+        wait_for("both machines in the cluster", TIMEOUT, || one.sees("m1") && one.sees("m2"));
     }
     assert!(!two.succeeds(&["test", "-e", "/etc/muster/token"]), "the token file must be deleted");
 }

@@ -1,10 +1,8 @@
 //! Units that must change machines: triggers with their services, and units that one machine refuses.
 
-use std::time::Duration;
-
+use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, Machine, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(90);
 const DAEMON: &str = "[Service]\nExecStart=/bin/sleep infinity";
 
 #[test]

@@ -6,11 +6,11 @@ use crate::common;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use common::TIMEOUT;
 use common::http::Connection;
 use common::lab::{Lab, Machine, SAMPLE_INTERVAL, wait_for};
 use serde_json::Value;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const REBOOT_TIMEOUT: Duration = Duration::from_secs(150);
 
 const WEB: &str = "[Service]\nExecStart=/bin/sleep infinity\n";

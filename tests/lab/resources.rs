@@ -1,12 +1,9 @@
 //! Claims of CPU and memory: refusal, preemption and the numbers that `muster machine` shows.
 
-use std::time::Duration;
-
 use serde_json::Value;
 
+use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, Machine, wait_for};
-
-const TIMEOUT: Duration = Duration::from_secs(90);
 
 #[test]
 fn claims_are_refused_or_preempt_when_the_machine_is_full() {

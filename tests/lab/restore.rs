@@ -2,11 +2,9 @@
 
 use crate::common;
 
-use std::time::Duration;
-
+use common::TIMEOUT;
 use common::lab::{Lab, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const WEB: &str = "[Service]\nExecStart=/bin/sleep infinity\n[X-Fleet]\nConflicts=web@*.service";
 
 /// Counts the active units that match `pattern` on all machines.

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use common::TIMEOUT;
 use common::http::Connection;
 use common::lab::{Lab, Machine, WRITE_INTERVAL, binary, sample_until, wait_for};
 use common::writer::{AcknowledgedWrites, Writer};
@@ -18,7 +19,6 @@ use serde_json::Value;
 const MACHINES: usize = 5;
 /// Number of machines, starting at m1, that run a store node.
 const STORES: usize = 3;
-const TIMEOUT: Duration = Duration::from_secs(90);
 /// Time allowed for a leader election and a reconnect.
 const MAX_WRITE_GAP: Duration = Duration::from_secs(5);
 /// Time after which the HTTP client tries the next machine.
@@ -366,7 +366,7 @@ fn two_reboot_at_a_time(lab: &Lab) {
     rollout.assert_invariants(lab, 2, &lab.machines().collect::<Vec<_>>());
     rollout.timelines(lab, 2);
     let gap = rollout.written.longest_gap();
-    assert!(gap < MAX_WRITE_GAP, "the store had no quorum for {gap:?}");
+    assert_in_time!(gap < MAX_WRITE_GAP, "the store had no quorum for {gap:?}");
 }
 
 /// Measures the coordination overhead between sequential reboots.
@@ -380,7 +380,7 @@ fn sequential_reboots_hand_over_quickly(lab: &Lab) {
         let before = pair[1].leaving.duration_since(pair[0].free).as_secs_f64();
         let after = pair[1].free.duration_since(pair[1].up).as_secs_f64();
         println!("  {}: {before:.1} s until it leaves, {after:.1} s until the next may go", pair[1].name);
-        assert!(before + after < MAX_HANDOVER_S, "{} has kept others waiting", pair[1].name);
+        assert_in_time!(before + after < MAX_HANDOVER_S, "{} has kept others waiting", pair[1].name);
     }
     muster(lab, &["reboot", "set-max", "2"]);
 }

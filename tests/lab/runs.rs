@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use common::TIMEOUT;
 use common::lab::{Lab, Machine, SAMPLE_INTERVAL, sample_until, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const LONG_TIMEOUT: Duration = Duration::from_secs(240);
 
 fn text(bytes: &[u8]) -> String {

@@ -3,11 +3,9 @@
 
 use crate::common;
 
-use std::time::Duration;
-
+use common::TIMEOUT;
 use common::lab::{Lab, Machine, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const LOCAL_UNIT: &str = "[Service]\nExecStart=/bin/sleep 1001\n[Install]\nAlias=nick.service";
 const CLUSTER_UNIT: &str = "[Service]\nExecStart=/bin/sleep 2002";
 const REBOOTD_SETTINGS: &str =

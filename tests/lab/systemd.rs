@@ -1,10 +1,8 @@
 //! Behaviour that depends on details of systemd: aliases, links, sandboxes and warnings.
 
-use std::time::Duration;
-
+use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, Machine, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(90);
 const SERVICE: &str = "[Service]\nExecStart=/bin/sleep infinity\n";
 const GUARDED: &str = "TimeoutStopSec=5\n[X-Muster]\nOnPartition=stop\n";
 

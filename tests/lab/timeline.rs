@@ -1,10 +1,8 @@
 //! Real incidents, compared with what `muster why` and `muster timeline` say about them.
 
-use std::time::Duration;
-
+use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, Machine, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
 const DAEMON: &str = "[Service]\nExecStart=/bin/sleep infinity";
 
 #[test]

@@ -108,7 +108,7 @@ fn init_and_join_create_encrypted_authenticated_cluster() {
     let before = serial();
     one.ok(&["ip", "address", "add", "10.77.0.99/24", "dev", "host0"]);
     one.ok(&["systemctl", "restart", "muster-agent"]);
-    wait_for("a certificate for the new address", Duration::from_secs(30), || serial() != before);
+    wait_for("a certificate for the new address", TIMEOUT, || serial() != before);
     let status = two.status();
     assert_eq!(status.matches(" healthy ").count(), 3, "{status}");
     assert!(status.contains("https://") && !status.contains("http://"), "{status}");
@@ -163,7 +163,7 @@ fn init_and_join_create_encrypted_authenticated_cluster() {
 
 /// Until all three members vote, the store cannot tolerate the loss of a voter.
 fn wait_for_three_voters(machine: &Machine<'_>) {
-    wait_for("three voters", Duration::from_secs(30), || {
+    wait_for("three voters", TIMEOUT, || {
         let members = machine.ok(&["muster", "member", "ls"]);
         members.matches("  voter ").count() == 2 && members.contains("  leader ")
     });
@@ -183,7 +183,7 @@ fn assert_no_leaked_secrets(machine: &Machine<'_>, line: &str) {
 
 fn first_machine_works_without_local_store(one: &Machine<'_>, three: &Machine<'_>) {
     // The agent saves the members in the configuration, and was restarted after they joined.
-    wait_for("the members in the configuration", Duration::from_secs(90), || {
+    wait_for("the members in the configuration", TIMEOUT, || {
         one.ok(&["cat", "/etc/muster/muster.toml"]).contains("https://10.77.0.13:2379")
     });
     one.ok(&["systemctl", "stop", "muster-store"]);
@@ -191,14 +191,12 @@ fn first_machine_works_without_local_store(one: &Machine<'_>, three: &Machine<'_
     // With an empty data directory, the node must fail instead of bootstrapping a new cluster.
     one.ok(&["mv", "/var/lib/muster/store", "/var/lib/muster/kept"]);
     one.ok(&["systemctl", "start", "--no-block", "muster-store"]);
-    wait_for("the empty node to end", Duration::from_secs(60), || {
+    wait_for("the empty node to end", TIMEOUT, || {
         one.ok(&["systemctl", "show", "-P", "ActiveState", "muster-store"]) == "failed"
     });
     one.ok(&["sh", "-c", "rm -rf /var/lib/muster/store && mv /var/lib/muster/kept /var/lib/muster/store"]);
     one.start_store();
-    wait_for("three healthy members", Duration::from_secs(30), || {
-        three.status().matches(" healthy ").count() == 3
-    });
+    wait_for("three healthy members", TIMEOUT, || three.status().matches(" healthy ").count() == 3);
 }
 
 /// Writes consecutive numbers, each with a new process and therefore a new TLS handshake.
@@ -235,7 +233,7 @@ fn ca_rotation_loses_no_write(machines: [&Machine<'_>; 3]) {
     let mut writer = three.spawn(&["bash", "-c", WRITER]);
     let count =
         || three.ok(&["sh", "-c", "cat /root/written 2>/dev/null | wc -l"]).parse::<usize>().unwrap_or(0);
-    wait_for("the first writes", Duration::from_secs(20), || count() > 3);
+    wait_for("the first writes", TIMEOUT, || count() > 3);
     machines.iter().for_each(|machine| drop(machine.ok(&["muster", "cert", "renew"])));
 
     // Interrupt the rotation and finish it on another machine.
@@ -262,11 +260,11 @@ fn store_starts_when_unsealing_fails(machine: &Machine<'_>) {
     let sealed = "/etc/credstore.encrypted/muster-authority.key";
     machine.ok(&["sh", "-c", &format!("echo c3RyYW5nZQ== >{sealed}")]);
     machine.ok(&["systemctl", "restart", "muster-store", "muster-agent"]);
-    wait_for("the key from another member", Duration::from_secs(30), || {
+    wait_for("the key from another member", TIMEOUT, || {
         machine.succeeds(&["systemd-creds", "decrypt", "--name=muster-authority.key", sealed, "/dev/null"])
             && machine.succeeds(&["test", "-s", "/run/muster-store/authority.key"])
     });
-    wait_for("the unsealing error in the journal", Duration::from_secs(30), || {
+    wait_for("the unsealing error in the journal", TIMEOUT, || {
         let journal = machine.ok(&["journalctl", "-u", "muster-store", "-o", "cat"]);
         journal.lines().any(|line| line.contains("cannot unseal ") && line.contains(" on this machine"))
     });
@@ -276,7 +274,7 @@ fn removed_machine_loses_access_and_can_rejoin(one: &Machine<'_>, three: &Machin
     let at_one = "muster --endpoints https://10.77.0.11:2379 kv";
     let seen = || three.ok(&["sh", "-c", "cat /root/seen 2>/dev/null || true"]);
     let mut watching = three.spawn(&["sh", "-c", &format!("{at_one} watch --forever /watched >/root/seen")]);
-    wait_for("the watch", Duration::from_secs(20), || {
+    wait_for("the watch", TIMEOUT, || {
         one.ok(&["muster", "kv", "set", "/watched", "before"]);
         seen().contains("before")
     });
@@ -302,7 +300,7 @@ fn removed_machine_loses_access_and_can_rejoin(one: &Machine<'_>, three: &Machin
         assert!(!one.succeeds(&["muster", "kv", "ls", key]), "{key}");
     }
     let mut control = one.spawn(&["sh", "-c", &format!("{at_one} watch --forever /watched >/root/seen")]);
-    wait_for("another watch", Duration::from_secs(20), || {
+    wait_for("another watch", TIMEOUT, || {
         one.ok(&["muster", "kv", "set", "/watched", "after"]);
         one.ok(&["sh", "-c", "cat /root/seen 2>/dev/null || true"]).contains("after")
     });
@@ -315,7 +313,7 @@ fn removed_machine_loses_access_and_can_rejoin(one: &Machine<'_>, three: &Machin
     }
 
     // The node must learn of its removal, or it would retry its peers forever.
-    wait_for("the removed node to exit", Duration::from_secs(30), || {
+    wait_for("the removed node to exit", TIMEOUT, || {
         three.ok(&["systemctl", "show", "-P", "ExecMainStatus", "muster-store"]) == "3"
     });
     let left = three.run(&["muster", "leave"]);
@@ -335,7 +333,7 @@ fn removed_machine_loses_access_and_can_rejoin(one: &Machine<'_>, three: &Machin
     assert!(!joined && output.contains("does not match the token"), "{output}");
     let (joined, output) = join(three, &line);
     assert!(joined, "{output}");
-    wait_for("three members", Duration::from_secs(30), || one.status().matches(" healthy ").count() == 3);
+    wait_for("three members", TIMEOUT, || one.status().matches(" healthy ").count() == 3);
     let used = one.ok(&["muster", "token", "ls"]);
     assert!(used.lines().any(|line| line.contains("  0  ") && line.ends_with("m3")), "{used}");
 }
@@ -343,14 +341,14 @@ fn removed_machine_loses_access_and_can_rejoin(one: &Machine<'_>, three: &Machin
 fn machine_without_store_joins_and_leaves(one: &Machine<'_>, three: &Machine<'_>) {
     let (joined, output) = join(three, &one.ok(&["muster", "token", "create", "--no-store"]));
     assert!(joined && output.contains("without a store node"), "{output}");
-    wait_for("the machine", Duration::from_secs(30), || one.sees("m3"));
+    wait_for("the machine", TIMEOUT, || one.sees("m3"));
     let logs = ["muster", "unit", "logs", "-m", "m3", "-n", "1", "muster-agent"];
-    wait_for("the logs of m3", Duration::from_secs(30), || {
+    wait_for("the logs of m3", TIMEOUT, || {
         let output = one.run(&logs);
         output.status.success() && String::from_utf8_lossy(&output.stdout).contains("muster-agent[")
     });
     three.run(&["systemctl", "start", "--no-block", "muster-store"]);
-    wait_for("the store to refuse to bootstrap", Duration::from_secs(30), || {
+    wait_for("the store to refuse to bootstrap", TIMEOUT, || {
         three.ok(&["systemctl", "show", "-P", "ExecMainStatus", "muster-store"]) == "64"
     });
     three.ok(&["muster", "leave"]);
@@ -364,7 +362,9 @@ fn revoked_user_certificate_is_rejected(one: &Machine<'_>) {
     let as_ann = ["muster", "--cert", "/root/ann.crt", "--key", "/root/ann.key", "machine", "ls"];
     assert!(one.ok(&as_ann).contains("m1"));
     one.ok(&["muster", "cert", "revoke", "ann"]);
-    wait_for("the certificate to be refused", Duration::from_secs(5), || !one.succeeds(&as_ann));
+    wait_for("the certificate to be refused", crate::common::time_limit(Duration::from_secs(5)), || {
+        !one.succeeds(&as_ann)
+    });
     one.ok(&["muster", "user", "cert", "bob", "--out", "/root"]);
     one.ok(&["muster", "user", "grant", "bob", "--roles", "viewer"]);
     let as_bob = ["muster", "--cert", "/root/bob.crt", "--key", "/root/bob.key", "machine", "ls"];
@@ -385,13 +385,13 @@ fn scheduler_recovers_from_invalid_lease(one: &Machine<'_>) {
         let holder = one.run(&["muster", "kv", "get", lease]);
         holder.status.success() && String::from_utf8_lossy(&holder.stdout).contains("holder")
     };
-    wait_for("a scheduler", Duration::from_secs(30), is_taken);
+    wait_for("a scheduler", TIMEOUT, is_taken);
     one.ok(&["muster", "kv", "set", lease, "mine for ever"]);
-    wait_for("a scheduler to replace the lease without a TTL", Duration::from_secs(60), is_taken);
+    wait_for("a scheduler to replace the lease without a TTL", TIMEOUT, is_taken);
     one.ok(&["muster", "kv", "rm", lease]);
     // The scheduler may recreate the lease first.
     if one.succeeds(&["muster", "kv", "mkdir", lease]) {
-        wait_for("a scheduler to replace the directory", Duration::from_secs(60), is_taken);
+        wait_for("a scheduler to replace the directory", TIMEOUT, is_taken);
     }
 }
 
@@ -410,9 +410,7 @@ fn removal_that_breaks_quorum_is_refused([one, two, three]: [&Machine<'_>; 3]) {
     three.ok(&["muster", "kv", "set", "/needed", "yes"]);
     two.resume();
     // No member may leave until the leader has heard from m2 again.
-    wait_for("m2 to be healthy again", Duration::from_secs(60), || {
-        one.status().matches(" healthy ").count() == 3
-    });
+    wait_for("m2 to be healthy again", TIMEOUT, || one.status().matches(" healthy ").count() == 3);
 }
 
 /// The machine that bootstrapped the cluster has no special role.
@@ -422,7 +420,7 @@ fn first_machine_can_leave(one: &Machine<'_>, two: &Machine<'_>) {
     assert!(!refused.status.success() && output.contains("run `muster leave` instead"), "{output}");
     one.ok(&["muster", "leave"]);
     assert!(!one.succeeds(&["test", "-e", "/etc/muster/tls/root.crt"]));
-    wait_for("two members", Duration::from_secs(30), || two.status().matches(" healthy ").count() == 2);
+    wait_for("two members", TIMEOUT, || two.status().matches(" healthy ").count() == 2);
 }
 
 /// `ROAM` has no placement constraints. Instances of `WEB` conflict with each other.
@@ -436,7 +434,7 @@ fn leave_moves_units_before_stopping_them() {
     one.write("/root/roam@.service", ROAM);
     one.write("/root/web@.service", WEB);
     let units = ["/root/web@1.service", "/root/web@2.service", "/root/web@3.service", "/root/roam@1.service"];
-    wait_for("the units to be started", Duration::from_secs(60), || {
+    wait_for("the units to be started", TIMEOUT, || {
         one.succeeds(&[&["muster", "unit", "start"], &units[..]].concat())
     });
     let runs = |machine: &Machine<'_>| {
@@ -448,9 +446,7 @@ fn leave_moves_units_before_stopping_them() {
             .map(str::to_string)
             .collect::<Vec<_>>()
     };
-    wait_for("a unit on every machine", Duration::from_secs(30), || {
-        lab.machines().all(|machine| !runs(&machine).is_empty())
-    });
+    wait_for("a unit on every machine", TIMEOUT, || lab.machines().all(|machine| !runs(&machine).is_empty()));
     step!(failed_leave_keeps_machine_schedulable(&one, &two));
     let host =
         lab.machines().find(|machine| runs(machine).contains(&"roam@1.service".into())).expect("it runs");
@@ -482,7 +478,5 @@ fn failed_leave_keeps_machine_schedulable(host: &Machine<'_>, other: &Machine<'_
     host.ok(&["muster", "unit", "start", "/root/pinned.service"]);
     host.ok(&["muster", "unit", "destroy", "pinned.service"]);
     other.ok(&["systemctl", "start", "muster-store"]);
-    wait_for("all members to serve", Duration::from_secs(30), || {
-        host.status().matches(" healthy ").count() == 3
-    });
+    wait_for("all members to serve", TIMEOUT, || host.status().matches(" healthy ").count() == 3);
 }

@@ -4,6 +4,7 @@ use crate::common;
 
 use std::time::{Duration, Instant};
 
+use common::TIMEOUT;
 use common::lab::{Lab, wait_for};
 
 const DAEMONS: [&str; 3] = ["muster-store.service", "muster-agent.service", "muster-rebootd.service"];
@@ -40,7 +41,7 @@ fn daemons_start_at_boot_and_stop_quickly() {
     let started = Instant::now();
     machine.run(&["systemctl", "reboot"]);
     machine.wait_until_booted(before.as_deref());
-    assert!(started.elapsed() < Duration::from_secs(20), "a reboot took {:?}", started.elapsed());
+    assert_in_time!(started.elapsed() < Duration::from_secs(20), "a reboot took {:?}", started.elapsed());
 }
 
 #[test]
@@ -49,7 +50,7 @@ fn heartbeat_instance_monitors_named_unit() {
     let machine = lab.machine(1);
     machine.ok(&["systemd-run", "--quiet", "--unit=my-web@1.service", "sleep", "infinity"]);
     machine.ok(&["systemctl", "start", "muster-heartbeat@my-web@1.service.service"]);
-    wait_for("the heartbeat to be listed", Duration::from_secs(20), || {
+    wait_for("the heartbeat to be listed", TIMEOUT, || {
         machine.ok(&["muster", "heartbeat", "ls"]).contains("my-web@1.service")
     });
 }

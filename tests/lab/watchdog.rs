@@ -4,9 +4,9 @@ use crate::common;
 
 use std::time::{Duration, Instant};
 
+use common::TIMEOUT;
 use common::lab::{Lab, Machine, wait_for};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const SERVICE: &str = "muster-watchdog.service";
 
 /// Path of the fake watchdog device. The service's sandbox allows access to `/dev`.

@@ -2,14 +2,11 @@
 
 use std::net::UdpSocket;
 use std::process::Command;
-use std::time::Duration;
 
 use crate::common::daemon::{Daemon, is_listening};
 use crate::common::ports::free_ports;
 use crate::common::store::Cluster;
-use crate::common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::common::{TIMEOUT, wait_for};
 
 #[test]
 fn a_starting_node_never_lists_zero_members() {

@@ -8,16 +8,13 @@ use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixDatagram;
 use std::process::Command;
-use std::time::Duration;
 
 use common::daemon::Daemon;
 use common::ports::free_ports;
 use common::store::Cluster;
-use common::wait_for;
+use common::{TIMEOUT, wait_for};
 use muster::client::{Client, DeleteOptions, PutOptions};
 use muster::config::{ClientFragment, ClientSettings};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn client(url: &str, user: &str, password: &str) -> Client {
     let fragment = ClientFragment {
@@ -181,60 +178,65 @@ fn parse_journal_entry(mut entry: &[u8]) -> BTreeMap<String, String> {
     fields
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn audit_entries_reach_the_journal_as_fields() {
-    if !nix::unistd::geteuid().is_root() {
-        common::skip("a private journal socket requires root");
-        return;
-    }
-    let directory = tempfile::tempdir().expect("create a temporary directory");
-    let journal = UnixDatagram::bind(directory.path().join("socket")).expect("a journal");
-    journal.set_read_timeout(Some(TIMEOUT)).expect("a limit");
-    let log_path = directory.path().join("said");
-    let about = std::fs::File::create(&log_path).and_then(|file| file.metadata()).expect("access the file");
-    let ports = free_ports(2);
-    let [url, peer] = [ports[0], ports[1]].map(|port| format!("http://127.0.0.1:{port}"));
-    // A private mount namespace replaces the journal socket with the test's socket.
-    let setup = "mount -t tmpfs tmpfs /run && mkdir -p /run/systemd/journal && \
-                 mount --bind \"$0\" /run/systemd/journal && exec \"$@\"";
-    let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", setup]).arg(directory.path()).arg(env!("CARGO_BIN_EXE_muster"));
-    command.args(["store", "--name", "a", "--data-dir"]).arg(directory.path().join("data"));
-    command.args([
-        "--listen-client-urls",
-        &url,
-        "--advertise-client-urls",
-        &url,
-        "--listen-peer-urls",
-        &peer,
-    ]);
-    command.args(["--initial-advertise-peer-urls", &peer, "--initial-cluster", &format!("a={peer}")]);
-    command.env("JOURNAL_STREAM", format!("{}:{}", about.dev(), about.ino()));
-    let mut node = Daemon::start(&mut command, &log_path);
-    let entries = std::thread::spawn(move || {
-        let mut entry = vec![0; 1 << 16];
-        loop {
-            let length = journal.recv(&mut entry).expect("an entry");
-            let fields = parse_journal_entry(&entry[..length]);
-            if fields.get("MUSTER_AUDIT_KEY").is_some_and(|key| key == "/app/a\nb") {
-                return fields;
-            }
+mod privileged {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn audit_entries_reach_the_journal_as_fields() {
+        if !nix::unistd::geteuid().is_root() {
+            common::skip("a private journal socket requires root");
+            return;
         }
-    });
-    node.wait_for_http_ok(&url, "/health");
-    let (root, _) = enable_auth(&url).await;
-    root.put("/app/a\nb", &put_options("hunter2")).await.expect("a write");
-    let fields = entries.join().expect("the entry");
-    for (name, value) in [
-        ("MUSTER_AUDIT", "1"),
-        ("MUSTER_AUDIT_USER", "root"),
-        ("MUSTER_AUDIT_FROM", "127.0.0.1"),
-        ("MUSTER_AUDIT_ACTION", "set"),
-        ("MUSTER_AUDIT_OUTCOME", "done"),
-        ("SYSLOG_IDENTIFIER", "muster"),
-        ("MESSAGE", "root: set /app/a\\nb: done"),
-    ] {
-        assert_eq!(fields.get(name).map(String::as_str), Some(value), "{name}: {fields:?}");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let journal = UnixDatagram::bind(directory.path().join("socket")).expect("a journal");
+        journal.set_read_timeout(Some(TIMEOUT)).expect("a limit");
+        let log_path = directory.path().join("said");
+        let about =
+            std::fs::File::create(&log_path).and_then(|file| file.metadata()).expect("access the file");
+        let ports = free_ports(2);
+        let [url, peer] = [ports[0], ports[1]].map(|port| format!("http://127.0.0.1:{port}"));
+        // A private mount namespace replaces the journal socket with the test's socket.
+        let setup = "mount -t tmpfs tmpfs /run && mkdir -p /run/systemd/journal && \
+                 mount --bind \"$0\" /run/systemd/journal && exec \"$@\"";
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", setup]).arg(directory.path()).arg(env!("CARGO_BIN_EXE_muster"));
+        command.args(["store", "--name", "a", "--data-dir"]).arg(directory.path().join("data"));
+        command.args([
+            "--listen-client-urls",
+            &url,
+            "--advertise-client-urls",
+            &url,
+            "--listen-peer-urls",
+            &peer,
+        ]);
+        command.args(["--initial-advertise-peer-urls", &peer, "--initial-cluster", &format!("a={peer}")]);
+        command.env("JOURNAL_STREAM", format!("{}:{}", about.dev(), about.ino()));
+        let mut node = Daemon::start(&mut command, &log_path);
+        let entries = std::thread::spawn(move || {
+            let mut entry = vec![0; 1 << 16];
+            loop {
+                let length = journal.recv(&mut entry).expect("an entry");
+                let fields = parse_journal_entry(&entry[..length]);
+                if fields.get("MUSTER_AUDIT_KEY").is_some_and(|key| key == "/app/a\nb") {
+                    return fields;
+                }
+            }
+        });
+        node.wait_for_http_ok(&url, "/health");
+        let (root, _) = enable_auth(&url).await;
+        root.put("/app/a\nb", &put_options("hunter2")).await.expect("a write");
+        let fields = entries.join().expect("the entry");
+        for (name, value) in [
+            ("MUSTER_AUDIT", "1"),
+            ("MUSTER_AUDIT_USER", "root"),
+            ("MUSTER_AUDIT_FROM", "127.0.0.1"),
+            ("MUSTER_AUDIT_ACTION", "set"),
+            ("MUSTER_AUDIT_OUTCOME", "done"),
+            ("SYSLOG_IDENTIFIER", "muster"),
+            ("MESSAGE", "root: set /app/a\\nb: done"),
+        ] {
+            assert_eq!(fields.get(name).map(String::as_str), Some(value), "{name}: {fields:?}");
+        }
+        assert!(fields.contains_key("MUSTER_AUDIT_INDEX"), "{fields:?}");
     }
-    assert!(fields.contains_key("MUSTER_AUDIT_INDEX"), "{fields:?}");
 }

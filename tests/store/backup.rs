@@ -6,20 +6,17 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use common::http::{self, Connection, RawResponse};
 use common::store::{Cluster, Node};
-use common::wait_for;
 use common::writer::Writer;
+use common::{TIMEOUT, wait_for};
 use muster::ids::AdmissionId;
 use muster::keyspace::KeyspaceRecord;
 use muster::keyspace::backup::{self, BackupError};
 use muster::model::certificate::{self, CA_RECORD_KEY};
 use muster::model::token;
 use muster::store::{OfflineBackupError, read_backup};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Builds a `muster` command that uses `nodes` as its endpoints.
 fn command(nodes: &[Node], arguments: &[&str]) -> Command {

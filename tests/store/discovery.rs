@@ -4,7 +4,6 @@ use crate::common;
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use common::daemon::Daemon;
 use common::dns::NameServer;
@@ -12,10 +11,8 @@ use common::etcd::Etcd;
 use common::http::{self, RawResponse};
 use common::ports::free_ports;
 use common::store::Cluster;
-use common::wait_for;
+use common::{TIMEOUT, wait_for};
 use tempfile::TempDir;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The name, directory and URLs of a node to start.
 struct NodeSetup {
@@ -371,11 +368,14 @@ fn node_starts_from_cloud_init_etcd_variables() {
     assert!(setup.folder.path().join(format!("{name}.muster")).is_dir());
 }
 
-#[test]
-fn legacy_ports_are_served() {
-    // The legacy ports are fixed, so the test runs in its own network namespace.
-    let directory = TempDir::new().expect("create a temporary directory");
-    let script = r#"
+mod privileged {
+    use super::*;
+
+    #[test]
+    fn legacy_ports_are_served() {
+        // The legacy ports are fixed, so the test runs in its own network namespace.
+        let directory = TempDir::new().expect("create a temporary directory");
+        let script = r#"
         ip link set lo up
         "$1" store --legacy-ports --data-dir "$2/data" &
         until curl -sf http://127.0.0.1:4001/health && curl -sf http://127.0.0.1:2379/health; do
@@ -385,10 +385,11 @@ fn legacy_ports_are_served() {
         bash -c 'exec 3<>/dev/tcp/127.0.0.1/7001' && bash -c 'exec 3<>/dev/tcp/127.0.0.1/2380' || exit 2
         kill $! && wait $!
     "#;
-    let output = Command::new("unshare")
-        .args(["--net", "--pid", "--fork", "--kill-child", "sh", "-c", script, "sh"])
-        .args([Path::new(env!("CARGO_BIN_EXE_muster")), directory.path()])
-        .output()
-        .expect("unshare can be run");
-    assert!(output.status.success(), "{:?} {}", output.status, String::from_utf8_lossy(&output.stderr));
+        let output = Command::new("unshare")
+            .args(["--net", "--pid", "--fork", "--kill-child", "sh", "-c", script, "sh"])
+            .args([Path::new(env!("CARGO_BIN_EXE_muster")), directory.path()])
+            .output()
+            .expect("unshare can be run");
+        assert!(output.status.success(), "{:?} {}", output.status, String::from_utf8_lossy(&output.stderr));
+    }
 }

@@ -10,9 +10,7 @@ use std::time::{Duration, Instant};
 
 use common::http::Connection;
 use common::store::{Cluster, Node};
-use common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
+use common::{TIMEOUT, wait_for};
 
 /// A size-limited tmpfs that is unmounted on drop.
 struct SmallDisk(PathBuf);
@@ -83,40 +81,6 @@ fn fatal_error(cluster: &Cluster) -> String {
         .rfind(|line| line.starts_with("muster:"))
         .unwrap_or_else(|| panic!("no fatal error in the log:\n{log}"))
         .to_string()
-}
-
-#[test]
-fn full_disk_stops_node_without_losing_acknowledged_writes() {
-    let mut cluster = Cluster::start(1, &[]);
-    cluster.nodes[0].kill();
-    let Some(disk) = SmallDisk::mount(&cluster.directory().join("n0"), "40m") else { return };
-    cluster.nodes[0].start();
-    let count = write_until_it_fails(&cluster.nodes[0], 0);
-    assert!(count > 100, "only {count} fit");
-    let status = wait_for_end(&mut cluster.nodes[0]);
-    assert_eq!(status.code(), Some(1), "{status}");
-    let message = fatal_error(&cluster);
-    assert!(
-        message.contains("No space left on device") && message.contains("stopped to protect its data"),
-        "{message}"
-    );
-    // While the disk is still full, the node must fail at startup without reporting that it is ready.
-    let ready = |cluster: &Cluster| cluster.nodes[0].log().matches("ready to serve client requests").count();
-    let before = ready(&cluster);
-    for _ in 0..2 {
-        cluster.nodes[0].launch();
-        assert_eq!(wait_for_end(&mut cluster.nodes[0]).code(), Some(1));
-        let message = fatal_error(&cluster);
-        assert!(
-            message.contains("No space left on device") && message.contains("free up disk space"),
-            "{message}"
-        );
-    }
-    assert_eq!(ready(&cluster), before, "it said that it serves, on a full disk");
-    disk.remount("size=160m");
-    cluster.nodes[0].start();
-    assert_keys_exist(&cluster.nodes[0], count);
-    assert!(cluster.nodes[0].request("PUT", "/v2/keys/after", Some("value=x")).status < 300);
 }
 
 #[test]
@@ -255,7 +219,7 @@ fn assert_full_log_blocks_only_writes(mut cluster: Cluster, leader: usize, full:
         longest
     });
     println!("the longest read while writes waited: {longest:?}");
-    assert!(longest < Duration::from_secs(2), "a read waited for {longest:?}");
+    assert_in_time!(longest < Duration::from_secs(2), "a read waited for {longest:?}");
     assert_eq!(cluster.leader(), leader, "the leader changed");
     std::fs::remove_file(&hold).expect("the file");
     wait_for("writes to resume", TIMEOUT, || put("two") < 300);
@@ -418,38 +382,77 @@ fn paused_follower_does_not_block_compaction_and_catches_up() {
     assert!(sent, "it was not caught up by a snapshot");
 }
 
-#[test]
-fn an_offline_backup_reads_a_full_or_read_only_disk() {
-    let mut cluster = Cluster::prepare(1, &["--snapshot-count", "20"]);
-    let (data, file) = (cluster.nodes[0].data_dir().to_path_buf(), cluster.directory().join("backup"));
-    std::fs::create_dir_all(&data).expect("a data directory");
-    let Some(disk) = SmallDisk::mount(&data, "64m") else { return };
-    let node = &mut cluster.nodes[0];
-    node.start();
-    for number in 0..50 {
-        assert_eq!(node.request("PUT", &format!("/v2/keys/{number}"), Some("value=x")).status, 201);
+mod privileged {
+    use super::*;
+
+    #[test]
+    fn full_disk_stops_node_without_losing_acknowledged_writes() {
+        let mut cluster = Cluster::start(1, &[]);
+        cluster.nodes[0].kill();
+        let Some(disk) = SmallDisk::mount(&cluster.directory().join("n0"), "40m") else { return };
+        cluster.nodes[0].start();
+        let count = write_until_it_fails(&cluster.nodes[0], 0);
+        assert!(count > 100, "only {count} fit");
+        let status = wait_for_end(&mut cluster.nodes[0]);
+        assert_eq!(status.code(), Some(1), "{status}");
+        let message = fatal_error(&cluster);
+        assert!(
+            message.contains("No space left on device") && message.contains("stopped to protect its data"),
+            "{message}"
+        );
+        // While the disk is still full, the node must fail at startup without reporting that it is ready.
+        let ready =
+            |cluster: &Cluster| cluster.nodes[0].log().matches("ready to serve client requests").count();
+        let before = ready(&cluster);
+        for _ in 0..2 {
+            cluster.nodes[0].launch();
+            assert_eq!(wait_for_end(&mut cluster.nodes[0]).code(), Some(1));
+            let message = fatal_error(&cluster);
+            assert!(
+                message.contains("No space left on device") && message.contains("free up disk space"),
+                "{message}"
+            );
+        }
+        assert_eq!(ready(&cluster), before, "it said that it serves, on a full disk");
+        disk.remount("size=160m");
+        cluster.nodes[0].start();
+        assert_keys_exist(&cluster.nodes[0], count);
+        assert!(cluster.nodes[0].request("PUT", "/v2/keys/after", Some("value=x")).status < 300);
     }
-    let backup = || {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
-        command
-            .args(["backup", "-o", "json", "--force", "--data-dir"])
-            .args([&data, &file])
-            .env("TMPDIR", &data);
-        let output = command.output().expect("muster runs");
-        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
-    };
-    assert!(backup().contains("another process is using it"));
-    node.kill();
-    let unfinished = data.join("snapshots/incoming-1.part");
-    let full = std::fs::write(&unfinished, vec![0; 64 << 20]).expect_err("the disk is smaller");
-    assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
-    for mode in ["rw", "ro"] {
-        // Remounting fails while a process that another test has just forked still holds the file open.
-        let mut remount = Command::new("mount");
-        remount.args(["-o", &format!("remount,{mode}")]).arg(&disk.0);
-        wait_for("the remount", TIMEOUT, || remount.status().expect("mount runs").success());
-        let summary = backup();
-        assert!(summary.contains("\"keys\":50"), "{mode}: {summary}");
-        assert!(unfinished.exists(), "the backup changed the data directory");
+
+    #[test]
+    fn an_offline_backup_reads_a_full_or_read_only_disk() {
+        let mut cluster = Cluster::prepare(1, &["--snapshot-count", "20"]);
+        let (data, file) = (cluster.nodes[0].data_dir().to_path_buf(), cluster.directory().join("backup"));
+        std::fs::create_dir_all(&data).expect("a data directory");
+        let Some(disk) = SmallDisk::mount(&data, "64m") else { return };
+        let node = &mut cluster.nodes[0];
+        node.start();
+        for number in 0..50 {
+            assert_eq!(node.request("PUT", &format!("/v2/keys/{number}"), Some("value=x")).status, 201);
+        }
+        let backup = || {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
+            command
+                .args(["backup", "-o", "json", "--force", "--data-dir"])
+                .args([&data, &file])
+                .env("TMPDIR", &data);
+            let output = command.output().expect("muster runs");
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+        };
+        assert!(backup().contains("another process is using it"));
+        node.kill();
+        let unfinished = data.join("snapshots/incoming-1.part");
+        let full = std::fs::write(&unfinished, vec![0; 64 << 20]).expect_err("the disk is smaller");
+        assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
+        for mode in ["rw", "ro"] {
+            // Remounting fails while a process that another test has just forked still holds the file open.
+            let mut remount = Command::new("mount");
+            remount.args(["-o", &format!("remount,{mode}")]).arg(&disk.0);
+            wait_for("the remount", TIMEOUT, || remount.status().expect("mount runs").success());
+            let summary = backup();
+            assert!(summary.contains("\"keys\":50"), "{mode}: {summary}");
+            assert!(unfinished.exists(), "the backup changed the data directory");
+        }
     }
 }

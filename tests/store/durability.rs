@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use common::TIMEOUT;
 use common::http::Connection;
 use common::store::Cluster;
 
@@ -13,7 +14,7 @@ const KILLS: usize = 20;
 const WRITERS: usize = 8;
 
 /// Time within which the writers must get their first acknowledgements.
-const WRITER_START_TIMEOUT: Duration = Duration::from_secs(30);
+const WRITER_START_TIMEOUT: Duration = crate::common::TIMEOUT;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -158,8 +159,7 @@ fn a_node_killed_as_often_as_asked_for_loses_no_acknowledged_write() {
 #[test]
 fn a_store_that_acknowledges_before_it_flushes_is_caught() {
     if !cfg!(debug_assertions) || std::env::var_os("MUSTER_BIN").is_some() {
-        eprintln!("skipped: only a debug build of these sources has that fault");
-        return;
+        return common::skip("only a debug build of these sources has that fault");
     }
     let mut cluster = Cluster::start(1, &["--snapshot-count", "100000"]);
     cluster.nodes[0].kill();
@@ -173,21 +173,21 @@ fn a_store_that_acknowledges_before_it_flushes_is_caught() {
 fn ttl_resumes_after_restart_and_excludes_downtime() {
     let mut cluster = Cluster::start(1, &[]);
     let node = &mut cluster.nodes[0];
-    node.request("PUT", "/v2/keys/brief", Some("value=x&ttl=2"));
+    node.request("PUT", "/v2/keys/brief", Some("value=x&ttl=10"));
     node.kill();
     // Stay down for longer than the TTL.
-    std::thread::sleep(Duration::from_secs(3));
+    std::thread::sleep(Duration::from_secs(11));
+    let since = Instant::now();
     node.start();
     assert_eq!(
         node.request("GET", "/v2/keys/brief", None).status,
         200,
         "the key expired while the node was down"
     );
-    let since = Instant::now();
-    common::wait_for("the key to expire", Duration::from_secs(5), || {
+    common::wait_for("the key to expire", TIMEOUT, || {
         node.request("GET", "/v2/keys/brief", None).status == 404
     });
-    assert!(since.elapsed() > Duration::from_millis(500), "the key expired too early");
+    assert!(since.elapsed() > Duration::from_secs(2), "the key expired too early");
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn corrupt_snapshot_fails_startup_with_its_file_name() {
         files.filter_map(|f| f.ok().map(|f| f.path())).find(|f| f.extension().is_some_and(|e| e == "snap"))
     };
     let mut count = 0;
-    common::wait_for("a snapshot", Duration::from_secs(20), || {
+    common::wait_for("a snapshot", TIMEOUT, || {
         cluster.nodes[0].request("PUT", &format!("/v2/keys/k{count}"), Some("value=x"));
         count += 1;
         newest().is_some()
@@ -213,7 +213,7 @@ fn corrupt_snapshot_fails_startup_with_its_file_name() {
     cluster.nodes[0].launch();
     let log = cluster.directory().join("n0.log");
     let name = path.file_name().expect("a name").to_string_lossy().into_owned();
-    common::wait_for("an error that names the file", Duration::from_secs(20), || {
+    common::wait_for("an error that names the file", TIMEOUT, || {
         let log = std::fs::read_to_string(&log).expect("the log");
         log.lines()
             .any(|line| line.starts_with("muster:") && line.contains(&name) && line.contains("damaged"))

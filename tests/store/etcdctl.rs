@@ -4,14 +4,11 @@ use crate::common;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use common::etcd::Etcd;
-use common::http;
 use common::store::Cluster;
 use common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(20);
+use common::{TIMEOUT, http};
 
 fn etcdctl(url: &str, args: &[&str]) -> Command {
     let mut command = Command::new("etcdctl");

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use common::store::{Cluster, Node};
-use common::wait_for;
+use common::{TIMEOUT, wait_for};
 
 const RECORDED_VERSIONS: [&str; 2] = ["0.1", "0.2"];
 
@@ -195,7 +195,7 @@ fn old_peer_protocol_is_rejected_and_logged() {
     // The node closes the connection, possibly with a reset.
     let _ = stream.read_to_end(&mut rest);
     assert!(rest.is_empty(), "{rest:?}");
-    wait_for("the rejection in the log", Duration::from_secs(10), || {
+    wait_for("the rejection in the log", TIMEOUT, || {
         node.log().contains("refused a connection from a peer")
             && node.log().contains("the peer runs an earlier version")
     });

@@ -7,17 +7,14 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Output};
-use std::time::Duration;
 
 use common::certs::{Authority, CertFiles, CertOverrides};
 use common::daemon::Daemon;
 use common::ports::free_ports;
-use common::wait_for;
+use common::{TIMEOUT, wait_for};
 use muster::config::{ClientTls, KeyPairFiles};
 use muster::trust::{MaybeTlsStream, TlsClient};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 const REVOKED_SERIAL: u64 = 7;
 

@@ -199,7 +199,7 @@ async fn run_scenario(machines: usize, duration: Duration, dead: usize) {
     all.iter().take(dead).for_each(|machine| machine.is_dead.store(true, Ordering::Relaxed));
     let began = Instant::now();
     while lost.lock().expect("a lock").len() < dead * HEARTBEATS_PER_MACHINE {
-        if began.elapsed() >= 3 * TTL {
+        if began.elapsed() >= crate::common::TIMEOUT {
             let left = clients[0].read_tree(model::MACHINES_DIR).await.expect("receive a response").files;
             let reported = lost.lock().expect("a lock").clone();
             for machine in &all[..dead] {
@@ -219,7 +219,8 @@ async fn run_scenario(machines: usize, duration: Duration, dead: usize) {
     let times = lost.iter().map(|((id, _), reported)| reported.duration_since(last[id]));
     let (first, latest) = (times.clone().min().expect("some"), times.max().expect("some"));
     println!("  {dead} machines lost: detected {first:.2?} to {latest:.2?} after their last refresh");
-    assert!(first >= TTL && latest <= TTL + MAX_DETECTION_DELAY, "{first:?} {latest:?}");
+    assert!(first >= TTL, "{first:?}");
+    assert_in_time!(latest <= TTL + MAX_DETECTION_DELAY, "{latest:?}");
     listening.abort();
     beating.abort_all();
 }

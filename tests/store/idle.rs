@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::http::Connection;
 use crate::common::store::Cluster;
-use crate::common::wait_for;
+use crate::common::{TIMEOUT, wait_for};
 
 #[test]
 fn an_idle_leader_wakes_only_for_heartbeats() {
@@ -14,7 +14,7 @@ fn an_idle_leader_wakes_only_for_heartbeats() {
     assert_eq!(node.request("PUT", "/v2/keys/a", Some("value=1&ttl=1000")).status, 201);
     let switches = || node.voluntary_switches("muster") + node.voluntary_switches("clients");
     assert!(switches() > 0);
-    wait_for("a second with ten heartbeats and few other wake-ups", Duration::from_secs(60), || {
+    wait_for("a second with ten heartbeats and few other wake-ups", TIMEOUT, || {
         let before = switches();
         sleep(Duration::from_secs(1));
         switches() - before <= 15

@@ -1,14 +1,11 @@
 //! A node that loses its quorum, starts without one, or has a task panic.
 
 use std::os::unix::net::UnixDatagram;
-use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
 use crate::common::store::Cluster;
-use crate::common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::common::{TIMEOUT, wait_for};
 
 #[test]
 fn ttls_do_not_run_while_the_leader_has_no_quorum() {

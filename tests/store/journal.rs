@@ -2,15 +2,12 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::Duration;
 
 use serde_json::Value;
 
 use crate::common::http::Connection;
 use crate::common::store::{Cluster, Node};
-use crate::common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::common::{TIMEOUT, wait_for};
 
 fn put(node: &Node, key: &str, value: &str) -> u64 {
     node.request("PUT", &format!("/v2/keys{key}"), Some(&format!("value={value}"))).index()

@@ -8,9 +8,7 @@ use std::time::{Duration, Instant};
 
 use common::http::{Connection, RawResponse};
 use common::store::{Cluster, Node};
-use common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(40);
+use common::{TIMEOUT, wait_for};
 
 fn connect_raw(node: &Node) -> TcpStream {
     let stream = TcpStream::connect(node.url().trim_start_matches("http://")).expect("set up the connection");
@@ -288,7 +286,8 @@ fn incomplete_head_times_out_but_idle_connection_stays_open() {
         println!("closed after {:?}: {ended:?}", began.elapsed());
     });
     assert!(watch.read_head().is_err(), "closed without an answer");
-    assert!((Duration::from_secs(9)..Duration::from_secs(25)).contains(&began.elapsed()));
+    assert!(began.elapsed() >= Duration::from_secs(9));
+    assert_in_time!(began.elapsed() < Duration::from_secs(25));
     assert_eq!(used.request("GET", "/version", None).expect("receive a response").status, 200);
     assert_eq!(silent.request("GET", "/version", None).expect("receive a response").status, 200);
 }

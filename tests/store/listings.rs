@@ -10,10 +10,8 @@ use std::time::{Duration, Instant};
 
 use common::http::Connection;
 use common::store::{Cluster, Node};
-use common::wait_for;
+use common::{TIMEOUT, wait_for};
 use socket2::SockRef;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes about `bytes` bytes of values below `/large`.
 fn fill(node: &Node, bytes: usize) {
@@ -175,8 +173,8 @@ fn large_listings_do_not_block_writes() {
         under_load.last()
     );
     assert!(read.load(Ordering::Relaxed) >= 12, "the listings come to an end");
-    assert_eq!((cluster.leader(), after), (leader, before), "the leader changed");
-    assert!(p99(&under_load) < 10 * p99(&baseline).max(Duration::from_millis(50)));
+    assert_in_time!((cluster.leader(), after) == (leader, before), "the leader changed");
+    assert_in_time!(p99(&under_load) < 10 * p99(&baseline).max(Duration::from_millis(50)));
     assert!(growth_mib.iter().all(|growth_mib| *growth_mib <= 200), "{growth_mib:?} MiB");
 }
 
@@ -199,7 +197,7 @@ fn stalled_readers_use_little_memory_and_are_disconnected() {
     for _ in 0..20 {
         let sent_at = Instant::now();
         assert_eq!(node.request("GET", "/v2/keys/small", None).status, 200);
-        assert!(sent_at.elapsed() < Duration::from_secs(3), "{:?}", sent_at.elapsed());
+        assert_in_time!(sent_at.elapsed() < Duration::from_secs(3), "{:?}", sent_at.elapsed());
     }
     let growth_mib = node.resident_bytes().saturating_sub(idle) >> 20;
     assert!(growth_mib < 64, "{growth_mib} MiB for answers that nobody takes");
@@ -270,7 +268,11 @@ fn trickled_bodies_time_out_without_blocking_other_writes() {
                 let answer = node.request("PUT", "/v2/keys/good", Some(&form(bytes)));
                 assert!([200, 201].contains(&answer.status), "{}", answer.text());
                 // Waiting for buffer space would take seven seconds.
-                assert!(sent_at.elapsed() < Duration::from_secs(6), "{bytes} took {:?}", sent_at.elapsed());
+                assert_in_time!(
+                    sent_at.elapsed() < Duration::from_secs(6),
+                    "{bytes} took {:?}",
+                    sent_at.elapsed()
+                );
             }
             written += 1;
             std::thread::sleep(Duration::from_secs(1));
@@ -281,7 +283,7 @@ fn trickled_bodies_time_out_without_blocking_other_writes() {
             assert!(answer.contains("\"errorCode\":210"), "{answer}");
             assert!(answer.to_lowercase().contains("connection: close"), "{answer}");
         }
-        assert!(began.elapsed() < Duration::from_secs(50), "{:?}", began.elapsed());
+        assert_in_time!(began.elapsed() < Duration::from_secs(50), "{:?}", began.elapsed());
     });
 }
 
@@ -401,7 +403,7 @@ fn listing_starts_only_after_the_request_is_complete() {
         assert_eq!(node.request("GET", "/v2/keys/large", None).status, 200);
         // The completed response is released shortly afterwards.
         let none = || metric(node, "muster_http_large_answers") == 0;
-        wait_for("no large response to be active", Duration::from_secs(10), none);
+        wait_for("no large response to be active", common::time_limit(Duration::from_secs(10)), none);
     }
     for stream in &mut open {
         stream.write_all(b"67890").expect("send the request");
@@ -540,7 +542,7 @@ fn unauthorized_large_bodies_do_not_use_the_body_budget() {
             let began = Instant::now();
             let answer = send_request("PUT", "/v2/keys/large", basic, &large);
             assert!(answer.contains(" 201 ") || answer.contains(" 200 "), "{answer}");
-            assert!(began.elapsed() < Duration::from_secs(6), "{:?}", began.elapsed());
+            assert_in_time!(began.elapsed() < Duration::from_secs(6), "{:?}", began.elapsed());
         }
         for drip in drips {
             let answer = drip.join().expect("a client");

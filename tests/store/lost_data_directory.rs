@@ -5,14 +5,11 @@ use crate::common;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use common::store::{Cluster, Node};
-use common::wait_for;
+use common::{TIMEOUT, wait_for};
 use nix::sys::signal::Signal;
 use serde_json::Value;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Exit status of a node whose data directory does not match the cluster's record.
 const EXIT_DATA_MISMATCH: Option<i32> = Some(4);

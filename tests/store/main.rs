@@ -1,5 +1,6 @@
 //! Integration tests of the store with real node processes, including failures.
 
+#[macro_use]
 #[path = "../common/mod.rs"]
 mod common;
 

@@ -7,11 +7,9 @@ use std::time::Duration;
 
 use common::http::{self, Connection};
 use common::store::{Cluster, Node};
-use common::wait_for;
 use common::writer::Writer;
+use common::{TIMEOUT, wait_for};
 use serde_json::Value;
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 const EXIT_REMOVED: Option<i32> = Some(3);
 
@@ -253,7 +251,7 @@ fn removing_the_leader_under_load_loses_no_write() {
             written.count()
         );
     }
-    assert!(written.longest_gap() < Duration::from_secs(10), "{:?}", written.longest_gap());
+    assert_in_time!(written.longest_gap() < Duration::from_secs(10), "{:?}", written.longest_gap());
 
     // Restarted with its old data, the removed member exits again.
     let log = cluster.nodes[leader].log();

@@ -3,13 +3,10 @@
 use crate::common;
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use common::http::{self, Connection};
 use common::store::{Cluster, Node};
-use common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(20);
+use common::{TIMEOUT, wait_for};
 
 fn scrape(node: &Node) -> String {
     let answer = node.request("GET", "/metrics", None);

@@ -5,6 +5,7 @@ use crate::common;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use common::TIMEOUT;
 use common::store::Cluster;
 use muster::client::{Client, DeleteOptions};
 use muster::config::{ClientFragment, ClientSettings};
@@ -13,8 +14,6 @@ use muster::model::RecordTime;
 use muster::session::queue::LockTicket;
 use muster::session::{LockLossReason, LockSession, LockSessionError, read_queue};
 use tokio::time::{sleep, timeout};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn client(cluster: &Cluster) -> Client {
     let fragment =
@@ -64,7 +63,8 @@ async fn lock_waiter_survives_outage_longer_than_its_ttl() {
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_ticket_is_detected_immediately() {
     let cluster = Cluster::start(1, &[]);
-    let mut session = enqueue(&cluster, "only", 600).await;
+    // No refresh is due before the timeout, so only the watch can detect the deletion.
+    let mut session = enqueue(&cluster, "only", 6000).await;
     session.acquire(None, |_| {}).await.expect("a free lock");
     let keep_alive = tokio::spawn(async move { session.keep_alive(|| {}).await });
     sleep(Duration::from_millis(500)).await;
@@ -72,11 +72,8 @@ async fn deleted_ticket_is_detected_immediately() {
     let all = DeleteOptions { recursive: true, ..DeleteOptions::default() };
     client(&cluster).delete(model::LOCKS_DIR, &all).await.expect("it is there");
     let loss = timeout(TIMEOUT, keep_alive).await.expect("keep_alive returns in time").expect("no panic");
-    assert!(
-        loss == LockLossReason::Lost && began.elapsed() < Duration::from_secs(5),
-        "{loss:?} {:?}",
-        began.elapsed()
-    );
+    assert_eq!(loss, LockLossReason::Lost);
+    assert_in_time!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,17 +5,14 @@ use crate::common;
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Output};
-use std::time::Duration;
 
 use common::certs::{Authority, CertFiles};
 use common::daemon::Daemon;
 use common::ports::free_ports;
-use common::wait_for;
+use common::{TIMEOUT, wait_for};
 use muster::config::ClientTls;
 use muster::trust::TlsClient;
 use tokio_rustls::rustls::ClientConnection;
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A cluster with TLS on its client and peer listeners, using one CA.
 struct TlsCluster {

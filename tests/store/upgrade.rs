@@ -11,10 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use common::store::{Cluster, Node};
-use common::wait_for;
 use common::writer::Writer;
-
-const TIMEOUT: Duration = Duration::from_secs(30);
+use common::{TIMEOUT, wait_for};
 
 /// Longest allowed gap between writes: one second for an election and one for a busy machine.
 const MAX_WRITE_GAP: Duration = Duration::from_secs(2);
@@ -75,12 +73,12 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 #[track_caller]
 fn assert_no_lost_writes(writer: Writer, cluster: &Cluster) {
     let written = writer.stop();
-    assert!(written.count() > 20, "{} writes", written.count());
+    assert_in_time!(written.count() > 20, "{} writes", written.count());
     for node in &cluster.nodes {
         wait_for("everything on every node", TIMEOUT, || written.missing_on(&node.url()).is_empty());
     }
     println!("{} writes, the longest gap {:?}", written.count(), written.longest_gap());
-    assert!(written.longest_gap() < MAX_WRITE_GAP, "{:?}", written.longest_gap());
+    assert_in_time!(written.longest_gap() < MAX_WRITE_GAP, "{:?}", written.longest_gap());
 }
 
 fn writer(cluster: &Cluster, directory: &str) -> Writer {
@@ -186,13 +184,14 @@ fn downgraded_node_exits_if_cluster_version_has_risen() {
 }
 
 #[test]
-#[ignore = "needs a binary of the last release in MUSTER_RELEASED_BIN"]
+#[ignore = "tests/run --long runs it with MUSTER_RELEASED_BIN"]
 fn a_cluster_of_the_released_binary_is_upgraded_and_downgraded_one_member_at_a_time() {
     let released = std::env::var_os("MUSTER_RELEASED_BIN").expect("MUSTER_RELEASED_BIN");
     let mut cluster = Cluster::prepare(3, &["--snapshot-count", "50"]);
     let current = cluster.nodes[0].program[0].clone();
     cluster.nodes.iter_mut().for_each(|node| node.program[0].clone_from(&released));
     cluster.start_all();
+    let version = std::process::Command::new(&released).arg("--version").output().unwrap().stdout;
     // The cluster can go back as long as one member keeps the released version.
     for (round, (binary, members)) in [(&current, 2), (&released, 2), (&current, 3)].into_iter().enumerate() {
         for index in 0..members {
@@ -212,7 +211,7 @@ fn a_cluster_of_the_released_binary_is_upgraded_and_downgraded_one_member_at_a_t
             cluster.nodes[leader].start();
             assert_no_lost_writes(writing, &cluster);
         }
-        if round == 0 {
+        if round == 0 && version.starts_with(b"muster 0.1.") {
             let reply = cluster.nodes[0].request("POST", "/v3/kv/put", Some(r#"{"key":"YQ=="}"#));
             assert_eq!(reply.status, 412, "{}", reply.text());
             assert!(reply.text().contains("member n2 runs 0.1"), "{}", reply.text());

@@ -14,9 +14,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use common::http::Connection;
 use common::store::{Cluster, Node};
-use common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(40);
+use common::{TIMEOUT, wait_for};
 
 /// How many idle watches are held open, if the system allows it.
 const WATCHES: u64 = 10_000;
@@ -205,7 +203,7 @@ fn stalled_watcher_is_closed_and_does_not_delay_others() {
     });
     let slowest = slowest.into_inner().expect("mutex poisoned");
     println!("the slowest write and its event beside the stuck reader took {slowest:?}");
-    assert!(slowest < Duration::from_secs(5), "a stuck reader held others up for {slowest:?}");
+    assert_in_time!(slowest < Duration::from_secs(5), "a stuck reader held others up for {slowest:?}");
     let log = std::fs::read_to_string(cluster.directory().join("n0.log")).expect("a log");
     let line = log.lines().find(|line| line.contains("watch closed")).expect("a line in the log");
     let peer = stalled.local_addr().expect("an address").to_string();

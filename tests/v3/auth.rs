@@ -15,10 +15,9 @@ use crate::common::certs::Authority;
 use crate::common::enrolled::{EnrolledCluster, admission};
 use crate::common::etcd::Etcd;
 use crate::common::store::Cluster;
-use crate::common::wait_for;
+use crate::common::{TIMEOUT, wait_for};
 use crate::gateway::{Gateway, base64, compare, end, messages};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const DENIED: &str = "etcdserver: permission denied";
 const ANONYMOUS: &str = "etcdserver: user name is empty";
 const INVALID_TOKEN: &str = "etcdserver: invalid auth token";

@@ -1,7 +1,5 @@
 //! The client's v3 back end against a real etcd, compared with the v2 back end on the same server.
 
-use std::time::Duration;
-
 use futures_util::future::join_all;
 use muster::client::{
     Client, ClientError, DeleteOptions, GetOptions, KeyNode, KeyResponse, KeyWatch, Mirror, PutOptions,
@@ -13,10 +11,10 @@ use muster::proto::{
     TxnOperation, TxnRequest,
 };
 
+use crate::common::TIMEOUT;
 use crate::common::etcd::Etcd;
 use crate::common::seeded_rng::SeededRng;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// A TTL that does not end during a test.
 const LONG_TTL: u64 = 3600;
 const DIR: &str = "/muster/t";
@@ -169,7 +167,7 @@ async fn both_back_ends_give_the_same_results_and_events() {
     for key in foreign {
         raw.call(raw_put(key, 0)).await.expect("another program's key");
     }
-    let seed = std::env::var("MUSTER_TEST_SEED").map_or(1, |seed| seed.parse().expect("a number"));
+    let seed = crate::common::seed();
     let (expected, found) = tokio::join!(run_sequence(&v2, seed), run_sequence(&v3, seed));
     for (step, (expected, found)) in expected.iter().zip(&found).enumerate() {
         assert!(expected == found, "step {step} of seed {seed}\nv2: {expected}\nv3: {found}");

@@ -1,16 +1,13 @@
 //! Sends the same seeded random requests to Muster and to a real etcd, and compares the answers, errors and events.
 
-use std::time::Duration;
-
 use muster::proto::*;
 use serde_json::{Value, json};
 
+use crate::common::TIMEOUT;
 use crate::common::etcd::Etcd;
 use crate::common::http::Connection;
 use crate::common::seeded_rng::SeededRng;
 use crate::common::store::Cluster;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Go's sort keeps equal items in order only for up to 12 of them, so there are fewer keys than that.
 const KEYS: [&str; 8] = ["a", "a/1", "a/2", "b", "b\0", "c", "d", "\u{7f}"];
@@ -173,7 +170,7 @@ fn events(url: &str, from: i64, last: i64) -> Vec<Value> {
     events
 }
 
-/// `MUSTER_COMPARE_SEED` and `MUSTER_COMPARE_REQUESTS` select another or a longer run.
+/// `MUSTER_TEST_SEED` and `MUSTER_COMPARE_REQUESTS` select another or a longer run.
 #[test]
 fn random_requests_get_the_answers_of_etcd() {
     let Some(etcd) = Etcd::start() else { return };
@@ -181,7 +178,7 @@ fn random_requests_get_the_answers_of_etcd() {
     let urls = [etcd.url(), cluster.nodes[0].url()];
     let variable =
         |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
-    let mut generator = Generator { rng: SeededRng::new(variable("MUSTER_COMPARE_SEED", 1), 0), revision: 1 };
+    let mut generator = Generator { rng: SeededRng::new(crate::common::seed(), 0), revision: 1 };
     let (requests, mut unwatched, mut successes) = (variable("MUSTER_COMPARE_REQUESTS", 800), 2, 0);
     for index in 0..requests {
         let (route, body) = generator.request();

@@ -1,14 +1,11 @@
 //! The v3 state across restarts, snapshots, backups and restores; lease expiry; the quota; automatic compaction.
 
 use std::process::Command;
-use std::time::Duration;
 
 use muster::proto::*;
 
 use crate::common::store::{Cluster, Node};
-use crate::common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::common::{TIMEOUT, wait_for};
 
 const LEASE_ID: i64 = 7;
 

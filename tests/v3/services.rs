@@ -1,17 +1,14 @@
 //! The Cluster, Maintenance, Lock and Election services.
 
 use std::process::Command;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::common::daemon::Daemon;
 use crate::common::etcd::Etcd;
 use crate::common::store::Cluster;
-use crate::common::wait_for;
+use crate::common::{TIMEOUT, wait_for};
 use crate::gateway::{Gateway, base64, compare, end, first_message, messages};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn etcdctl(url: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new("etcdctl");

@@ -147,7 +147,8 @@ mod tests {
 
     /// Maximum delay of commit index updates in these tests. It is long, so that it does not expire early on a slow
     /// machine.
-    const TEST_DELAY: Duration = Duration::from_secs(1);
+    /// A delay that no test outlasts.
+    const ENDLESS_DELAY: Duration = Duration::from_secs(3600);
 
     fn id(index: u64) -> RaftLogId {
         RaftLogId::new(CommittedLeader::new(1), index)
@@ -180,17 +181,22 @@ mod tests {
         requests: stream::BoxStream<'static, AppendRequest>,
     }
 
-    fn sender() -> Fixture {
+    fn sender(delay: Duration) -> Fixture {
         let (source, mut requests) = mpsc::unbounded_channel();
         let readers = FollowerReadTracker::default();
         let requests = stream::poll_fn(move |context| requests.poll_recv(context));
-        let requests = coalesce_with_delay(TEST_DELAY, requests, TARGET, readers.clone()).boxed();
+        let requests = coalesce_with_delay(delay, requests, TARGET, readers.clone()).boxed();
         Fixture { source, readers, requests }
+    }
+
+    /// Records a read whose window no stall of the test can close.
+    fn record_lasting_read(readers: &FollowerReadTracker) {
+        readers.0.send_replace(Some(Instant::now() + ENDLESS_DELAY));
     }
 
     /// Whether the commit notification is delayed after two consecutive entries from `node`.
     async fn is_delayed(node: u64, readers: impl FnOnce(&FollowerReadTracker)) -> bool {
-        let Fixture { source, readers: follower_reads, mut requests } = sender();
+        let Fixture { source, readers: follower_reads, mut requests } = sender(ENDLESS_DELAY);
         for index in [1, 2] {
             source.send(request(index, Some(node))).unwrap();
             assert_eq!(requests.next().await.unwrap().entries.len(), 1);
@@ -204,24 +210,29 @@ mod tests {
     async fn commit_notification_is_delayed_unless_a_client_waits() {
         assert!(is_delayed(1, |_| {}).await);
         assert!(!is_delayed(TARGET, |_| {}).await, "its own clients wait");
-        assert!(!is_delayed(1, FollowerReadTracker::record).await, "the follower serves reads");
+        assert!(!is_delayed(1, record_lasting_read).await, "the follower serves reads");
     }
 
     #[tokio::test]
     async fn commit_notification_is_sent_alone_if_no_entries_follow() {
-        let Fixture { source, readers, mut requests } = sender();
+        let delay = Duration::from_millis(200);
+        let Fixture { source, mut requests, .. } = sender(delay);
+        let began = Instant::now();
+        for (index, node) in [(1, Some(1)), (2, Some(1)), (2, None)] {
+            source.send(request(index, node)).unwrap();
+            assert_eq!(requests.next().await.unwrap().entries.is_empty(), node.is_none());
+        }
+        assert!(began.elapsed() >= delay);
+    }
+
+    #[tokio::test]
+    async fn entries_replace_a_delayed_notification_and_a_read_releases_it() {
+        let Fixture { source, readers, mut requests } = sender(ENDLESS_DELAY);
         source.send(request(1, Some(1))).unwrap();
         source.send(request(1, None)).unwrap();
         requests.next().await.unwrap();
         let alone = requests.next().now_or_never().expect("no delay after a single entry").unwrap();
         assert!(alone.entries.is_empty());
-
-        source.send(request(2, Some(1))).unwrap();
-        source.send(request(2, None)).unwrap();
-        requests.next().await.unwrap();
-        let sent = Instant::now();
-        assert!(requests.next().await.unwrap().entries.is_empty());
-        assert!(sent.elapsed() > TEST_DELAY / 2, "after a while");
 
         // One message replaces three.
         source.send(request(3, Some(1))).unwrap();
@@ -235,9 +246,8 @@ mod tests {
 
         // A follower read ends the delay.
         source.send(request(5, None)).unwrap();
-        let began = Instant::now();
-        let (notification, ()) = tokio::join!(requests.next(), async { readers.record() });
-        assert!(notification.unwrap().entries.is_empty() && began.elapsed() < TEST_DELAY / 2);
+        let (notification, ()) = tokio::join!(requests.next(), async { record_lasting_read(&readers) });
+        assert!(notification.unwrap().entries.is_empty());
         drop(source);
         assert!(requests.next().await.is_none());
     }

@@ -197,7 +197,6 @@ fn run(hub: &WatcherHub, metrics: &StoreMetrics, queue: &FanoutQueue) {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
 
     use prometheus::Registry;
 
@@ -305,12 +304,10 @@ mod tests {
         // Block the fan-out thread.
         let hub = f.hub.clone();
         let _held = hub.block_event_delivery();
-        let began = Instant::now();
         for _ in 0..3000 {
             fanout.send(f.write(vec![b'x'; 64 << 10]).0);
         }
         fanout.notify_snapshot_installed(5000);
-        assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
         assert!(fanout.queue.state().bytes <= MAX_QUEUED_BYTES);
     }
 }

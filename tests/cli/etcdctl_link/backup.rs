@@ -1,12 +1,11 @@
 //! `etcdctl backup` copies a stopped node's data to seed a new cluster.
 
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use super::support::{Link, run_kv, text};
 use crate::common::ports::free_ports;
 use crate::common::store::Cluster;
-use crate::common::{http, wait_for};
+use crate::common::{TIMEOUT, http, wait_for};
 
 #[test]
 fn new_cluster_starts_from_backup_of_stopped_node() {
@@ -40,7 +39,7 @@ fn new_cluster_starts_from_backup_of_stopped_node() {
         .spawn()
         .expect("the node starts");
     let seen = std::panic::catch_unwind(|| {
-        wait_for("the copy to serve", Duration::from_secs(30), || {
+        wait_for("the copy to serve", TIMEOUT, || {
             http::request(&client, "GET", "/health", None).is_ok_and(|response| response.status == 200)
         });
         let members = link.run_ok(&client, &["--no-sync", "member", "list"]);

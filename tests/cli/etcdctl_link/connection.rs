@@ -1,11 +1,9 @@
 //! Tests endpoint synchronization, failover, credentials and debug output.
 
-use std::time::Duration;
-
 use super::support::{Link, finish, kv, run_kv, text};
 use crate::common::etcd::Etcd;
 use crate::common::store::Cluster;
-use crate::common::wait_for;
+use crate::common::{TIMEOUT, wait_for};
 
 #[test]
 fn member_urls_are_used_unless_no_sync() {
@@ -39,7 +37,7 @@ fn commands_tolerate_one_dead_member() {
     let urls: Vec<String> = cluster.nodes.iter().map(|node| node.url()).collect();
     cluster.nodes[0].kill();
     // A follower reports the killed leader until it notices the loss.
-    wait_for("a running leader", Duration::from_secs(60), || cluster.leader() != 0);
+    wait_for("a running leader", TIMEOUT, || cluster.leader() != 0);
     for n in 0..6 {
         assert_eq!(link.run_ok(&urls.join(","), &["set", "/a", &n.to_string()]), format!("{n}\n"));
         assert_eq!(link.run_ok(&urls.join(","), &["get", "-q", "/a"]), format!("{n}\n"));

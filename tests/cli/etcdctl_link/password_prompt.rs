@@ -7,6 +7,7 @@ use std::process::Stdio;
 use nix::pty::openpty;
 
 use super::support::Link;
+use crate::common::TIMEOUT;
 use crate::common::etcd::Etcd;
 
 fn read_until(terminal: &mut File, end: &str) -> String {
@@ -40,7 +41,7 @@ fn password_is_not_echoed() {
         let settings = nix::sys::termios::tcgetattr(&slave).expect("a terminal");
         !settings.local_flags.contains(nix::sys::termios::LocalFlags::ECHO)
     };
-    crate::common::wait_for("the echo to be off", std::time::Duration::from_secs(10), is_echo_off);
+    crate::common::wait_for("the echo to be off", TIMEOUT, is_echo_off);
     terminal.write_all(b"secret\n").expect("typed");
     let rest = read_until(&mut terminal, "created\r\n");
     assert!(!rest.contains("secret"), "{rest}");

@@ -4,15 +4,12 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command};
-use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
 use super::support::{Link, kv, signal, text};
 use crate::common::store::Cluster;
-use crate::common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::common::{TIMEOUT, wait_for};
 
 /// Builds the command for the link and for `muster kv`, each with its expected status after SIGTERM.
 fn link_and_kv_commands(link: &Link, url: &str, args: &[&str]) -> [(Command, i32); 2] {

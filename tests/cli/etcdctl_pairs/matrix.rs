@@ -5,13 +5,12 @@ use std::os::unix::fs::symlink;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::Duration;
 
 use tempfile::TempDir;
 
 use crate::common::etcd::Etcd;
 use crate::common::store::Cluster;
-use crate::common::{http, wait_for};
+use crate::common::{TIMEOUT, http, wait_for};
 
 /// The real etcdctl and Muster's link of the same name.
 pub struct Programs {
@@ -181,7 +180,7 @@ impl Matrix {
 
 /// Waits until the member has published its name, which advances the index shortly after startup.
 fn wait_until_named(url: &str) {
-    wait_for("the member to publish its name", Duration::from_secs(30), || {
+    wait_for("the member to publish its name", TIMEOUT, || {
         let members = http::request(url, "GET", "/v2/members", None).expect("a response");
         !members.text().contains("\"name\":\"\"")
     });

@@ -1,17 +1,13 @@
 //! Compares etcdctl and the link on membership changes and on a degraded three-member cluster.
 
 use std::path::Path;
-use std::time::Duration;
 
 use super::matrix::{CommandOutput, Programs, command, normalize, wait_with_input};
 use crate::common::etcd::Etcd;
 use crate::common::etcd_cluster::EtcdCluster;
 use crate::common::ports::free_ports;
 use crate::common::store::Cluster;
-use crate::common::{http, wait_for};
-
-/// etcd rejects membership changes until its members have been connected for five seconds.
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::common::{TIMEOUT, http, wait_for};
 
 fn run(program: &Path, url: &str, args: &[&str]) -> CommandOutput {
     let result = wait_with_input(command(program, url, args).spawn().expect("spawn the command"), "");

@@ -81,88 +81,92 @@ impl Domains {
 
 const INSECURE: &str = "--insecure-discovery";
 
-#[test]
-fn srv_discovery_matches_etcdctl() {
-    let Some(programs) = Programs::find() else { return };
-    let Some(etcd) = Etcd::start() else { return };
-    let ours = Cluster::start(1, &[]);
-    let domains = Domains::start(&etcd, &ours);
-    let [(_, theirs), (_, link)] = programs.both();
-    type Case<'a> = (&'a [(&'a str, &'a str)], &'a [&'a str], i32);
-    let cases: &[Case<'_>] = &[
-        (&[], &["-D", "DOMAIN", INSECURE, "get", "/a"], 0),
-        (&[], &["--discovery-srv=DOMAIN", INSECURE, "--no-sync", "get", "/a"], 0),
-        (&[], &["-D", "DOMAIN.", INSECURE, "-o", "extended", "get", "/none"], 4),
-        (&[], &["-D", "SHORT", INSECURE, "get", "/a"], 0),
-        (&[], &["-D", "DOMAIN", INSECURE, "set", "/b"], 1),
-        (&[], &["-D", "DOMAIN", INSECURE, "ls", "--sort", "/"], 0),
-        (&[], &["-D", "DOMAIN", INSECURE, "member", "list"], 0),
-        (&[], &["-D", "DOMAIN", INSECURE, "cluster-health"], 0),
-        (&[], &["-D", "half.DOMAIN", INSECURE, "get", "/a"], 0),
-        (&[], &["-D", "half.DOMAIN", INSECURE, "--no-sync", "get", "/a"], 0),
-        (&[], &["-D", "dead.DOMAIN", INSECURE, "get", "/a"], 2),
-        (&[], &["-D", "dead.DOMAIN", INSECURE, "--no-sync", "get", "/a"], 4),
-        (&[], &["-D", "dead.DOMAIN", INSECURE, "cluster-health"], 4),
-        (&[], &["-D", "lost.DOMAIN", INSECURE, "get", "/a"], 2),
-        // A domain overrides explicit endpoints, even if it has no records.
-        (&[], &["-D", "DOMAIN", INSECURE, "--endpoints", "http://127.0.0.1:1", "get", "/a"], 0),
-        (&[], &["-D", "none.DOMAIN", INSECURE, "--endpoints", "URL", "get", "/a"], 1),
-        (&[], &["-D", "named.DOMAIN", INSECURE, "--endpoints", "URL", "get", "/a"], 1),
-        (&[], &["-D", "", "--endpoints", "URL", "get", "/a"], 0),
-        (&[], &["-D", "DOMAIN", INSECURE, "--ca-file", "/no/such/file", "get", "/a"], 1),
-        // Discovered plaintext endpoints require insecure discovery.
-        (&[], &["-D", "DOMAIN", "--endpoints", "URL", "get", "/a"], 0),
-        (&[], &["-D", "DOMAIN", "--endpoints", "http://127.0.0.1:1", "get", "/a"], 2),
-        (&[("ETCDCTL_ENDPOINTS", "URL")], &["-D", "DOMAIN", "get", "/a"], 0),
-        (&[("ETCDCTL_INSECURE_DISCOVERY", "true")], &["-D", "DOMAIN", "get", "/a"], 0),
-        // As in etcdctl, even the value `false` enables insecure discovery.
-        (&[("ETCDCTL_INSECURE_DISCOVERY", "false")], &["-D", "DOMAIN", "get", "/a"], 0),
-        (&[("ETCDCTL_DISCOVERY_SRV", "DOMAIN")], &[INSECURE, "get", "/a"], 0),
-        (&[("ETCDCTL_DISCOVERY_SRV", "none.DOMAIN")], &["-D", "DOMAIN", INSECURE, "get", "/a"], 0),
-        (&[("ETCDCTL_DISCOVERY_SRV_NAME", "blue")], &["-D", "named.DOMAIN", INSECURE, "get", "/a"], 0),
-        (&[("ETCDCTL_DISCOVERY_SRV_NAME", "blue")], &["-D", "DOMAIN", INSECURE, "get", "/a"], 1),
-    ];
-    for (variables, args, status) in cases {
-        let mut all = Vec::new();
-        for server in 0..2 {
-            let expected = domains.run(theirs, server, variables, args);
-            assert_eq!(expected.status, *status, "etcdctl {variables:?} {args:?}: {expected:?}");
-            let actual = domains.run(link, server, variables, args);
+mod privileged {
+    use super::*;
+
+    #[test]
+    fn srv_discovery_matches_etcdctl() {
+        let Some(programs) = Programs::find() else { return };
+        let Some(etcd) = Etcd::start() else { return };
+        let ours = Cluster::start(1, &[]);
+        let domains = Domains::start(&etcd, &ours);
+        let [(_, theirs), (_, link)] = programs.both();
+        type Case<'a> = (&'a [(&'a str, &'a str)], &'a [&'a str], i32);
+        let cases: &[Case<'_>] = &[
+            (&[], &["-D", "DOMAIN", INSECURE, "get", "/a"], 0),
+            (&[], &["--discovery-srv=DOMAIN", INSECURE, "--no-sync", "get", "/a"], 0),
+            (&[], &["-D", "DOMAIN.", INSECURE, "-o", "extended", "get", "/none"], 4),
+            (&[], &["-D", "SHORT", INSECURE, "get", "/a"], 0),
+            (&[], &["-D", "DOMAIN", INSECURE, "set", "/b"], 1),
+            (&[], &["-D", "DOMAIN", INSECURE, "ls", "--sort", "/"], 0),
+            (&[], &["-D", "DOMAIN", INSECURE, "member", "list"], 0),
+            (&[], &["-D", "DOMAIN", INSECURE, "cluster-health"], 0),
+            (&[], &["-D", "half.DOMAIN", INSECURE, "get", "/a"], 0),
+            (&[], &["-D", "half.DOMAIN", INSECURE, "--no-sync", "get", "/a"], 0),
+            (&[], &["-D", "dead.DOMAIN", INSECURE, "get", "/a"], 2),
+            (&[], &["-D", "dead.DOMAIN", INSECURE, "--no-sync", "get", "/a"], 4),
+            (&[], &["-D", "dead.DOMAIN", INSECURE, "cluster-health"], 4),
+            (&[], &["-D", "lost.DOMAIN", INSECURE, "get", "/a"], 2),
+            // A domain overrides explicit endpoints, even if it has no records.
+            (&[], &["-D", "DOMAIN", INSECURE, "--endpoints", "http://127.0.0.1:1", "get", "/a"], 0),
+            (&[], &["-D", "none.DOMAIN", INSECURE, "--endpoints", "URL", "get", "/a"], 1),
+            (&[], &["-D", "named.DOMAIN", INSECURE, "--endpoints", "URL", "get", "/a"], 1),
+            (&[], &["-D", "", "--endpoints", "URL", "get", "/a"], 0),
+            (&[], &["-D", "DOMAIN", INSECURE, "--ca-file", "/no/such/file", "get", "/a"], 1),
+            // Discovered plaintext endpoints require insecure discovery.
+            (&[], &["-D", "DOMAIN", "--endpoints", "URL", "get", "/a"], 0),
+            (&[], &["-D", "DOMAIN", "--endpoints", "http://127.0.0.1:1", "get", "/a"], 2),
+            (&[("ETCDCTL_ENDPOINTS", "URL")], &["-D", "DOMAIN", "get", "/a"], 0),
+            (&[("ETCDCTL_INSECURE_DISCOVERY", "true")], &["-D", "DOMAIN", "get", "/a"], 0),
+            // As in etcdctl, even the value `false` enables insecure discovery.
+            (&[("ETCDCTL_INSECURE_DISCOVERY", "false")], &["-D", "DOMAIN", "get", "/a"], 0),
+            (&[("ETCDCTL_DISCOVERY_SRV", "DOMAIN")], &[INSECURE, "get", "/a"], 0),
+            (&[("ETCDCTL_DISCOVERY_SRV", "none.DOMAIN")], &["-D", "DOMAIN", INSECURE, "get", "/a"], 0),
+            (&[("ETCDCTL_DISCOVERY_SRV_NAME", "blue")], &["-D", "named.DOMAIN", INSECURE, "get", "/a"], 0),
+            (&[("ETCDCTL_DISCOVERY_SRV_NAME", "blue")], &["-D", "DOMAIN", INSECURE, "get", "/a"], 1),
+        ];
+        for (variables, args, status) in cases {
+            let mut all = Vec::new();
+            for server in 0..2 {
+                let expected = domains.run(theirs, server, variables, args);
+                assert_eq!(expected.status, *status, "etcdctl {variables:?} {args:?}: {expected:?}");
+                let actual = domains.run(link, server, variables, args);
+                assert_eq!(
+                    (actual.status, &actual.stdout),
+                    (expected.status, &expected.stdout),
+                    "{variables:?} {args:?}: {actual:?}"
+                );
+                assert_eq!(
+                    actual.stderr.is_empty(),
+                    expected.stderr.is_empty(),
+                    "{args:?}: {actual:?} {expected:?}"
+                );
+                all.push(expected.stdout);
+            }
+            assert_eq!(all[0], all[1], "etcd and Muster: {args:?}");
+        }
+    }
+
+    #[test]
+    fn tls_srv_records_use_tls_without_fallback() {
+        let Some(programs) = Programs::find() else { return };
+        let Some(etcd) = Etcd::start() else { return };
+        let ours = Cluster::start(1, &[]);
+        let domains = Domains::start(&etcd, &ours);
+        let [(_, theirs), (_, link)] = programs.both();
+        // The discovered TLS endpoints do not serve TLS.
+        for args in [
+            &["-D", "tls.DOMAIN", "--endpoints", "URL", "get", "/a"][..],
+            &["-D", "tls.DOMAIN", INSECURE, "--endpoints", "URL", "--no-sync", "get", "/a"],
+            &["-D", "both.DOMAIN", "--endpoints", "URL", "get", "/a"],
+            &["-D", "both.DOMAIN", INSECURE, "get", "/a"],
+        ] {
+            let (expected, actual) = (domains.run(theirs, 1, &[], args), domains.run(link, 1, &[], args));
             assert_eq!(
                 (actual.status, &actual.stdout),
                 (expected.status, &expected.stdout),
-                "{variables:?} {args:?}: {actual:?}"
+                "{args:?}: {actual:?}"
             );
-            assert_eq!(
-                actual.stderr.is_empty(),
-                expected.stderr.is_empty(),
-                "{args:?}: {actual:?} {expected:?}"
-            );
-            all.push(expected.stdout);
         }
-        assert_eq!(all[0], all[1], "etcd and Muster: {args:?}");
-    }
-}
-
-#[test]
-fn tls_srv_records_use_tls_without_fallback() {
-    let Some(programs) = Programs::find() else { return };
-    let Some(etcd) = Etcd::start() else { return };
-    let ours = Cluster::start(1, &[]);
-    let domains = Domains::start(&etcd, &ours);
-    let [(_, theirs), (_, link)] = programs.both();
-    // The discovered TLS endpoints do not serve TLS.
-    for args in [
-        &["-D", "tls.DOMAIN", "--endpoints", "URL", "get", "/a"][..],
-        &["-D", "tls.DOMAIN", INSECURE, "--endpoints", "URL", "--no-sync", "get", "/a"],
-        &["-D", "both.DOMAIN", "--endpoints", "URL", "get", "/a"],
-        &["-D", "both.DOMAIN", INSECURE, "get", "/a"],
-    ] {
-        let (expected, actual) = (domains.run(theirs, 1, &[], args), domains.run(link, 1, &[], args));
-        assert_eq!(
-            (actual.status, &actual.stdout),
-            (expected.status, &expected.stdout),
-            "{args:?}: {actual:?}"
-        );
     }
 }

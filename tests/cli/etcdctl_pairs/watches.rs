@@ -2,15 +2,12 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::Child;
-use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::matrix::{Matrix, command, exit_code, normalize};
-use crate::common::{http, wait_for};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::common::{TIMEOUT, http, wait_for};
 
 #[test]
 fn watch_after_index_prints_past_event() {

@@ -76,7 +76,7 @@ fn start_with_settings(machine: &mut Machine, url: &str, overrides: &str) {
     let info =
         serde_json::json!({ "id": machine.name, "hostname": machine.name, "boot_id": machine.boot_id });
     let info = serde_json::from_value(info).expect("a machine");
-    let (client, systemd) = (client_with(url, Duration::from_secs(5)), Systemd::new(machine.systemd.clone()));
+    let (client, systemd) = (client_with(url, WAIT_TIMEOUT), Systemd::new(machine.systemd.clone()));
     let (metrics, stop) = (agent::AgentMetrics::new().expect("metrics"), CancellationToken::new());
     let token = stop.clone();
     let run = async move { agent::run(&settings, client, systemd, info, metrics, token).await };
@@ -350,11 +350,9 @@ fn default_settings_tolerate_high_store_latency() {
         start_with_settings(&mut machine, &relay.url, "");
         until("the heartbeat", async || exists(&client, BEAT_KEY).await).await;
         machine.stop_agent().await.expect("a clean stop");
-        let found = (
-            creations.load(SeqCst),
-            exists(&client, SCHEDULER_LEASE_KEY).await,
-            is_registered(&client, "m1").await,
-        );
-        assert_eq!(found, (2, false, false), "creations of presence and lease, lease held, agent running");
+        assert_in_time!(!is_registered(&client, "m1").await, "the agent has not reported its stop");
+        // The latency leaves so little of the TTLs that a stall can expire them.
+        assert_in_time!(creations.load(SeqCst) == 2, "the presence or the lease was created again");
+        assert_in_time!(!exists(&client, SCHEDULER_LEASE_KEY).await, "the lease is still held");
     });
 }

@@ -8,9 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use super::ServerPair;
 use crate::common::http::Connection;
 use crate::common::store::Cluster;
-use crate::common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(20);
+use crate::common::{TIMEOUT, wait_for};
 
 fn basic_auth_header(credentials: &str) -> String {
     format!("Basic {}", STANDARD.encode(credentials))
@@ -544,7 +542,7 @@ fn password_checks_are_cached_until_the_password_changes() {
     for _ in 0..200 {
         assert_eq!(request_status(&ours, "root:r", "GET", "/v2/keys/a?quorum=false", ""), 200);
     }
-    assert!(began.elapsed() < Duration::from_secs(8), "200 checks took {:?}", began.elapsed());
+    assert_in_time!(began.elapsed() < Duration::from_secs(8), "200 checks took {:?}", began.elapsed());
     pair.run_as("root:r", &[r#"PUT /v2/auth/users/root {"user":"root","password":"new"}"#]);
     assert_eq!(
         request_status(&ours, "root:r", "GET", "/v2/auth/users", ""),

@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use super::ServerPair;
-use crate::common::http;
 use crate::common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(20);
+use crate::common::{TIMEOUT, http};
 
 /// Waits until a key has expired on both servers.
 fn wait_until_gone(pair: &ServerPair, key: &str) {

@@ -1,11 +1,7 @@
 //! Server-specific values in responses: IDs, names, addresses and start times.
 
-use std::time::Duration;
-
 use crate::common::http::{self, RawResponse};
-use crate::common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(20);
+use crate::common::{TIMEOUT, wait_for};
 
 #[derive(Clone, Debug)]
 pub struct ServerIdentity {

@@ -1,17 +1,12 @@
 //! Adds and removes members in three-node clusters of Muster and etcd.
 
-use std::time::Duration;
-
 use super::difference;
 use super::known_differences::is_dropped_member_change;
 use crate::common::etcd::Etcd;
 use crate::common::etcd_cluster::EtcdCluster;
 use crate::common::http::{self, Connection, RawResponse};
 use crate::common::store::Cluster;
-use crate::common::wait_for;
-
-/// etcd rejects membership changes until all members have been connected for five seconds.
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::common::{TIMEOUT, wait_for};
 
 /// Suffixes that identify a member in placeholders such as `ID-0` and `PEER-NEW`.
 const MEMBER_LABELS: [&str; 4] = ["0", "1", "2", "NEW"];

@@ -1,16 +1,12 @@
 //! Compares how requests change the counters of `/v2/stats/store`, including etcd's quirks.
 
-use std::time::Duration;
-
 use serde_json::Value;
 
 use super::ServerPair;
 use crate::common::etcd::Etcd;
-use crate::common::http;
 use crate::common::store::Cluster;
 use crate::common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(20);
+use crate::common::{TIMEOUT, http};
 
 fn store_stats(url: &str) -> Value {
     http::request(url, "GET", "/v2/stats/store", None).expect("receive a response").json()

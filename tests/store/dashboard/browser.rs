@@ -1,13 +1,10 @@
 //! An HTTP client that calls the dashboard's API as its page does.
 
-use std::time::Duration;
-
+pub use crate::common::TIMEOUT;
 use muster::config::ClientTls;
 use muster::trust::TlsClient;
 use reqwest::{Method, RequestBuilder, Response};
 use serde_json::{Value, json};
-
-pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub struct Browser {

@@ -25,23 +25,6 @@ fn run_torture(seed: u64, nodes: usize, duration: Duration, directory: PathBuf) 
 }
 
 #[test]
-fn a_short_torture_loses_nothing_and_shows_nothing_stale() {
-    if let Some(reason) = Network::missing_prerequisite() {
-        common::skip(&reason);
-        return;
-    }
-    let directory =
-        tempfile::Builder::new().prefix("muster-torture-").tempdir().expect("create a temporary directory");
-    let seed = env_number("MUSTER_TORTURE_SEED", u64::from(std::process::id()));
-    let passed = run_torture(seed, 3, SHORT_RUN_DURATION, directory.path().to_path_buf());
-    if !passed {
-        // Keep the logs and history for debugging.
-        println!("kept: {}", directory.keep().display());
-    }
-    assert!(passed, "seed {seed}");
-}
-
-#[test]
 #[ignore = "contrib/torture runs it"]
 fn a_long_torture() {
     let minutes = env_number("MUSTER_TORTURE_MINUTES", 20);
@@ -50,21 +33,6 @@ fn a_long_torture() {
     let directory =
         std::env::var_os("MUSTER_TORTURE_FOLDER").expect("MUSTER_TORTURE_FOLDER names a folder").into();
     assert!(run_torture(seed, nodes, Duration::from_secs(60 * minutes), directory), "FAILED");
-}
-
-#[test]
-fn a_wiped_node_whose_disk_fails_is_still_rejected_and_replaced() {
-    if let Some(reason) = Network::missing_prerequisite() {
-        return common::skip(&reason);
-    }
-    let directory = tempfile::tempdir().expect("create a temporary directory");
-    let mut cluster = Cluster::start(3, directory.path());
-    data_faults::wipe(&mut cluster, 0);
-    cluster.inject_disk_failure(0);
-    // This ends the node, as a write beyond the limit does before the node has installed its signal handlers.
-    cluster.signal(0, Signal::SIGKILL);
-    assert_eq!(data_faults::replace_rejected_nodes(&mut cluster), Ok(()));
-    cluster.wait_until_healthy();
 }
 
 /// Builds the record of an answered operation.
@@ -171,5 +139,43 @@ fn watch_check_rejects_missed_repeated_and_wrong_events() {
     let wrong = WatchedChange { value: Some(8), ..put };
     for changes in [&[delete][..], &[put], &[put, put, delete], &[wrong, delete]] {
         assert!(check_watch(changes, &records).is_err(), "{changes:?}");
+    }
+}
+
+mod privileged {
+    use super::*;
+
+    #[test]
+    fn a_short_torture_loses_nothing_and_shows_nothing_stale() {
+        if let Some(reason) = Network::missing_prerequisite() {
+            common::skip(&reason);
+            return;
+        }
+        let directory = tempfile::Builder::new()
+            .prefix("muster-torture-")
+            .tempdir()
+            .expect("create a temporary directory");
+        let seed = env_number("MUSTER_TORTURE_SEED", common::seed());
+        let passed = run_torture(seed, 3, SHORT_RUN_DURATION, directory.path().to_path_buf());
+        if !passed {
+            // Keep the logs and history for debugging.
+            println!("kept: {}", directory.keep().display());
+        }
+        assert!(passed, "seed {seed}");
+    }
+
+    #[test]
+    fn a_wiped_node_whose_disk_fails_is_still_rejected_and_replaced() {
+        if let Some(reason) = Network::missing_prerequisite() {
+            return common::skip(&reason);
+        }
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let mut cluster = Cluster::start(3, directory.path());
+        data_faults::wipe(&mut cluster, 0);
+        cluster.inject_disk_failure(0);
+        // This ends the node, as a write beyond the limit does before the node has installed its signal handlers.
+        cluster.signal(0, Signal::SIGKILL);
+        assert_eq!(data_faults::replace_rejected_nodes(&mut cluster), Ok(()));
+        cluster.wait_until_healthy();
     }
 }

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
 use serde_json::Value;
 
@@ -10,7 +9,7 @@ use super::{etcdctl, fail, grant_lease, kv, muster, run_with_input, succeed};
 use crate::common::daemon::Daemon;
 use crate::common::etcd::Etcd;
 use crate::common::store::Cluster;
-use crate::common::wait_for;
+use crate::common::{TIMEOUT, wait_for};
 
 const ROOT: &str = "--user=root:secret";
 
@@ -154,6 +153,6 @@ fn copy_and_mirror_move_the_keys_of_a_running_etcd() {
     let _mirror = Daemon::start(mirror.stdin(Stdio::null()), &cluster.directory().join("mirror.log"));
     for change in [&["put", "other", "x"][..], &["put", "k/new", "x"], &["del", "k/", "--prefix"]] {
         succeed(kv(&source, change));
-        wait_for("the mirror", Duration::from_secs(60), || values(&url, "m/") == values(&source, "k/"));
+        wait_for("the mirror", TIMEOUT, || values(&url, "m/") == values(&source, "k/"));
     }
 }

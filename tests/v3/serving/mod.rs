@@ -5,17 +5,13 @@ mod gateway;
 mod limits;
 mod watches;
 
-use std::time::Duration;
-
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use crate::common::http::{self, Connection};
 use crate::common::store::Node;
-use crate::common::wait_for;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::common::{TIMEOUT, wait_for};
 
 fn base64(text: &str) -> String {
     STANDARD.encode(text)

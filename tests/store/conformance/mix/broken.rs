@@ -11,7 +11,7 @@ use crate::common::store::Cluster;
 
 const REQUESTS: usize = 1500;
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = crate::common::TIMEOUT;
 
 /// Byte sequences that often break HTTP parsers.
 const TRICKY_FRAGMENTS: &[&[u8]] = &[

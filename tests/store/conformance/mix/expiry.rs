@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use super::open_watches::OpenWatch;
 use super::rng::MixRng;
 use super::{request_count, seed};
-use crate::common::http;
 use crate::common::wait_for;
+use crate::common::{TIMEOUT, http};
 use crate::conformance::ServerPair;
 
 /// Default number of rounds; each takes more than two seconds.
@@ -19,8 +19,6 @@ const KEYS: &str = "/a /b /c /d /d/x /d/y /d/e /d/e/z /d/_h /f /f/x /_r";
 /// Longest time that a round's writes may take for the expiry order to be deterministic. TTLs differ by whole seconds,
 /// so the writes must take less than one.
 const MAX_ROUND_DURATION: Duration = Duration::from_millis(700);
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn random_write(rng: &mut MixRng, directory: &str) -> String {
     let key = format!("~{directory}{}", rng.pick_word(KEYS));

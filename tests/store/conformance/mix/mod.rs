@@ -18,9 +18,8 @@ mod rng;
 mod runner;
 mod watches;
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use super::ServerPair;
+use crate::common::seed;
 use request::Request;
 use rng::MixRng;
 use runner::{Mutation, describe, run_steps, shrink};
@@ -90,12 +89,6 @@ impl Mix {
             );
         }
     }
-}
-
-/// Returns `MUSTER_TEST_SEED`, or a seed derived from the clock.
-fn seed() -> u64 {
-    let now = || SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_micros() as u64;
-    env_number("MUSTER_TEST_SEED").unwrap_or_else(now)
 }
 
 /// Returns the number of requests after applying the environment's overrides to the default.
