@@ -920,7 +920,13 @@ async fn unknown_group_or_machine_fails_without_changes() {
     register_other_boot(&fixture.client, "m1", 60).await;
     let (code, output) = run_reboot_cli(&fixture, &["request", "--all", "--group", "typo"]);
     assert!(code == Some(1) && output.contains("reboot group \"typo\" does not exist"), "{output}");
-    let this = std::fs::read_to_string("/etc/machine-id").expect("a machine-id");
+    let this = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
+    if this.trim().is_empty() {
+        // A container may have no machine ID.
+        let (code, output) = run_reboot_cli(&fixture, &["request"]);
+        assert!(code == Some(1) && output.contains("cannot determine this machine's ID"), "{output}");
+        return;
+    }
     let unknown =
         format!("this machine ({}) is not registered; check that muster-agent is running", this.trim());
     for verb in ["request", "lock", "unlock", "cancel"] {
