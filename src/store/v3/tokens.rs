@@ -44,6 +44,9 @@ struct JwtClaims {
     revision: u64,
     /// End of validity, in Unix seconds.
     exp: f64,
+    /// Start of validity, in Unix seconds.
+    #[serde(default)]
+    nbf: Option<f64>,
     /// MAC that ties the token to the user's password. `None` in tokens that etcd or another issuer signed.
     #[serde(default)]
     proof: Option<String>,
@@ -108,7 +111,8 @@ impl TokenLastUseTimes {
 }
 
 fn verify_claims(auth: &CombinedAuthState, claims: &JwtClaims) -> Option<Account> {
-    if claims.exp < wall_time().as_second() as f64 {
+    let now = wall_time().as_duration().as_secs_f64();
+    if claims.exp < now.floor() || claims.nbf.is_some_and(|start| now < start) {
         return None;
     }
     match &claims.proof {
@@ -195,9 +199,20 @@ mod tests {
     fn foreign_claims_must_be_current() {
         let (auth, _) = state_and_token();
         let is_valid = |revision, exp| {
-            verify_claims(&auth, &JwtClaims { username: "ann".into(), revision, exp, proof: None }).is_some()
+            verify_claims(&auth, &JwtClaims { username: "ann".into(), revision, exp, nbf: None, proof: None })
+                .is_some()
         };
         assert_eq!([is_valid(2, 1e12), is_valid(1, 1e12), is_valid(2, 1.0)], [true, false, false]);
+    }
+
+    #[test]
+    fn a_jwt_is_invalid_before_its_nbf() {
+        let (auth, _) = state_and_token();
+        let is_valid = |nbf| {
+            let json = format!(r#"{{"username":"ann","revision":2,"exp":1e12,"nbf":{nbf}}}"#);
+            serde_json::from_str(&json).is_ok_and(|claims| verify_claims(&auth, &claims).is_some())
+        };
+        assert_eq!(["1", "1.5", "100000000000", r#""soon""#].map(is_valid), [true, true, false, false]);
     }
 
     #[test]
