@@ -9,5 +9,6 @@ mod compare;
 mod etcdctl;
 mod gateway;
 mod persistence;
+mod restore;
 mod services;
 mod serving;

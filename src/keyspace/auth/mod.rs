@@ -30,7 +30,7 @@ pub const ROOT: &str = "root";
 pub const GUEST_ROLE: &str = "guest";
 
 /// Name prefixes of the users and roles that Muster creates for machines and store nodes.
-const MACHINE_ACCOUNT_PREFIXES: [&str; 2] = ["machine:", "store:"];
+pub(super) const MACHINE_ACCOUNT_PREFIXES: [&str; 2] = ["machine:", "store:"];
 
 /// Amount by which the store index advances when the auth state is first initialized. It matches etcd, which creates
 /// four internal keys at that point.

@@ -2,10 +2,19 @@
 //!
 //! A backup may be outdated or come from another cluster. Restoring its access records would readmit removed machines,
 //! lock out machines that joined later, and could disable auth.
+//!
+//! The commit itself preserves the v2 state. It takes the v3 users and roles as they are staged, and must keep doing
+//! so: members of different builds have to reach the same state from the same log. The member that proposes the commit
+//! therefore first stages one more chunk, which holds the merged v3 users and roles.
 
 use std::sync::Arc;
 
-use crate::keyspace::{Deadline, Keyspace, TreeNode};
+use super::format::extend_checksum;
+use super::step::RestoreStep;
+use crate::format::{record, with_encoding_version};
+use crate::keyspace::v3::V3Record;
+use crate::keyspace::v3::auth::V3AuthState;
+use crate::keyspace::{Deadline, Keyspace, KeyspaceRecord, TreeNode};
 
 const MUSTER_DIR: &[u8] = b"/muster";
 
@@ -45,5 +54,39 @@ impl Keyspace {
             }
         }
         restored.auth = Arc::new(restored.auth.merged_into(&self.auth));
+    }
+
+    /// Returns the chunk that must be staged before a client's `commit` to preserve the live v3 users and roles.
+    /// Returns `None` if no chunk is needed, if it is already staged, or if `commit` does not match the upload.
+    pub fn v3_auth_restore_chunk(&self, commit: &RestoreStep) -> Option<RestoreStep> {
+        self.tree.get(CA_RECORD_KEY)?;
+        let staged = self.staged_restore.as_ref().filter(|staged| staged.header.commit_step() == *commit)?;
+        let merged = Arc::new(staged.keyspace.v3.auth().merged_into(self.v3.auth()));
+        (merged != *staged.keyspace.v3.auth()).then(|| RestoreStep::Chunk {
+            id: staged.header.id,
+            number: staged.header.chunks,
+            records: self.encode_v3_auth_chunk(&merged, staged.validator.v3_counts().is_none()).into(),
+        })
+    }
+
+    /// Returns the step that replaces a client's `commit` if the staged chunks are exactly the client's and one from
+    /// [`Self::v3_auth_restore_chunk`]. That chunk is rebuilt from the staged state, so any member can serve a retry.
+    pub fn commit_with_v3_auth_chunk(&self, commit: &RestoreStep) -> Option<RestoreStep> {
+        let RestoreStep::Commit { id, chunks, chain } = commit else { return None };
+        let (staged, chunks) = (self.staged_restore.as_ref()?, chunks.checked_add(1)?);
+        let mut extended = [false, true].into_iter().map(|needs_head| {
+            let chunk = self.encode_v3_auth_chunk(staged.keyspace.v3.auth(), needs_head);
+            RestoreStep::Commit { id: *id, chunks, chain: extend_checksum(chain, &chunk) }
+        });
+        extended.find(|step| *step == staged.header.commit_step())
+    }
+
+    /// Encodes `auth` as backup records. `needs_head` adds the v3 header that a backup without v3 data lacks.
+    fn encode_v3_auth_chunk(&self, auth: &Arc<V3AuthState>, needs_head: bool) -> Vec<u8> {
+        let head = V3Record::Head { revision: 1, compact_revision: -1, last_lease_id: 0, alarms: Vec::new() };
+        let mut records = needs_head.then_some(head).into_iter().chain([V3Record::Auth(auth.clone())]);
+        let push = |chunk, next| record::push(chunk, &KeyspaceRecord::V3(next));
+        with_encoding_version(self.version, || records.try_fold(Vec::new(), push))
+            .expect("users and roles can always be encoded")
     }
 }

@@ -3,6 +3,8 @@ use crate::clock::LogEntryTimestamp;
 use crate::format::{self, MIN_VERSION};
 use crate::keyspace::auth::{AuthCommand, PasswordHash};
 use crate::keyspace::backup::{BackupEncoder, BackupInfo, BackupReader};
+use crate::keyspace::v3::V3Record;
+use crate::keyspace::v3::auth::{V3AuthCommand, V3AuthState};
 use crate::keyspace::{AppliedChange, Blob, Command, CommandError, Key, KeyError, Ttl, WriteContent};
 
 #[path = "restore_random_test.rs"]
@@ -405,4 +407,46 @@ fn restore_keeps_the_current_ca_revocations_and_machine_users() {
     assert_eq!(users, ["ann", "machine:new", "root"]);
     assert!(target.auth().is_enabled(), "auth stays enabled");
     copy_via_snapshot(&target);
+}
+
+/// Returns a keyspace with a CA and the given v3 users. With a user root, `is_enabled` turns v3 auth on.
+fn keyspace_with_v3_users(names: &[&str], is_enabled: bool) -> Keyspace {
+    let mut state = V3AuthState::default();
+    for name in names {
+        state.apply(&V3AuthCommand::AddUser { name: (*name).into(), hash: None }).unwrap();
+    }
+    if is_enabled {
+        state.apply(&V3AuthCommand::GrantRole { user: "root".into(), role: "root".into() }).unwrap();
+        state.apply(&V3AuthCommand::Enable).unwrap();
+    }
+    let mut keyspace = keyspace(&[set("/muster/certificates/authority", "ca", None)]);
+    keyspace.v3.load_record(V3Record::Auth(state.into())).unwrap();
+    keyspace
+}
+
+#[test]
+fn another_member_commits_a_restore_whose_v3_users_are_already_merged() {
+    for (saved, expected) in
+        [(&[][..], &["new", "root"][..]), (&["machine:gone", "old", "root"], &["new", "old", "root"])]
+    {
+        let mut target = keyspace_with_v3_users(&["new", "root"], true);
+        let mut steps = steps(1, &backup(&keyspace_with_v3_users(saved, false), 1));
+        let Some(Command::Restore(commit)) = steps.pop() else { panic!("no commit") };
+        for step in steps {
+            apply(&mut target, &step, 2).unwrap();
+        }
+        let damaged = RestoreStep::Commit { id: 1, chunks: 1, chain: Digest::default() };
+        assert_eq!(target.v3_auth_restore_chunk(&damaged), None);
+        let chunk = target.v3_auth_restore_chunk(&commit).unwrap();
+        apply(&mut target, &Command::Restore(chunk), 2).unwrap();
+
+        let mut other = copy_via_snapshot(&target);
+        assert_eq!(other.v3_auth_restore_chunk(&commit), None);
+        assert_eq!(other.commit_with_v3_auth_chunk(&damaged), None);
+        let commit = other.commit_with_v3_auth_chunk(&commit).unwrap();
+        apply(&mut other, &Command::Restore(commit), 2).unwrap();
+        let merged = other.v3.auth();
+        assert_eq!(merged.user_names().collect::<Vec<_>>(), expected);
+        assert!(merged.is_enabled() && merged.user("root").unwrap().is_root());
+    }
 }

@@ -94,3 +94,10 @@ pub struct StagedRestoreHeader {
     #[serde(rename = "touched")]
     pub(super) last_chunk_at: i64,
 }
+
+impl StagedRestoreHeader {
+    /// Returns the step that commits the chunks received so far.
+    pub(super) fn commit_step(&self) -> RestoreStep {
+        RestoreStep::Commit { id: self.id, chunks: self.chunks, chain: self.chunks_checksum }
+    }
+}

@@ -189,10 +189,21 @@ impl Store {
             RestoreStep::Commit { id, .. } => Some(id),
             RestoreStep::Begin { .. } | RestoreStep::Chunk { .. } | RestoreStep::Abort { .. } => None,
         };
+        let step = if committed.is_some() { self.stage_live_v3_auth(step).await? } else { step };
         let ProposalResult { index, .. } = self.propose(Command::Restore(step)).await?;
         let restored = self.node.state().read().keyspace.restored();
         Ok(restored
             .filter(|restored| Some(restored.id) == committed)
             .map_or(index, |restored| restored.index))
+    }
+
+    /// Stages the v3 users and roles that must survive a restore. Returns the step to propose instead of `commit`.
+    async fn stage_live_v3_auth(&self, commit: RestoreStep) -> Result<RestoreStep, StoreError> {
+        self.wait_for_consistency(Consistency::Linearizable).await?;
+        let chunk = self.node.state().read().keyspace.v3_auth_restore_chunk(&commit);
+        if let Some(chunk) = chunk {
+            self.propose(Command::Restore(chunk)).await?;
+        }
+        Ok(self.node.state().read().keyspace.commit_with_v3_auth_chunk(&commit).unwrap_or(commit))
     }
 }

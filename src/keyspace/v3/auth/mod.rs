@@ -5,6 +5,7 @@
 
 mod command;
 mod identity;
+mod merge;
 mod rights;
 mod role;
 
