@@ -26,6 +26,9 @@ const WRITE_DELAY: Duration = Duration::from_millis(500);
 /// because the timeline shows these live.
 const TIMELINE_EVENT_WRITE_DELAY: Duration = Duration::from_millis(50);
 
+/// Time after a command without a journal entry, such as a v3 write, until the writer checks the free disk space.
+const DISK_CHECK_DELAY: Duration = Duration::from_secs(1);
+
 /// The journal entry for a directory's removal lists the removed keys, up to this total length.
 const MAX_REMOVED_KEY_LIST_BYTES: usize = 256 << 10;
 
@@ -194,6 +197,8 @@ impl JournalRecorder {
             self.schedule_write(&mut queue, Duration::ZERO);
         } else if queue.bytes > bytes_before {
             self.schedule_write(&mut queue, if has_topic { TIMELINE_EVENT_WRITE_DELAY } else { WRITE_DELAY });
+        } else if queue.due.is_none() {
+            self.schedule_write(&mut queue, DISK_CHECK_DELAY);
         }
     }
 
