@@ -243,7 +243,7 @@ fn pure_modules_use_no_io_clock_or_randomness() {
 fn external_crates_are_confined_to_one_module() {
     for source in sources() {
         for (name, prefix) in CONFINED_CRATES {
-            let is_journal_database = name == "sled" && source.path == "store/journal/part.rs";
+            let is_journal_database = name == "sled" && source.path == "store/journal/database.rs";
             let allowed = source.path.starts_with(prefix) || is_journal_database;
             assert!(
                 allowed || !contains_word(&source.code, name),

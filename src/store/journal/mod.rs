@@ -4,10 +4,12 @@
 //! - `recorder` queues applied events. Only this step runs on Raft's task, and it only clones pointers.
 //! - `writer` is a background thread that encodes (`entry`), indexes (`segment`) and stores (`part`) them.
 //! - `parts` splits the journal into several sled databases (parts) and deletes the oldest to limit its size.
+//! - `database` closes older parts to limit memory.
 //! - `read` answers queries from the parts that the writer has published; `watch` serves old watches from them.
 //! - A gap entry marks changes that were not recorded. Corruption, errors and panics here never stop the store.
 
 mod bloom;
+mod database;
 mod entry;
 mod part;
 mod parts;
@@ -133,7 +135,11 @@ impl Journal {
         let recorder = self.recorder.clone();
         let work = move || {
             let _permit = permit;
-            let result = catch_unwind(AssertUnwindSafe(|| read(&view)));
+            let result = catch_unwind(AssertUnwindSafe(|| {
+                let result = read(&view);
+                view.parts.iter().rev().skip(1).for_each(part::JournalPart::trim_cache);
+                result
+            }));
             result.unwrap_or_else(|_| Err(entry::corruption_error("reading it panicked"))).map_err(|error| {
                 if view.parts.iter().any(part::JournalPart::is_deleted) {
                     return JournalReadError::Busy;

@@ -15,8 +15,8 @@ use std::io::{self, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::database::JournalDatabase;
 use super::entry::corruption_error;
 use super::segment::{Segment, SegmentSummary};
 
@@ -25,11 +25,12 @@ const FORMAT_ID: &str = "muster-journal-1";
 
 const SEAL_FILE_NAME: &str = "seal";
 
-/// Maximum size of one value in the sled database; longer data is split into several values. This bounds sled's cache,
-/// which holds 256 pages of up to 16 values each, however large the values are.
+/// Maximum size of one value in the sled database; longer data is split into several values. This bounds sled's pages,
+/// which hold up to 16 values each, however large the values are.
 const MAX_SLED_VALUE_BYTES: usize = 4 << 10;
 
-const SLED_CACHE_BYTES: u64 = 256 << 10;
+/// Typical size of the page that sled loads into its cache to read one chunk.
+const APPROX_SLED_PAGE_BYTES: usize = 4 * MAX_SLED_VALUE_BYTES;
 
 const CHECKSUM_BYTES: usize = 4;
 
@@ -37,9 +38,8 @@ const CHECKSUM_BYTES: usize = 4;
 /// is empty and only records where the previous part ended. A cloned handle does not see segments that are added later.
 #[derive(Clone, Debug)]
 pub struct JournalPart {
-    database: Database,
+    database: Arc<JournalDatabase>,
     directory: PathBuf,
-    is_deleted: Arc<AtomicBool>,
     pub segment_count: u32,
     /// Summary of the newest segment.
     pub newest: SegmentSummary,
@@ -47,28 +47,6 @@ pub struct JournalPart {
     pub begins_after: u64,
     /// Time of the oldest entry, in milliseconds since 1970.
     pub begins_at: Option<i64>,
-}
-
-/// Wraps a sled database to replace its `Debug` output, which would list all pages.
-#[derive(Clone)]
-struct Database(sled::Db);
-
-impl std::fmt::Debug for Database {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("Database")
-    }
-}
-
-fn open_database(directory: &Path) -> io::Result<Database> {
-    // sled's flusher thread would wake while the node is idle; the writer flushes instead.
-    let config = sled::Config::new().path(directory).flush_every_ms(None).cache_capacity(SLED_CACHE_BYTES);
-    match config.mode(sled::Mode::LowSpace).open() {
-        Ok(database) => Ok(Database(database)),
-        Err(error) if error.to_string().contains("could not acquire lock") => {
-            Err(io::Error::new(io::ErrorKind::WouldBlock, "its database is still open"))
-        }
-        Err(error) => Err(error.into()),
-    }
 }
 
 fn segment_db_key(kind: u8, segment: u32, rest: &[u8]) -> Vec<u8> {
@@ -82,19 +60,11 @@ fn topic_key(topic: &str, segment: u32) -> Vec<u8> {
 impl JournalPart {
     /// Creates an empty journal part. `previous` is the summary of the last segment in the preceding part.
     pub fn create(directory: PathBuf, owner: u64, previous: SegmentSummary) -> io::Result<Self> {
-        let database = open_database(&directory)?;
+        let database = JournalDatabase::open_or_create(&directory)?;
         let newest = SegmentSummary { after: previous.last, min_time: previous.max_time, ..previous };
-        database.0.insert(segment_db_key(b's', 0, &[]), newest.encode())?;
+        database.handle()?.insert(segment_db_key(b's', 0, &[]), newest.encode())?;
         let begins_after = previous.last.index;
-        let part = Self {
-            database,
-            directory,
-            is_deleted: Arc::default(),
-            segment_count: 1,
-            newest,
-            begins_after,
-            begins_at: None,
-        };
+        let part = Self { database, directory, segment_count: 1, newest, begins_after, begins_at: None };
         part.seal(owner)?;
         Ok(part)
     }
@@ -111,9 +81,9 @@ impl JournalPart {
             seal.trim().strip_prefix(&format!("{FORMAT_ID} {owner:x} ")).and_then(|count| count.parse().ok());
         let sealed: u32 =
             sealed.ok_or_else(|| corruption_error("its seal is unreadable or belongs to another member"))?;
-        let database = open_database(&directory)?;
+        let database = JournalDatabase::open_or_create(&directory)?;
         let last = database
-            .0
+            .handle()?
             .range(segment_db_key(b's', 0, &[])..=segment_db_key(b's', u32::MAX, &[]))
             .next_back()
             .transpose()?;
@@ -123,15 +93,7 @@ impl JournalPart {
             return Err(corruption_error("a database has lost entries"));
         }
         let newest = SegmentSummary::decode(&summary)?;
-        let mut part = Self {
-            database,
-            directory,
-            is_deleted: Arc::default(),
-            segment_count,
-            newest,
-            begins_after: 0,
-            begins_at: None,
-        };
+        let mut part = Self { database, directory, segment_count, newest, begins_after: 0, begins_at: None };
         part.begins_after = part.summary(0)?.last.index;
         part.begins_at =
             (segment_count > 1).then(|| part.summary(1)).transpose()?.map(|first| first.min_time);
@@ -155,23 +117,28 @@ impl JournalPart {
         fs::remove_file(self.directory.join(SEAL_FILE_NAME))?;
         // Truncate the file too: sled keeps it open for a while, so unlinking alone would not free the disk space.
         let file = File::options().write(true).open(self.directory.join("db"))?;
-        self.is_deleted.store(true, Ordering::SeqCst);
+        self.database.mark_deleted();
         fs::remove_dir_all(&self.directory)?;
         file.set_len(0)
     }
 
     /// Returns whether this journal part has been deleted. If so, a read error does not indicate corruption.
     pub fn is_deleted(&self) -> bool {
-        self.is_deleted.load(Ordering::SeqCst)
+        self.database.is_deleted()
+    }
+
+    /// Frees the part's cache if it is large. Only for parts that get no more segments.
+    pub fn trim_cache(&self) {
+        self.database.trim_cache();
     }
 
     /// Flushes sled's write buffers to the operating system.
     pub fn flush(&self) -> io::Result<()> {
-        Ok(self.database.0.flush().map(drop)?)
+        Ok(self.database.handle()?.flush().map(drop)?)
     }
 
     pub fn size_on_disk(&self) -> io::Result<u64> {
-        Ok(self.database.0.size_on_disk()?)
+        Ok(self.database.handle()?.size_on_disk()?)
     }
 
     /// Stores a segment whose chunks are all closed.
@@ -182,9 +149,9 @@ impl JournalPart {
         }
         self.insert_split_value(segment_db_key(b'l', number, &[0]), segment.chunk_list)?;
         for (topic, chunks) in &segment.topics {
-            self.database.0.insert(topic_key(topic, number), &chunks.to_le_bytes())?;
+            self.database.handle()?.insert(topic_key(topic, number), &chunks.to_le_bytes())?;
         }
-        self.database.0.insert(segment_db_key(b's', number, &[]), segment.summary.encode())?;
+        self.database.handle()?.insert(segment_db_key(b's', number, &[]), segment.summary.encode())?;
         (self.segment_count, self.newest) = (number + 1, segment.summary);
         self.begins_at.get_or_insert(segment.summary.min_time);
         Ok(())
@@ -194,9 +161,10 @@ impl JournalPart {
     /// [`MAX_SLED_VALUE_BYTES`], possibly empty, marks the end.
     fn insert_split_value(&self, prefix: Vec<u8>, mut bytes: Vec<u8>) -> io::Result<()> {
         bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
+        self.database.count_cached_bytes(bytes.len());
         let terminator = bytes.len().is_multiple_of(MAX_SLED_VALUE_BYTES).then_some(&[][..]);
         for (number, piece) in (0_u16..).zip(bytes.chunks(MAX_SLED_VALUE_BYTES).chain(terminator)) {
-            self.database.0.insert([&prefix[..], &number.to_be_bytes()].concat(), piece)?;
+            self.database.handle()?.insert([&prefix[..], &number.to_be_bytes()].concat(), piece)?;
         }
         Ok(())
     }
@@ -204,19 +172,21 @@ impl JournalPart {
     fn read_split_value(&self, prefix: &[u8]) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         for number in 0..=u16::MAX {
-            let piece = self.database.0.get([prefix, &number.to_be_bytes()].concat())?;
+            let piece = self.database.handle()?.get([prefix, &number.to_be_bytes()].concat())?;
             let piece = piece.ok_or_else(|| corruption_error("a chunk is missing"))?;
             bytes.extend_from_slice(&piece);
             if piece.len() < MAX_SLED_VALUE_BYTES {
                 break;
             }
         }
+        self.database.count_cached_bytes(bytes.len());
         let checksum = bytes.split_off(bytes.len().saturating_sub(CHECKSUM_BYTES));
         let is_intact = checksum == crc32fast::hash(&bytes).to_le_bytes();
         if is_intact { Ok(bytes) } else { Err(corruption_error("a chunk has a wrong checksum")) }
     }
 
     pub fn chunk(&self, segment: u32, slot: u8) -> io::Result<Vec<u8>> {
+        self.database.count_cached_bytes(APPROX_SLED_PAGE_BYTES);
         self.read_split_value(&segment_db_key(b'c', segment, &[slot]))
     }
 
@@ -225,7 +195,7 @@ impl JournalPart {
     }
 
     pub fn summary(&self, segment: u32) -> io::Result<SegmentSummary> {
-        let bytes = self.database.0.get(segment_db_key(b's', segment, &[]))?;
+        let bytes = self.database.handle()?.get(segment_db_key(b's', segment, &[]))?;
         SegmentSummary::decode(&bytes.ok_or_else(|| corruption_error("a segment is missing"))?)
     }
 
@@ -247,19 +217,18 @@ impl JournalPart {
     ///
     /// A bitmap may include chunks that do not exist. It can be left over from a segment that was lost in a crash and
     /// whose number was then reused.
-    pub fn segments_with_topic(
-        &self,
-        topic: &str,
-        range: Range<u32>,
-    ) -> impl DoubleEndedIterator<Item = io::Result<(u32, u64)>> + use<> {
-        self.database.0.range(topic_key(topic, range.start)..topic_key(topic, range.end)).map(|pair| {
-            let (key, chunks) = pair?;
-            let chunks = chunks
-                .as_ref()
-                .try_into()
-                .map_err(|_| corruption_error("the index of a topic is malformed"))?;
-            Ok((segment_number(&key)?, u64::from_le_bytes(chunks)))
-        })
+    pub fn segments_with_topic(&self, topic: &str, range: Range<u32>) -> io::Result<Vec<(u32, u64)>> {
+        let database = self.database.handle()?;
+        let segments =
+            database.range(topic_key(topic, range.start)..topic_key(topic, range.end)).map(|pair| {
+                let (key, chunks) = pair?;
+                let chunks = chunks
+                    .as_ref()
+                    .try_into()
+                    .map_err(|_| corruption_error("the index of a topic is malformed"))?;
+                Ok((segment_number(&key)?, u64::from_le_bytes(chunks)))
+            });
+        segments.collect()
     }
 }
 

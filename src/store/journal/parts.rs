@@ -147,6 +147,7 @@ impl JournalParts {
             let sealed_size = self.newest.size_on_disk()?;
             let path = part_directory(&self.directory, self.newest_number + 1);
             let next = JournalPart::create(path, self.owner, self.newest.newest)?;
+            self.newest.trim_cache();
             self.closed.push((std::mem::replace(&mut self.newest, next), sealed_size));
             self.newest_number += 1;
             self.newest_bytes = self.newest.size_on_disk()?;

@@ -84,8 +84,7 @@ impl SearchTarget<'_> {
         match self {
             Self::Topics(topics) => {
                 for topic in topics.iter().map(String::as_str).chain([GAP_TOPIC]) {
-                    for pair in part.segments_with_topic(topic, range.clone()) {
-                        let (segment, chunks) = pair?;
+                    for (segment, chunks) in part.segments_with_topic(topic, range.clone())? {
                         *found.entry(segment).or_default() |= chunks;
                     }
                 }

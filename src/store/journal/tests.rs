@@ -175,6 +175,24 @@ async fn the_size_limit_drops_the_oldest_changes() {
 }
 
 #[tokio::test]
+async fn a_full_part_is_closed_and_opens_again_for_readers() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut node =
+        Node::start(directory.path(), JournalLimits { max_bytes: 96 << 20, ..LIMITS }, Keyspace::new(1));
+    while !directory.path().join("journal/00000002").exists() {
+        node.apply(&[set("/a", &"x".repeat(500_000))]);
+        node.wait_for_writer().await;
+    }
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while std::fs::File::open(directory.path().join("journal/00000001/db")).unwrap().try_lock().is_err() {
+        assert!(Instant::now() < deadline, "the full part is still open");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let read_all = async || node.read(JournalQuery::for_key("/a", false)).await.len() as u64;
+    assert_eq!(tokio::join!(read_all(), read_all()), (node.keyspace.index(), node.keyspace.index()));
+}
+
+#[tokio::test]
 async fn the_age_limit_drops_old_changes() {
     let directory = tempfile::tempdir().unwrap();
     let mut node = Node::start(directory.path(), LIMITS, Keyspace::new(1));
