@@ -20,7 +20,7 @@ pub use history::{current_user_at_host, parse_unit_for_rollback, read_revision, 
 pub use settings::update_machine_settings;
 pub use submit::{
     create_unit, delete_unused_unit_files, replace_unit_file, replace_unit_file_with_author,
-    retry_rolling_update,
+    retire_replaced_versions, retry_rolling_update,
 };
 pub use text::{
     ParsedUnit, StoredUnit, find_record, parse_unit, read_raw_record, read_record, read_stored_unit_file,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::change::{error_if_replica, record_to_json, update_unit_record};
 use super::text::{self, ParsedUnit};
-use super::update::{VersionsInUse, build_update_request};
+use super::update::{VersionsInUse, build_update_request, modify_update_request};
 use super::{RegistryError, history};
 use crate::client::{Client, DeleteOptions, EarlyExpiryRisk, PutOptions};
 use crate::clock::wall_time;
@@ -193,6 +193,19 @@ pub async fn retry_rolling_update(
     };
     update_unit_record(client, template, retry).await?;
     delete_unused_unit_files(client, failed.file_hashes_in_use().cloned().collect()).await
+}
+
+/// Removes the versions that the finished update `id` has replaced from the template's record, so that agents refuse
+/// their files. The scheduler cannot do this: whatever it may write, any machine can forge.
+pub async fn retire_replaced_versions(
+    client: &Client,
+    template: &UnitName,
+    id: u64,
+) -> Result<(), RegistryError> {
+    let request = text::read_record(client, template).await?.and_then(|stored| stored.record.update);
+    let Some(request) = request.filter(|it| it.id == id && !it.previous.is_empty()) else { return Ok(()) };
+    modify_update_request(client, template, id, |request| request.previous.clear()).await?;
+    delete_unused_unit_files(client, request.previous.into_iter().map(|version| version.hash).collect()).await
 }
 
 /// Deletes the unit files in `hashes` that no unit uses. If another client starts using a file during the deletion, the

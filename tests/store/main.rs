@@ -17,6 +17,7 @@ mod discovery;
 mod disk;
 mod durability;
 mod etcdctl;
+mod finished_updates;
 mod formats;
 mod hardening;
 mod heartbeats;

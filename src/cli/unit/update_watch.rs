@@ -14,6 +14,7 @@ use crate::client::Client;
 use crate::ids::UnitName;
 use crate::overview::update_status::{UpdateState, UpdateStatus};
 use crate::overview::{ClusterView, LiveClusterView};
+use crate::registry;
 
 /// Like [`wait::wait_for_unit_states`], but if the command started a rolling update of a template, prints the progress
 /// of that update until it ends.
@@ -41,7 +42,8 @@ pub(super) async fn wait_for_states_and_updates(
                 Some(status) if !status.failure.is_empty() => {
                     errln!("muster: {template}: {}", status.summary())
                 }
-                _ => {}
+                Some(status) => conclude_update(client, &status).await?,
+                None => {}
             }
         }
     }
@@ -96,7 +98,7 @@ pub(super) async fn watch_update(
             print_update_status(&status, format)?;
         }
         if status.is_finished_or_awaits_user() {
-            return require_update_not_failed(&status);
+            return conclude_update(client, &status).await;
         }
         shown = Some(status);
     }
@@ -113,8 +115,21 @@ pub(super) fn print_update_status(status: &UpdateStatus, format: Format) -> Resu
     Ok(())
 }
 
+/// Retires the replaced unit files if the update has succeeded. Returns an error if the update has failed.
+pub(super) async fn conclude_update(client: &Client, status: &UpdateStatus) -> Result<(), Failure> {
+    let UpdateStatus { unit, id, .. } = status;
+    if status.state == UpdateState::Done
+        && let Err(error) = registry::retire_replaced_versions(client, unit, *id).await
+    {
+        errln!(
+            "muster: {unit}: cannot retire the replaced unit file: {error}; run `muster unit update {unit}`"
+        );
+    }
+    require_update_not_failed(status)
+}
+
 /// Returns an error if the update has ended in a failure.
-pub(super) fn require_update_not_failed(status: &UpdateStatus) -> Result<(), Failure> {
+fn require_update_not_failed(status: &UpdateStatus) -> Result<(), Failure> {
     match status.state {
         UpdateState::Reverted | UpdateState::Failed => {
             Err(Failure::new(format!("{}: {}", status.unit, status.summary())))

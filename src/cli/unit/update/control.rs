@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::cli::unit::change::replace_unit_file;
-use crate::cli::unit::update_watch::{print_update_status, require_update_not_failed, watch_update};
+use crate::cli::unit::update_watch::{conclude_update, print_update_status, watch_update};
 use crate::cli::unit::verify::verify_unit_texts;
 use crate::cli::unit::{source, unit_name};
 use crate::cli::{Failure, Format};
@@ -135,7 +135,8 @@ async fn show_latest_update(
     match read_status(client, template).await? {
         Some(status) if watch => watch_update(client, template, status.id, None, format).await,
         Some(status) => {
-            print_update_status(&status, format).and_then(|()| require_update_not_failed(&status))
+            print_update_status(&status, format)?;
+            conclude_update(client, &status).await
         }
         None if format == Format::Json => {
             jsonln!(serde_json::json!({"unit": template, "state": "none"}).to_string());
