@@ -1,8 +1,8 @@
 //! The lease guard: a service that stops `OnPartition=stop` units when this machine loses contact with the store. See
 //! [`model::partition`] for the protocol.
 //!
-//! It refreshes a key and pings systemd's watchdog. If the refreshes keep failing, it exits and systemd stops the units
-//! that are bound to it.
+//! It refreshes a key and pings systemd's watchdog. If the key is gone or the refreshes keep failing, it exits and
+//! systemd stops the units that are bound to it.
 
 use std::time::Duration;
 
@@ -27,26 +27,32 @@ const PER_ENDPOINT_TIMEOUT: Duration = REFRESH_TIMEOUT.saturating_sub(Duration::
 /// succeeds within `WATCHDOG_TIMEOUT`.
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The lease guard could not refresh its key in the store in time.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "cannot renew the lease in the store within {}s; stopping OnPartition=stop units, because other machines may \
-     start them soon",
-    WATCHDOG_TIMEOUT.as_secs()
-)]
-pub struct LeaseGuardExpired;
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LeaseGuardError {
+    #[error(
+        "cannot renew the lease in the store within {}s; stopping OnPartition=stop units, because other machines may \
+         start them soon",
+        WATCHDOG_TIMEOUT.as_secs()
+    )]
+    TimedOut,
+    #[error(
+        "the lease is no longer in the store; stopping OnPartition=stop units, because other machines may start them \
+         soon"
+    )]
+    LeaseLost,
+}
 
 /// Keeps refreshing this machine's lease key until `stop` is cancelled. Waits without a timeout for the first successful
 /// write, and then calls [`notify::ready`].
 ///
 /// # Errors
-/// Fails if a later refresh does not succeed in time.
+/// Fails if a later refresh does not succeed in time, or finds the key missing.
 pub async fn run(
     client: &Client,
     me: &MachineId,
     boot_id: &str,
     stop: CancellationToken,
-) -> Result<(), LeaseGuardExpired> {
+) -> Result<(), LeaseGuardError> {
     let client = &client.clone().with_attempt_timeout(PER_ENDPOINT_TIMEOUT);
     let mut confirmed: Option<Instant> = None;
     let mut backoff = Backoff::for_ttl_refresh(WATCHDOG_TIMEOUT);
@@ -57,11 +63,11 @@ pub async fn run(
             let time_left = deadline.map_or(CREATE_TIMEOUT, |deadline| {
                 REFRESH_TIMEOUT.min(deadline.saturating_duration_since(sent))
             });
-            timeout(time_left, refresh_key(client, me, boot_id, confirmed.is_some())).await.ok()?.ok()
+            timeout(time_left, refresh_key(client, me, boot_id, confirmed.is_some())).await
         };
         let Some(refreshed) = stop.run_until_cancelled(refreshed).await else { break };
         let next = match refreshed {
-            Some(()) => {
+            Ok(Ok(())) => {
                 if confirmed.replace(sent).is_none() {
                     tracing::info!("lease guard is active; units with OnPartition=stop can start");
                     notify::ready();
@@ -70,10 +76,14 @@ pub async fn run(
                 backoff = Backoff::with_max_delay(MAX_RETRY_DELAY);
                 sent + LEASE_REFRESH_INTERVAL
             }
-            None => Instant::now() + backoff.next_delay(),
+            // The scheduler counts the stop deadline from the key's removal, even if the store removed it early.
+            Ok(Err(error)) if confirmed.is_some() && error.is_not_found() => {
+                return Err(LeaseGuardError::LeaseLost);
+            }
+            Ok(Err(_)) | Err(_) => Instant::now() + backoff.next_delay(),
         };
         if confirmed.is_some_and(|confirmed| confirmed.elapsed() >= WATCHDOG_TIMEOUT) {
-            return Err(LeaseGuardExpired);
+            return Err(LeaseGuardError::TimedOut);
         }
         if stop.run_until_cancelled(sleep_until(next)).await.is_none() {
             break;
