@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
-use super::transport::{CallKind, GrpcCall, RawResponseStream};
+use super::transport::{CallKind, GrpcCall, PROPOSAL_DROPPED_MESSAGE, RawResponseStream};
 use super::{V3Client, V3ClientError};
 use crate::proto::V3Error;
 
@@ -26,7 +26,9 @@ impl V3Client {
         loop {
             let outcome = self.try_each_endpoint(call, deadline).await;
             let Err(V3ClientError::Unavailable { attempts }) = &outcome else { return outcome };
-            let is_electing = attempts.iter().any(|attempt| *attempt.message == *no_leader);
+            let is_electing = attempts
+                .iter()
+                .any(|attempt| [&*no_leader, PROPOSAL_DROPPED_MESSAGE].contains(&&*attempt.message));
             if !(self.waits_for_server || is_electing) || Instant::now() + 2 * RETRY_DELAY > deadline {
                 return outcome;
             }

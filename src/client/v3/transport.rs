@@ -20,6 +20,8 @@ const FRAME_HEADER_BYTES: usize = 5;
 /// Maximum size of a response message. etcd's own client has the same limit.
 const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 const MAX_QUEUED_REQUESTS: usize = 16;
+/// etcd's error for a write that did not enter the Raft log, as during a leadership transfer.
+pub(super) const PROPOSAL_DROPPED_MESSAGE: &str = "raft proposal dropped";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallKind {
@@ -57,7 +59,8 @@ impl CallFailure {
         let may_be_applied = match (&error, error.code()) {
             (V3Error::Unhealthy, _) => return Ok(error),
             (V3Error::NoLeader | V3Error::NotCapable, _) => false,
-            (_, Code::Unavailable) if text.ends_with("not supported for learner") => false,
+            // The status code of a learner's refusal depends on etcd's version.
+            _ if text.ends_with("not supported for learner") || text == PROPOSAL_DROPPED_MESSAGE => false,
             (_, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled) => true,
             // etcd reports Go's `context canceled` and `context deadline exceeded` errors with the code `Unknown`.
             (_, Code::Unknown) if text.starts_with("context ") => true,
