@@ -32,8 +32,8 @@ async fn etcd_member_statuses(client: &Client) -> Result<Vec<MemberStatus>, Fail
     };
     let to_status = |member: MemberInfo| MemberStatus {
         leader: leader.as_ref() == Some(&member.id),
+        role: if member.is_learner { ReportedMemberRole::Learner } else { ReportedMemberRole::Voter },
         member,
-        role: ReportedMemberRole::Voter,
         running: None,
         lag: None,
         version: None,

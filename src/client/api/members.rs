@@ -98,7 +98,8 @@ impl Client {
         Ok(members)
     }
 
-    /// Returns the leader. Fails with [`ClientError::Unavailable`] if there is none.
+    /// Returns the leader. Fails with [`ClientError::Unavailable`] if there is none, or if etcd does not name it to
+    /// this user.
     pub async fn leader(&self) -> Result<MemberInfo, ClientError> {
         self.backend().find_leader().await
     }

@@ -1,4 +1,4 @@
-//! One-off requests to servers other than the store, such as fleet's API.
+//! One-off requests without failover or store credentials, such as to fleet's API.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,10 +1,12 @@
 //! Queries the member list and each member's health and version through the v3 API.
 
 use futures_util::future::join_all;
+use reqwest::Method;
 use url::Url;
 
 use super::V3Backend;
 use super::path::{self, MUSTER_ROOT};
+use crate::client::api::one_off::send_json_request;
 use crate::client::error::ClientError;
 use crate::client::response::MemberInfo;
 use crate::client::v3::V3ClientError;
@@ -26,9 +28,13 @@ impl V3Backend {
     }
 
     pub(super) async fn leader(&self) -> Result<MemberInfo, ClientError> {
-        let status = self.calls.call(StatusRequest {}).await;
-        let id =
-            format!("{:x}", status.map_err(|error| self.translate_error(error, "find the leader"))?.leader);
+        let id = match self.calls.call(StatusRequest {}).await {
+            Ok(status) => format!("{:x}", status.leader),
+            Err(error) if error.is(&V3Error::PermissionDenied) => {
+                return Err(self.unavailable_error("etcd names its leader only to users with the role root"));
+            }
+            Err(error) => return Err(self.translate_error(error, "find the leader")),
+        };
         let leader = self.members().await?.into_iter().find(|member| member.id == id);
         leader.ok_or_else(|| self.unavailable_error(&V3Error::NoLeader.to_string()))
     }
@@ -59,7 +65,7 @@ impl V3Backend {
         }
     }
 
-    /// Describes a member that could revoke a lease before its TTL has passed; `None` if there is no such member.
+    /// Describes a member whose version may lack [`has_lease_expiry_fix`]; `None` if there is no such member.
     pub async fn find_member_with_lease_expiry_bug(&self) -> Result<Option<String>, ClientError> {
         let members = self.members().await?;
         if members.len() == 1 {
@@ -77,11 +83,23 @@ impl V3Backend {
 
     async fn version_of(&self, member: &MemberInfo) -> Option<String> {
         for url in member.client_urls.iter().filter_map(|url| Url::parse(url).ok()) {
-            if let Ok(status) = self.calls.with_endpoint(url).call(StatusRequest {}).await {
+            if let Ok(status) = self.calls.with_endpoint(url.clone()).call(StatusRequest {}).await {
                 return Some(status.version);
+            }
+            // Recent etcd releases give the status only to root. `/version` comes second, because Muster's own store
+            // reports the version of its v2 API there.
+            if let Some(version) = self.read_version_page(&url).await {
+                return Some(version);
             }
         }
         None
+    }
+
+    async fn read_version_page(&self, endpoint: &Url) -> Option<String> {
+        let url = endpoint.join("/version").ok()?;
+        let request = send_json_request(Method::GET, &url, None, &self.settings.tls, String::new());
+        let (_, body) = tokio::time::timeout(self.settings.request_timeout, request).await.ok()?.ok()?;
+        Some(serde_json::from_str::<serde_json::Value>(&body).ok()?["etcdserver"].as_str()?.into())
     }
 }
 
