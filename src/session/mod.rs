@@ -209,7 +209,7 @@ impl LockSession {
 
     /// Releases the lock, or stops waiting for it, by deleting this session's key. If the deletion fails, the key
     /// expires after its TTL.
-    pub async fn release(self) -> Result<(), LockSessionError> {
+    pub async fn release(self) -> Result<(), ClientError> {
         let mut key = Some(self.key.clone());
         while let Some(ticket_key) = key.take() {
             match self.client.delete(&ticket_key, &DeleteOptions::default()).await {

@@ -71,7 +71,7 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
         // The request may already have added this process to the lock's queue. Remove the entry, which would block other
         // waiters.
         if let Ok(Ok(session)) = timeout(RELEASE_TIMEOUT, joining).await {
-            let _ = timeout(RELEASE_TIMEOUT, session.release()).await;
+            release_lock(session).await;
         }
         return Err(timeout_failure());
     };
@@ -84,7 +84,7 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
     let token = match acquired {
         Ok(token) => token,
         Err(error) => {
-            let _ = timeout(RELEASE_TIMEOUT, session.release()).await;
+            release_lock(session).await;
             return Err(lock_failure(error));
         }
     };
@@ -99,12 +99,18 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
         Ok(Some(status)) => propagate_exit_status(status),
         Err(failure) => Err(failure),
     };
-    if timeout(RELEASE_TIMEOUT, session.release()).await.is_err() {
-        errln!(
-            "muster: cannot release the lock: no response from the store; it stays held until its TTL expires"
-        );
-    }
+    release_lock(session).await;
     outcome
+}
+
+/// Releases the lock or leaves its queue, and reports a failure on standard error.
+pub(in crate::cli) async fn release_lock(session: LockSession) {
+    let reason = match timeout(RELEASE_TIMEOUT, session.release()).await {
+        Ok(Ok(())) => return,
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "no response from the store".into(),
+    };
+    errln!("muster: cannot release the lock: {reason}; it stays held until its TTL expires");
 }
 
 pub(in crate::cli) fn new_lock_ticket(slots: u32, value: Option<String>) -> Result<LockTicket, Failure> {

@@ -4,7 +4,7 @@ mod holder;
 mod launcher;
 mod observe;
 
-pub(super) use holder::new_lock_ticket;
+pub(super) use holder::{new_lock_ticket, release_lock};
 
 use std::ffi::OsString;
 use std::time::Duration;

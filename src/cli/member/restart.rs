@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::agent::facts;
 use crate::chain::format_error_chain;
@@ -27,8 +27,6 @@ const LOCK_TTL_SECONDS: u64 = 60;
 /// Time without a response from the store after which the command suggests `--force`.
 const FORCE_HINT_DELAY: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time allowed for releasing the lock. An unreleased lock expires with its TTL.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Exit status for a temporary failure (sysexits.h): a timeout, an interruption or the loss of the restart lock.
 const EX_TEMPFAIL: u8 = 75;
 
@@ -66,7 +64,7 @@ impl RestartMemberArgs {
             // Catch signals in order to release the lock, which would otherwise block the other members.
             _ = signals.recv() => Err(temporary_failure("interrupted; the node may or may not have been restarted")),
         };
-        let _ = timeout(RELEASE_TIMEOUT, session.release()).await;
+        lock::release_lock(session).await;
         outcome.and(done)
     }
 }

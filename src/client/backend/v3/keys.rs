@@ -159,7 +159,7 @@ impl V3Backend {
         };
         let lease = granted.as_ref().map(|granted| granted.id);
         let outcome = match plan::put_txn(state, &checked, lease) {
-            Ok(txn) => self.commit(txn, &state.path).await,
+            Ok(txn) => self.commit(txn).await.map_err(|error| self.write_error(error, &state.path)),
             Err(error) => Err(error),
         };
         let unused_lease = match &outcome {
@@ -212,8 +212,14 @@ impl V3Backend {
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let state = self.read_path_snapshot(&path, EMPTY_DIR_CHECK_KEY_LIMIT, false).await;
             let state = state.map_err(|error| self.write_preparation_error(error, &path))?;
-            let checked = plan::check_delete(&state, options)?;
-            let Some(response) = self.commit(checked.txn, &path).await? else { continue };
+            let mut checked = plan::check_delete(&state, options)?;
+            let mut outcome = self.commit(checked.txn.clone()).await;
+            if outcome.as_ref().is_err_and(|error| error.is(&V3Error::NoSpace)) {
+                // A full etcd refuses the puts of the tombstone and of parent markers, so send only the deletion.
+                checked.txn.success.truncate(1);
+                outcome = self.commit(checked.txn).await;
+            }
+            let Some(response) = outcome.map_err(|error| self.write_error(error, &path))? else { continue };
             let deleted = response.responses.into_iter().flat_map(|result| match result.response {
                 Some(TxnResult::DeleteRange(deletion)) => deletion.prev_kvs,
                 _ => Vec::new(),
@@ -234,11 +240,11 @@ impl V3Backend {
 
     /// Commits `txn`. Returns `None`, with nothing changed, if a key or lease that it depends on has changed since it
     /// was read.
-    async fn commit(&self, txn: TxnRequest, path: &KeyPath) -> Result<Option<TxnResponse>, ClientError> {
+    async fn commit(&self, txn: TxnRequest) -> Result<Option<TxnResponse>, V3ClientError> {
         match self.calls.call(txn).await {
             Ok(response) => Ok(response.succeeded.then_some(response)),
             Err(V3ClientError::Server(V3Error::LeaseNotFound | V3Error::KeyNotFound)) => Ok(None),
-            Err(error) => Err(self.write_error(error, path)),
+            Err(error) => Err(error),
         }
     }
 
