@@ -7,6 +7,7 @@ mod auth;
 mod backend;
 mod compare;
 mod etcdctl;
+mod existing_etcd;
 mod gateway;
 mod persistence;
 mod restore;
