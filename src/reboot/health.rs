@@ -34,8 +34,8 @@ pub fn member_replacement_hint(name: &str) -> String {
     )
 }
 
-/// Checks that the store keeps its quorum without this machine. Members in `rebooting` count as down even if they still
-/// respond.
+/// Checks that the store keeps its quorum without this machine. `members` must list only the voters. Members in
+/// `rebooting` count as down even if they still respond.
 pub fn check_quorum(members: &[StoreMemberHealth], rebooting: &BTreeSet<String>) -> Result<(), String> {
     if !members.iter().any(StoreMemberHealth::may_be_local) {
         return Ok(());

@@ -27,7 +27,33 @@ pub async fn probe_members(
     client: &Client,
     addresses: &BTreeSet<IpAddr>,
 ) -> Result<Vec<StoreMemberHealth>, ClientError> {
+    Ok(probe_all(client, &client.members().await?, addresses).await)
+}
+
+/// Like [`probe_members`], but only for the members that count toward the quorum.
+pub async fn probe_voters(
+    client: &Client,
+    addresses: &BTreeSet<IpAddr>,
+) -> Result<Vec<StoreMemberHealth>, ClientError> {
+    Ok(probe_all(client, &client.voters().await?, addresses).await)
+}
+
+/// Returns the id of the store member on this machine. If the machine runs several, a read replica comes last.
+pub async fn local_member_id(
+    client: &Client,
+    addresses: &BTreeSet<IpAddr>,
+) -> Result<Option<String>, ClientError> {
     let members = client.members().await?;
+    let localities = join_all(members.iter().map(|member| is_local_member(member, addresses))).await;
+    let local = members.into_iter().zip(localities).filter(|(_, locality)| *locality == Some(true));
+    Ok(local.min_by_key(|(member, _)| member.is_learner).map(|(member, _)| member.id))
+}
+
+async fn probe_all(
+    client: &Client,
+    members: &[MemberInfo],
+    addresses: &BTreeSet<IpAddr>,
+) -> Vec<StoreMemberHealth> {
     let localities = join_all(members.iter().map(|member| is_local_member(member, addresses))).await;
     let probe_group = |local: bool| {
         let chosen =
@@ -37,7 +63,7 @@ pub async fn probe_members(
     let mut probed = probe_group(false).await;
     probed.extend(probe_group(true).await);
     probed.sort_by(|a, b| a.name.cmp(&b.name).then_with(|| a.id.cmp(&b.id)));
-    Ok(probed)
+    probed
 }
 
 /// Returns the ids of the store members that may run at one of `addresses`. A member whose host name does not resolve is

@@ -15,7 +15,7 @@ use crate::model::{MACHINES_DIR, RecordTime};
 use crate::reboot::RebootError;
 use crate::reboot::forecast::{PlannedReboot, RebootCandidate, forecast};
 use crate::reboot::health;
-use crate::reboot::member_probe::{member_ids_at_addresses, probe_members};
+use crate::reboot::member_probe::{member_ids_at_addresses, probe_voters};
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::{RebootRecords, WithStoreIndex, raw_machine_infos};
 use crate::schedule::{ClusterState, PlacementAction, plan};
@@ -146,7 +146,7 @@ async fn reboots_blocked_by_quorum(
     client: &Client,
     store_members: &BTreeMap<MachineId, BTreeSet<String>>,
 ) -> Result<RebootBlockers, RebootError> {
-    let mut probed = probe_members(client, &BTreeSet::new())
+    let mut probed = probe_voters(client, &BTreeSet::new())
         .await
         .map_err(RebootError::store("check the store's members"))?;
     // The store has just served quorum reads. If no majority appears healthy, the members are merely unreachable from
@@ -161,7 +161,7 @@ async fn reboots_blocked_by_quorum(
     Ok(blocked.collect())
 }
 
-/// Determines which of the machines in `candidates` run a store member and which are offline. Also sets
+/// Determines which of the machines in `candidates` run a voting store member and which are offline. Also sets
 /// `runs_store_member` on each candidate.
 async fn read_topology(
     client: &Client,
@@ -169,7 +169,7 @@ async fn read_topology(
     candidates: &mut [RebootCandidate],
 ) -> Result<StoreTopology, RebootError> {
     let (mut store_members, mut absent) = (BTreeMap::new(), BTreeSet::new());
-    let members = client.members().await.map_err(RebootError::store("list the store members"))?;
+    let voters = client.voters().await.map_err(RebootError::store("list the store's voters"))?;
     let machines = match records.snapshot() {
         Some(snapshot) => snapshot.machines.clone(),
         None => raw_machine_infos(
@@ -188,13 +188,13 @@ async fn read_topology(
         }
         let info = info.and_then(|text| serde_json::from_str::<MachineInfo>(text).ok());
         let addresses = info.iter().flat_map(|info| &info.addresses).filter_map(|text| text.parse().ok());
-        let member_ids = member_ids_at_addresses(&members, &addresses.collect()).await;
+        let member_ids = member_ids_at_addresses(&voters, &addresses.collect()).await;
         candidate.runs_store_member = !member_ids.is_empty();
         store_members.insert(candidate.id.clone(), member_ids);
     }
     // Let at least one member reboot. With fewer than three members, the forecast thus assumes `keep_quorum = false`.
     Ok(StoreTopology {
-        max_members_down: (members.len().saturating_sub(1) / 2).max(1),
+        max_members_down: (voters.len().saturating_sub(1) / 2).max(1),
         store_members,
         absent_machines: absent,
     })

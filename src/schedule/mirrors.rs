@@ -139,10 +139,10 @@ impl StoreMirrors {
     pub async fn budget_snapshot_with_voters(&self, client: &Client) -> BudgetSnapshot {
         let mut snapshot = self.budget_snapshot();
         if snapshot.runs.needs_store_members() {
-            match client.members().await {
-                Ok(members) => {
-                    let voters = members.into_iter().filter(|member| !member.is_learner);
-                    snapshot.runs.voter_urls = Some(voters.map(|member| member.client_urls).collect());
+            match client.voters().await {
+                Ok(voters) => {
+                    snapshot.runs.voter_urls =
+                        Some(voters.into_iter().map(|member| member.client_urls).collect());
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot list the store members, so the quorum is unknown; delaying `muster run` commands that use --max-away or --budget")

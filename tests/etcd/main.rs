@@ -16,3 +16,4 @@ mod locksmith;
 mod permissions;
 mod reboot;
 mod reboot_queue;
+mod reboot_quorum;

@@ -13,7 +13,7 @@ use url::{Host, Url};
 use crate::client::Client;
 use crate::client::error::ClientError;
 use crate::client::request::{EndpointRequest, HttpReply};
-use crate::client::response::{MemberInfo, MemberStatuses};
+use crate::client::response::{MemberInfo, MemberStatuses, ReportedMemberRole};
 
 const ENDPOINT_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -115,6 +115,16 @@ impl Client {
             return Ok(None);
         }
         reply.parse(&endpoint).map(Some)
+    }
+
+    /// Returns the members that count toward the quorum. Prefers Muster's roles, because the plain member list does not
+    /// mark a new member that is still catching up.
+    pub async fn voters(&self) -> Result<Vec<MemberInfo>, ClientError> {
+        let Some(statuses) = self.member_statuses().await? else {
+            return Ok(self.members().await?.into_iter().filter(|member| !member.is_learner).collect());
+        };
+        let voters = statuses.members.into_iter().filter(|status| status.role == ReportedMemberRole::Voter);
+        Ok(voters.map(|status| status.member).collect())
     }
 
     /// Adds a member to the cluster. The caller must start the new member afterwards. With `read_replica` (Muster only),

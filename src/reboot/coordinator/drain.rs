@@ -36,7 +36,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let goes_first = |id: &MachineId, record: &RebootRecord, _| {
             record.phase == RebootPhase::Leaving || (record.since, id) < (since, &self.id)
         };
-        if let Err(reason) = self.check_quorum(&self.probe_members().await?, goes_first).await? {
+        if let Err(reason) = self.check_quorum(goes_first).await? {
             return self.postpone_reboot(reboot, reason, self.settings.check_interval).await;
         }
         self.record_reboot_causes(reboot).await?;

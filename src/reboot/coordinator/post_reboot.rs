@@ -116,6 +116,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
         for member in &mut members {
             member.is_local |= reboot.record.store_member_id.as_ref() == Some(&member.id);
         }
+        // Compare only with voters, so that the only voter does not wait for a read replica that is down.
+        let voters = self.client.voters().await.map_err(RebootError::store("list the store's voters"))?;
+        members.retain(|member| member.is_local || voters.iter().any(|voter| voter.id == member.id));
         if let Err(reason) = health::check_local_member(&members) {
             return Ok(Some(reason.into()));
         }

@@ -11,7 +11,7 @@ use crate::reboot::RebootError;
 use crate::reboot::health::{self, StoreMemberHealth};
 use crate::reboot::host::RebootHost;
 use crate::reboot::lock::RebootLock;
-use crate::reboot::member_probe::member_ids_at_addresses;
+use crate::reboot::member_probe::{member_ids_at_addresses, probe_voters};
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Checks that the store keeps its quorum if this machine reboots now.
@@ -20,13 +20,16 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// down counts as down if `counts_as_down` returns true for it.
     pub(super) async fn check_quorum(
         &self,
-        members: &[StoreMemberHealth],
         counts_as_down: impl Fn(&MachineId, &RebootRecord, u64) -> bool,
     ) -> Result<Result<(), String>, RebootError> {
-        if !self.settings.keep_quorum || !members.iter().any(StoreMemberHealth::may_be_local) {
+        if !self.settings.keep_quorum {
             return Ok(Ok(()));
         }
-        Ok(health::check_quorum(members, &self.rebooting_members(&self.id, counts_as_down).await?))
+        let voters = self.probe_voters().await?;
+        if !voters.iter().any(StoreMemberHealth::may_be_local) {
+            return Ok(Ok(()));
+        }
+        Ok(health::check_quorum(&voters, &self.rebooting_members(&self.id, counts_as_down).await?))
     }
 
     /// Checks that the store keeps its quorum if the remote machine `id` reboots.
@@ -38,11 +41,16 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(Ok(()));
         }
         let member_ids = self.store_members_on_machines(&BTreeSet::from([id.clone()])).await?;
-        let mut probed = self.probe_members().await?;
+        let mut probed = self.probe_voters().await?;
         for member in &mut probed {
             member.is_local = member_ids.contains(&member.id);
         }
         Ok(health::check_quorum(&probed, &self.rebooting_members(id, |_, _, _| true).await?))
+    }
+
+    async fn probe_voters(&self) -> Result<Vec<StoreMemberHealth>, RebootError> {
+        let addresses = self.host.addresses()?;
+        probe_voters(&self.client, &addresses).await.map_err(RebootError::store("probe the store's voters"))
     }
 
     /// Returns the ids of the store members on rebooting machines other than `excluded`.

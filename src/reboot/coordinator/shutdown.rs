@@ -54,12 +54,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 Ok(method) => method,
                 Err(reason) => return self.postpone_reboot(reboot, reason.into(), BLOCKED_RETRY_DELAY).await,
             };
-            let members = self.probe_members().await?;
             // Two machines must not both shut down on the assumption that the other stays up. Each writes its record
             // before checking, so the second machine sees the first and waits.
             let came_first =
                 |_: &MachineId, other: &RebootRecord, index| other_shuts_down_first(other, index, reboot);
-            if let Err(blocker) = self.check_quorum(&members, came_first).await? {
+            if let Err(blocker) = self.check_quorum(came_first).await? {
                 self.set_wait_reason(reboot, &blocker).await?;
                 tokio::time::sleep(self.settings.check_interval).await;
                 continue;

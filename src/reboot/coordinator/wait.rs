@@ -16,6 +16,7 @@ use crate::reboot::health;
 use crate::reboot::host::RebootHost;
 use crate::reboot::lifecycle::RebootEvent;
 use crate::reboot::lock::LockSnapshot;
+use crate::reboot::member_probe::local_member_id;
 use crate::reboot::method::{self, RebootScope};
 use crate::reboot::queue::{QueueSortKey, RebootQueueState};
 use crate::reboot::semaphore::SemaphoreError;
@@ -425,10 +426,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(Err((command, retry_delay)));
         }
         reboot.record.system_state_before = Some(state);
-        let members = self.probe_members().await?;
-        reboot.record.store_member_id =
-            members.iter().find(|member| member.is_local).map(|member| member.id.clone());
-        if let Err(reason) = self.check_quorum(&members, |_, _, _| true).await? {
+        let member_id = local_member_id(&self.client, &self.host.addresses()?).await;
+        reboot.record.store_member_id = member_id.map_err(RebootError::store("list the store members"))?;
+        if let Err(reason) = self.check_quorum(|_, _, _| true).await? {
             return Ok(Err((reason, retry_delay)));
         }
         Ok(self

@@ -1,0 +1,96 @@
+//! Which store members count toward the quorum that a reboot must keep.
+
+use std::sync::Arc;
+
+use muster::client::Client;
+use muster::config::RebootdSettings;
+use tokio::task::JoinSet;
+
+use crate::common::reboot::*;
+use crate::common::store::{Cluster, Node};
+use crate::common::{machines, wait_for};
+
+/// Starts `voters` voters, followed by `replicas` read replicas. Coordinators treat only the node `local` as local,
+/// because the others advertise the IPv4-mapped form of 127.0.0.1.
+async fn start_store(voters: usize, replicas: usize, local: usize) -> (Cluster, Client) {
+    let mut cluster = Cluster::prepare(voters, &[]);
+    let first = cluster.nodes[0].url();
+    for _ in 0..replicas {
+        cluster.add_node(&["--join", &first, "--read-replica"]);
+    }
+    for (_, node) in cluster.nodes.iter_mut().enumerate().filter(|(index, _)| *index != local) {
+        let url = node.url();
+        let mapped = url.replace("127.0.0.1", "[::ffff:127.0.0.1]");
+        node.remove_arguments(&["--listen-client-urls", "--advertise-client-urls", &url]);
+        node.add_arguments(&["--listen-client-urls", &url, "--advertise-client-urls", &mapped]);
+    }
+    let (voters, replicas) = cluster.nodes.split_at_mut(voters);
+    for nodes in [voters].into_iter().chain(replicas.chunks_mut(1)) {
+        nodes.iter_mut().for_each(Node::launch);
+        wait_for("healthy members", WAIT_TIMEOUT, || nodes.iter().all(Node::is_healthy));
+    }
+    let client = client_for_url(&first);
+    machines::until("client URLs", async || {
+        client.members().await.is_ok_and(|all| all.iter().all(|member| !member.client_urls.is_empty()))
+    })
+    .await;
+    (cluster, client)
+}
+
+async fn start_reboot(client: &Client, keep_quorum: bool) -> (Arc<Machine>, JoinSet<()>) {
+    let (machine, mut tasks) = (Machine::new("m1"), JoinSet::new());
+    let settings = RebootdSettings { keep_quorum, ..settings() };
+    tasks.spawn(run_machine(machine.clone(), Arc::default(), client.clone(), settings));
+    request_reboot(client, &machine.id).await;
+    (machine, tasks)
+}
+
+async fn until_blocked(client: &Client, machine: &Machine, text: &str) {
+    until(client, text, |status| {
+        assert_eq!(machine.boots(), 1, "the machine must not reboot");
+        status.machines.iter().any(|line| line.wait_reason.as_ref().is_some_and(|it| it.contains(text)))
+    })
+    .await;
+}
+
+async fn until_rebooted(client: &Client, machine: &Machine) {
+    until(client, "the end of the reboot", |status| {
+        machine.boots() == 2 && status.machines.iter().all(|line| line.machine != machine.id)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn read_replicas_neither_replace_a_voter_nor_block_one() {
+    let (mut cluster, client) = start_store(3, 2, 0).await;
+    cluster.nodes[1].terminate();
+    let (machine, _tasks) = start_reboot(&client, true).await;
+    until_blocked(&client, &machine, "1 of 3 members would remain, 2 are needed (n1 unavailable)").await;
+    cluster.nodes[3..].iter_mut().for_each(Node::kill);
+    cluster.nodes[1].launch();
+    until_rebooted(&client, &machine).await;
+}
+
+#[tokio::test]
+async fn a_member_that_has_not_caught_up_is_no_voter() {
+    let (mut cluster, client) = start_store(3, 0, 0).await;
+    let unstarted = cluster.add_node(&[]);
+    client.add_member(&[cluster.nodes[unstarted].peer_url()], false).await.expect("a new member");
+    let (machine, _tasks) = start_reboot(&client, true).await;
+    until_rebooted(&client, &machine).await;
+}
+
+#[tokio::test]
+async fn the_read_replica_of_a_single_voter_may_reboot() {
+    let (_cluster, client) = start_store(1, 1, 1).await;
+    let (machine, _tasks) = start_reboot(&client, true).await;
+    until_rebooted(&client, &machine).await;
+}
+
+#[tokio::test]
+async fn a_single_voter_is_healthy_without_its_read_replica() {
+    let (mut cluster, client) = start_store(1, 1, 0).await;
+    cluster.nodes[1].kill();
+    let (machine, _tasks) = start_reboot(&client, false).await;
+    until_rebooted(&client, &machine).await;
+}
