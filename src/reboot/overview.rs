@@ -209,7 +209,7 @@ impl RebootGroupStatus {
                 present: present.contains(id),
                 // A machine counts as stuck only until its slot is released, which unblocks the group.
                 stuck: record
-                    .is_some_and(|record| record.health_timed_out && (holds_lock || !record.took_lock)),
+                    .is_some_and(|record| record.health_timed_out && !record.is_unlocked(holds_lock)),
                 machine: id.clone(),
                 hostname: record.and_then(|record| record.hostname.clone()),
                 holds_lock,

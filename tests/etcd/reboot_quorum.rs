@@ -1,9 +1,14 @@
 //! Which store members count toward the quorum that a reboot must keep.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use muster::client::Client;
 use muster::config::RebootdSettings;
+use muster::model::RecordTime;
+use muster::model::reboot::{RebootGroup, RebootPhase, RebootRecord};
+use muster::reboot::lock::RebootLock;
+use muster::reboot::records::RebootRecords;
 use tokio::task::JoinSet;
 
 use crate::common::reboot::*;
@@ -92,5 +97,47 @@ async fn a_single_voter_is_healthy_without_its_read_replica() {
     let (mut cluster, client) = start_store(1, 1, 0).await;
     cluster.nodes[1].kill();
     let (machine, _tasks) = start_reboot(&client, false).await;
+    until_rebooted(&client, &machine).await;
+}
+
+#[tokio::test]
+async fn the_member_of_an_unlocked_machine_counts_while_it_is_healthy() {
+    let (mut cluster, client) = start_store(3, 0, 0).await;
+    let members = client.members().await.expect("the members");
+    let record = RebootRecord {
+        phase: RebootPhase::Checking,
+        took_lock: true,
+        store_member_id: members.into_iter().find(|member| member.name == "n1").map(|member| member.id),
+        ..RebootRecord::new(RecordTime::new(jiff::Timestamp::UNIX_EPOCH), "boot".into(), "test".into())
+    };
+    let (other, lock) = (id("other"), RebootLock::new(client.clone(), &RebootGroup::default()));
+    lock.set_max(2).await.expect("two slots");
+    lock.acquire(&other).await.expect("a slot");
+    let records = RebootRecords::new(client.clone(), RebootGroup::default());
+    records.put_reboot_record(&other, &record).await.expect("a record");
+    let (machine, _tasks) = start_reboot(&client, true).await;
+    until_blocked(&client, &machine, "(n1 unavailable)").await;
+    cluster.nodes[1].terminate();
+    // A check that probed the member before it stopped must end before the slot is released.
+    let checks = || machine.state_queries.load(Ordering::SeqCst);
+    let before = checks();
+    machines::until("a new check", async || checks() > before).await;
+    lock.release(&other).await.expect("a free slot");
+    until_blocked(&client, &machine, "if n1 will not return").await;
+    cluster.nodes[1].launch();
+    until_rebooted(&client, &machine).await;
+}
+
+#[tokio::test]
+async fn releasing_a_slot_that_an_operator_took_resumes_the_rollout() {
+    let (_cluster, client) = start_store(1, 0, 0).await;
+    let (broken, lock) = (Machine::new("broken"), RebootLock::new(client.clone(), &RebootGroup::default()));
+    *broken.state_after_boot.lock().expect("the state") = "degraded";
+    lock.acquire(&broken.id).await.expect("a slot");
+    let (machine, mut tasks) = start_reboot(&client, false).await;
+    tasks.spawn(run_machine(broken.clone(), Arc::default(), client.clone(), settings()));
+    request_reboot(&client, &broken.id).await;
+    until(&client, "a stopped rollout", |status| status.machines.iter().any(|line| line.stuck)).await;
+    lock.release(&broken.id).await.expect("a free slot");
     until_rebooted(&client, &machine).await;
 }

@@ -37,6 +37,7 @@ mod logs;
 mod monitoring;
 mod package;
 mod placement;
+mod reboot_waits;
 mod reboots;
 mod resources;
 mod restore;

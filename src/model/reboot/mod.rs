@@ -81,6 +81,9 @@ pub struct RebootRecord {
     /// another client took for this machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub took_lock: bool,
+    /// Whether the reboot began with a slot that a user or another client took for this machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub external_lock: bool,
     /// Human-readable description of what blocks the reboot, if anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "waits_for")]
@@ -149,6 +152,7 @@ impl RebootRecord {
             triggers: Vec::new(),
             hostname: None,
             took_lock: false,
+            external_lock: false,
             blocked_by: None,
             method: None,
             userspace_started_at: None,
@@ -171,6 +175,12 @@ impl RebootRecord {
             RebootPhase::Releasing => self.rebooted || self.shutdown_started_at.is_some(),
             _ => false,
         }
+    }
+
+    /// Returns whether the reboot had a slot of the lock that has since been released, as by `muster reboot unlock`.
+    /// Other machines then no longer wait for this one's health checks.
+    pub fn is_unlocked(&self, holds_lock: bool) -> bool {
+        (self.took_lock || self.external_lock) && !holds_lock
     }
 
     /// Returns whether units must currently move off the machine for this reboot.

@@ -265,7 +265,7 @@ pub(super) fn find_stuck_machine(
 ) -> Option<(MachineId, String)> {
     // An unhealthy machine stops blocking the group once its slot of the reboot lock has been released.
     let (id, (record, _)) = records.iter().find(|(other, (record, _))| {
-        *other != id && record.health_timed_out && (!record.took_lock || semaphore.is_held_by(other))
+        *other != id && record.health_timed_out && !record.is_unlocked(semaphore.is_held_by(other))
     })?;
     let reason = record.blocked_by.as_deref().unwrap_or("the machine is unhealthy");
     Some((id.clone(), format!("the rollout has stopped at {id}: {reason}")))

@@ -300,6 +300,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot.record.pre_hooks_started &= event != RebootEvent::Booted;
         // A waiting machine holds no slot, unless it still has to undo its pre-reboot hooks.
         reboot.record.took_lock &= to >= RebootPhase::Draining || reboot.record.pre_hooks_started;
+        reboot.record.external_lock &= to >= RebootPhase::Draining;
         (reboot.record.checks_passed, reboot.record.health_timed_out) = (false, false);
         reboot.record.drains_units &= to == RebootPhase::Leaving;
         if to < RebootPhase::Draining || event == RebootEvent::Withdrawn {

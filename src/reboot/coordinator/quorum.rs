@@ -16,8 +16,9 @@ use crate::reboot::member_probe::{member_ids_at_addresses, probe_voters};
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Checks that the store keeps its quorum if this machine reboots now.
     ///
-    /// Other machines that are still recovering from a reboot count as down. A machine that is draining or about to shut
-    /// down counts as down if `counts_as_down` returns true for it.
+    /// Other machines that are still recovering from a reboot count as down until their slot is released; then only the
+    /// probe of their member decides. A machine that is draining or about to shut down counts as down if
+    /// `counts_as_down` returns true for it.
     pub(super) async fn check_quorum(
         &self,
         counts_as_down: impl Fn(&MachineId, &RebootRecord, u64) -> bool,
@@ -62,6 +63,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let groups = self.records.list_groups().await?;
         let directories = groups.iter().map(RebootGroup::records_dir).collect();
         let records = self.records.read_keys_recursively(directories).await?;
+        let mut holders = BTreeSet::new();
+        for group in groups {
+            let semaphore = RebootLock::new(self.client.clone(), &group).read().await?.semaphore;
+            holders.extend(semaphore.holders().cloned());
+        }
         let mut rebooting: BTreeMap<MachineId, Option<String>> = BTreeMap::new();
         // Rebooting machines for which no store member id is recorded. Their members are looked up by address.
         let mut member_unknown = BTreeSet::new();
@@ -76,7 +82,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 RebootPhase::Draining | RebootPhase::Leaving => {
                     counts_as_down(&id, &record, file.modified_index)
                 }
-                RebootPhase::Back | RebootPhase::Checking => true,
+                RebootPhase::Back | RebootPhase::Checking => !record.is_unlocked(holders.contains(&id)),
                 _ => false,
             };
             if is_down && record.store_member_id.is_none() && id != *excluded {
@@ -85,11 +91,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             rebooting.insert(id, record.store_member_id.filter(|_| is_down));
         }
         // FleetLock clients can hold a slot without a reboot record.
-        for group in groups {
-            let semaphore = RebootLock::new(self.client.clone(), &group).read().await?.semaphore;
-            let holders = semaphore.holders().filter(|id| *id != excluded && !rebooting.contains_key(*id));
-            member_unknown.extend(holders.cloned());
-        }
+        member_unknown.extend(holders.into_iter().filter(|id| id != excluded && !rebooting.contains_key(id)));
         let mut down = self.store_members_on_machines(&member_unknown).await?;
         rebooting.remove(excluded);
         down.extend(rebooting.into_values().flatten());

@@ -179,6 +179,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let Some(snapshot) = self.confirm_next_in_queue(reboot).await? else { continue };
             // An operator or another program may have acquired the slot for this machine.
             if !self.needs_lock() || !reboot.record.took_lock && snapshot.semaphore.is_held_by(&self.id) {
+                reboot.record.external_lock = self.needs_lock();
                 return Ok(RebootEvent::Granted);
             }
             if !reboot.record.took_lock || reboot.needs_write {
