@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use jiff::Timestamp;
 
 use super::RebootError;
 use super::method::RebootCapabilities;
-use super::other_managers;
+use super::{other_managers, package_locks};
 use crate::clock::wall_time;
 use crate::model::reboot::RebootMethod;
 use crate::systemd::transient::{self, TransientCommand, TransientUnitOutcome};
@@ -42,7 +43,7 @@ pub trait RebootHost: Send + Sync {
 
     fn hostname(&self) -> String;
 
-    /// Returns descriptions of the inhibitors that block a shutdown.
+    /// Returns descriptions of what blocks a shutdown: logind's inhibitors and a package manager's lock.
     fn inhibitors(&self) -> impl Future<Output = Result<Vec<String>, RebootError>> + Send;
 
     /// Returns the names of logged-in users.
@@ -134,7 +135,9 @@ impl RebootHost for SystemdRebootHost {
     }
 
     async fn inhibitors(&self) -> Result<Vec<String>, RebootError> {
-        Ok(login1::shutdown_inhibitors(&self.bus).await?.iter().map(ToString::to_string).collect())
+        let inhibitors = login1::shutdown_inhibitors(&self.bus).await?;
+        let package_lock = package_locks::describe_held_lock(Path::new("/"));
+        Ok(inhibitors.iter().map(ToString::to_string).chain(package_lock).collect())
     }
 
     async fn logged_in_users(&self) -> Result<BTreeSet<String>, RebootError> {

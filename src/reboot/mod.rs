@@ -4,7 +4,7 @@
 //! - [`semaphore`], `queue`, [`lifecycle`], [`health`], [`method`], [`other_managers`] and [`trigger_policy`] are pure
 //!   decision logic.
 //! - [`lock`] and [`records`] keep the state in the store.
-//! - [`member_probe`] and [`host`] inspect the store's members and this machine.
+//! - [`member_probe`], [`host`] and `package_locks` inspect the store's members and this machine.
 //! - [`RebootCoordinator`] connects them and runs the phases.
 
 pub mod blockers;
@@ -24,6 +24,7 @@ pub mod metrics;
 pub mod other_managers;
 pub mod outdated;
 pub mod overview;
+mod package_locks;
 mod queue;
 pub mod records;
 pub mod rollout;

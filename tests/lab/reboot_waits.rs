@@ -34,3 +34,46 @@ fn unlocking_an_unhealthy_store_member_resumes_the_rollout() {
     one.ok(&["muster", "reboot", "unlock", "m2"]);
     wait_for("m3 to reboot", TIMEOUT, || three.boot_id().is_some_and(|now| Some(now) != before));
 }
+
+fn write_script(machine: Machine<'_>, path: &str, body: &str) {
+    machine.write(path, &format!("#!/bin/sh\n{body}"));
+    machine.ok(&["chmod", "+x", path]);
+}
+
+/// Lets the only machine of `lab` reboot, also for a trigger.
+fn allow_reboots(lab: &Lab) -> Machine<'_> {
+    let machine = lab.machine(1);
+    machine
+        .write("/etc/muster/muster.toml.d/reboot.toml", "[rebootd]\nstrategy = 'lock'\nkeep_quorum = false");
+    machine.ok(&["systemctl", "restart", "muster-rebootd"]);
+    machine
+}
+
+#[test]
+fn a_reboot_waits_for_dpkg() {
+    let lab = Lab::up(1);
+    let machine = allow_reboots(&lab);
+    machine.write(
+        "/root/slow/DEBIAN/control",
+        "Package: slow\nVersion: 1\nArchitecture: all\nMaintainer: test\nDescription: test",
+    );
+    let postinst =
+        "touch /run/reboot-required /run/installing\nwhile [ -e /run/installing ]; do sleep 0.2; done";
+    write_script(machine, "/root/slow/DEBIAN/postinst", postinst);
+    machine.ok(&["dpkg-deb", "--build", "/root/slow"]);
+    // The hook starts a second installation after rebootd has taken its slot.
+    let install = "systemd-run dpkg -i /root/slow.deb";
+    let hook = format!("rm \"$0\"\n{install}\nuntil [ -e /run/installing ]; do sleep 0.2; done");
+    write_script(machine, "/etc/muster/pre-reboot.d/install", &hook);
+    write_script(machine, "/etc/muster/post-reboot.d/undo", "touch /root/undone");
+    let before = machine.boot_id();
+    let assert_same_boot = || assert_eq!(machine.boot_id(), before, "rebooted during the installation");
+    machine.ok(&["sh", "-c", install]);
+    for marker in ["/run/installing", "/root/undone"] {
+        wait_for(marker, TIMEOUT, || machine.succeeds(&["test", "-e", marker]));
+        wait_for_status(machine, "holds dpkg's lock /var/lib/dpkg/lock", assert_same_boot);
+        machine.ok(&["rm", "/run/installing"]);
+    }
+    machine.wait_until_booted(before.as_deref());
+    assert_eq!(machine.ok(&["dpkg-query", "-Wf", "${Status}", "slow"]), "install ok installed");
+}

@@ -42,11 +42,6 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             if !reboot.is_shutdown_requested {
                 self.prepare_record_for_shutdown(reboot).await?;
-                if let Some(inhibitor) = self.describe_inhibitors().await?
-                    && self.no_shutdown_pending().await
-                {
-                    return self.postpone_reboot(reboot, inhibitor, self.settings.check_interval).await;
-                }
             }
             // Write the reboot method to the record before the quorum check. Older Muster versions order shutdowns by
             // each record's last write, so a later write would change the order.
@@ -59,8 +54,27 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let came_first =
                 |_: &MachineId, other: &RebootRecord, index| other_shuts_down_first(other, index, reboot);
             if let Err(blocker) = self.check_quorum(came_first).await? {
-                self.set_wait_reason(reboot, &blocker).await?;
-                tokio::time::sleep(self.settings.check_interval).await;
+                self.wait_with_slot(reboot, &blocker).await?;
+                continue;
+            }
+            if !reboot.record.via_fleetlock {
+                self.wait_until_machine_id_available().await?;
+                // Check once more: probing the members takes time, and a shutdown cannot be undone.
+                if let Some(event) =
+                    self.check_for_abort(reboot, StuckMachineSearchScope::AllMachines).await?
+                {
+                    return Ok(event);
+                }
+            }
+            // Check this last, because logind does not know of a package manager's lock.
+            if let Some(inhibitor) = self.describe_inhibitors().await?
+                && self.no_shutdown_pending().await
+            {
+                if !reboot.is_shutdown_requested {
+                    return self.postpone_reboot(reboot, inhibitor, self.settings.check_interval).await;
+                }
+                // Keep the slot, because the earlier request may still take effect.
+                self.wait_with_slot(reboot, &inhibitor).await?;
                 continue;
             }
             if reboot.record.via_fleetlock {
@@ -68,26 +82,39 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     .await?;
                 continue;
             }
-            self.wait_until_machine_id_available().await?;
-            // Check once more: probing the members takes time, and a shutdown cannot be undone.
-            if let Some(event) = self.check_for_abort(reboot, StuckMachineSearchScope::AllMachines).await? {
+            if let Some(event) = self.start_shutdown(method, reboot).await? {
                 return Ok(event);
             }
-            tracing::info!(%method, reason = %reboot.record.reason, "shutting down this machine");
-            if let Err(refusal) = self.request_shutdown(method, reboot).await {
-                // The shutdown may have begun anyway and stopped D-Bus before the reply arrived. Wait, then check.
-                tokio::time::sleep(self.settings.check_interval).await;
-                if self.no_shutdown_pending().await {
-                    // After an inhibitor blocked the shutdown, retry soon: the machine does not take the reboot lock
-                    // again while the inhibitor exists.
-                    let is_inhibited = matches!(self.describe_inhibitors().await, Ok(Some(_)));
-                    let delay = if is_inhibited { self.settings.check_interval } else { BLOCKED_RETRY_DELAY };
-                    return self.postpone_reboot(reboot, refusal, delay).await;
-                }
-            }
-            reboot.is_shutdown_requested = true;
             self.wait_for_shutdown(reboot).await?;
         }
+    }
+
+    async fn wait_with_slot(&self, reboot: &mut ActiveReboot, reason: &str) -> Result<(), RebootError> {
+        self.set_wait_reason(reboot, reason).await?;
+        tokio::time::sleep(self.settings.check_interval).await;
+        Ok(())
+    }
+
+    /// Requests the shutdown. If it is refused, postpones the reboot and returns that event.
+    async fn start_shutdown(
+        &self,
+        method: RebootMethod,
+        reboot: &mut ActiveReboot,
+    ) -> Result<Option<RebootEvent>, RebootError> {
+        tracing::info!(%method, reason = %reboot.record.reason, "shutting down this machine");
+        if let Err(refusal) = self.request_shutdown(method, reboot).await {
+            // The shutdown may have begun anyway and stopped D-Bus before the reply arrived. Wait, then check.
+            tokio::time::sleep(self.settings.check_interval).await;
+            if self.no_shutdown_pending().await {
+                // After an inhibitor blocked the shutdown, retry soon: the machine does not take the reboot lock
+                // again while the inhibitor exists.
+                let is_inhibited = matches!(self.describe_inhibitors().await, Ok(Some(_)));
+                let delay = if is_inhibited { self.settings.check_interval } else { BLOCKED_RETRY_DELAY };
+                return self.postpone_reboot(reboot, refusal, delay).await.map(Some);
+            }
+        }
+        reboot.is_shutdown_requested = true;
+        Ok(None)
     }
 
     /// Waits for the requested shutdown to end this process. If the machine is still running after [`SHUTDOWN_TIMEOUT`],

@@ -457,7 +457,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Describes the logind inhibitors that block a shutdown, if any.
+    /// Describes the inhibitors and package managers that block a shutdown, if any.
     pub(super) async fn describe_inhibitors(&self) -> Result<Option<String>, RebootError> {
         let inhibitors = self.host.inhibitors().await?;
         Ok((!inhibitors.is_empty()).then(|| inhibitors.join("; ")))
