@@ -57,6 +57,12 @@ pub trait RebootHost: Send + Sync {
         environment: BTreeMap<String, String>,
     ) -> impl Future<Output = Result<TransientUnitOutcome, RebootError>> + Send;
 
+    /// Returns the names of the running commands with one of `purposes`, including those of an earlier rebootd process.
+    fn running_commands(
+        &self,
+        purposes: &[&str],
+    ) -> impl Future<Output = Result<Vec<String>, RebootError>> + Send;
+
     /// Requests a shutdown, which happens some time after this returns.
     ///
     /// # Errors
@@ -154,6 +160,10 @@ impl RebootHost for SystemdRebootHost {
         let command =
             TransientCommand { purpose, argv: argv.to_vec(), environment, user, working_dir, timeout };
         Ok(transient::run(&self.bus, &command).await?)
+    }
+
+    async fn running_commands(&self, purposes: &[&str]) -> Result<Vec<String>, RebootError> {
+        Ok(transient::running_units(&self.bus, purposes).await?)
     }
 
     async fn shut_down(&self, method: RebootMethod) -> Result<(), RebootError> {

@@ -16,6 +16,7 @@ use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
 use super::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, call_on_connection};
 use super::signals::subscribe;
+use super::systemd1::SystemdUnitRow;
 use super::{Bus, BusError, JobResult, UNIT_CHANGE_CHANNEL_CAPACITY};
 
 #[derive(Clone, Debug)]
@@ -69,6 +70,19 @@ pub async fn run(bus: &Bus, command: &TransientCommand) -> Result<TransientUnitO
     // Spawn a task, so that the unit is released even if the caller is cancelled.
     let running = tokio::spawn(run_and_unref_unit(bus, command, what.clone()));
     running.await.unwrap_or(Err(BusError::ConnectionLost { what }))
+}
+
+/// Returns the units of the commands with one of `purposes` that have not ended, whichever process started them.
+pub async fn running_units(bus: &Bus, purposes: &[&str]) -> Result<Vec<String>, BusError> {
+    let patterns: Vec<String> =
+        purposes.iter().map(|purpose| format!("muster-run-{purpose}-*.service")).collect();
+    let any_state: Vec<&str> = Vec::new();
+    let rows: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsByPatterns", &(any_state, patterns)).await?;
+    // A unit whose start job is still queued is also inactive.
+    let running = rows.into_iter().filter(|(_, _, _, active, _, _, _, job, ..)| {
+        *job != 0 || !matches!(active.as_str(), "inactive" | "failed")
+    });
+    Ok(running.map(|(name, ..)| name).collect())
 }
 
 async fn run_and_unref_unit(

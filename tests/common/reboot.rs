@@ -176,6 +176,10 @@ impl RebootHost for Boot {
         Ok(Ended::Exited(status.unwrap_or_default()))
     }
 
+    async fn running_commands(&self, _: &[&str]) -> Result<Vec<String>, RebootError> {
+        Ok(Vec::new())
+    }
+
     async fn shut_down(&self, _: RebootMethod) -> Result<(), RebootError> {
         let mut inhibitors = self.0.inhibitors.lock().expect("the inhibitors");
         inhibitors.extend(self.0.late_inhibitor.lock().expect("the late inhibitor").take());

@@ -77,3 +77,29 @@ fn a_reboot_waits_for_dpkg() {
     machine.wait_until_booted(before.as_deref());
     assert_eq!(machine.ok(&["dpkg-query", "-Wf", "${Status}", "slow"]), "install ok installed");
 }
+
+#[test]
+fn hooks_do_not_overlap_after_a_restart_of_rebootd() {
+    let lab = Lab::up(1);
+    let machine = allow_reboots(&lab);
+    for name in ["pre", "post"] {
+        let body = format!(
+            "echo {name} >>/root/hooks\nuntil [ -e /root/end-{name} ]; do sleep 0.2; done\necho end >>/root/hooks"
+        );
+        write_script(machine, &format!("/etc/muster/{name}-reboot.d/slow"), &body);
+    }
+    let log = || machine.ok(&["sh", "-c", "touch /root/hooks; xargs </root/hooks"]);
+    let restart_after = |expected: &str| {
+        wait_for(expected, TIMEOUT, || log() == expected);
+        machine.ok(&["systemctl", "restart", "muster-rebootd"]);
+        wait_for_status(machine, "waiting for an earlier command", || assert_eq!(log(), expected));
+    };
+    machine.ok(&["muster", "reboot", "request"]);
+    restart_after("pre");
+    machine.ok(&["muster", "reboot", "cancel"]);
+    restart_after("pre");
+    machine.ok(&["touch", "/root/end-pre"]);
+    restart_after("pre end post");
+    machine.ok(&["touch", "/root/end-post"]);
+    wait_for("the repeated hook", TIMEOUT, || log() == "pre end post end post end");
+}

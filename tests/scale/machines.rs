@@ -266,6 +266,10 @@ impl RebootHost for FakeHost {
         Ok(TransientUnitOutcome::Exited(0))
     }
 
+    async fn running_commands(&self, _: &[&str]) -> Result<Vec<String>, RebootError> {
+        Ok(Vec::new())
+    }
+
     async fn shut_down(&self, _: RebootMethod) -> Result<(), RebootError> {
         self.shutdown.cancel();
         Ok(())

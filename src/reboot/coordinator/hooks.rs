@@ -12,6 +12,24 @@ use crate::reboot::{RebootError, hooks};
 const REBOOT_ABORTED_ENV_VAR: &str = "MUSTER_REBOOT_ABORTED";
 
 impl<H: RebootHost> RebootCoordinator<H> {
+    /// Waits until no hook, `method_command` or `health_command` is running. Each is a unit of its own, which outlives a
+    /// restart of rebootd or the loss of its bus connection. systemd still enforces the command's time limit.
+    pub(super) async fn wait_for_earlier_commands(
+        &self,
+        reboot: &mut ActiveReboot,
+    ) -> Result<(), RebootError> {
+        let earlier_reason = reboot.record.blocked_by.clone();
+        while let Some(unit) = self.host.running_commands(&["hook", "method", "health"]).await?.iter().min() {
+            self.set_wait_reason(reboot, &format!("waiting for an earlier command to end: {unit}")).await?;
+            tokio::time::sleep(self.settings.check_interval).await;
+        }
+        if reboot.record.blocked_by != earlier_reason {
+            reboot.record.blocked_by = earlier_reason;
+            self.write_record(reboot).await?;
+        }
+        Ok(())
+    }
+
     /// Runs `pre-reboot.d`. The inner error describes the first hook that failed.
     pub(super) async fn run_pre_hooks(
         &self,
@@ -33,6 +51,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     pub(super) async fn run_post_hooks(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         let is_aborted = reboot.record.pre_hooks_started;
         loop {
+            self.wait_for_earlier_commands(reboot).await?;
             let trigger = if is_aborted { self.due_trigger().await? } else { None };
             let run = async {
                 self.run_hooks(&self.list_hooks(hooks::POST_REBOOT_DIR)?, &reboot.record.reason, is_aborted)

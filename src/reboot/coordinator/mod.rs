@@ -262,6 +262,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(Some(self.wait_for_request(boot_id).await?));
         };
         notify::status(&format!("{}: {}", active.record.phase, active.record.reason));
+        if matches!(active.record.phase, RebootPhase::Draining | RebootPhase::Leaving | RebootPhase::Checking)
+        {
+            self.wait_for_earlier_commands(active).await?;
+        }
         self.undo_pre_hooks_if_aborted(active).await?;
         let event = match active.record.phase {
             RebootPhase::Idle => RebootEvent::Requested,
