@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::budget::{budget_members, has_running_timer, is_unit_running, newly_covered_machines};
 use super::cluster::ClusterState;
 use super::plan::PlacementAction;
-use super::runs::{self, RunStep, RunsSnapshot};
+use super::runs::{self, RunBlocker, RunStep, RunsSnapshot};
 use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
 use crate::model::budget::{Budget, BudgetMembers, BudgetSlot, DisruptionCause};
@@ -64,10 +64,12 @@ pub fn update_budget_slots(
     let slots = |run: &RunId, machine: &MachineId| {
         runs::required_budget_slots(running.get(machine).map_or(&[], Vec::as_slice), run, machine, now)
     };
-    updates.run_steps = runs::plan_steps(cluster, runs, |run, machine| match cluster.reboot_lock_holders {
-        Some(_) => reserve(&slots(run, machine)),
-        None => Err("the reboot records have not been loaded".into()),
-    });
+    updates.run_steps =
+        runs::plan_steps(cluster, runs, |run, machine| match (&cluster.reboot_lock_holders, read_error) {
+            (None, _) => Err(RunBlocker::Temporary("the reboot records have not been loaded".into())),
+            (_, Some(error)) => Err(RunBlocker::Temporary(error.into())),
+            _ => working.reserve_for_run(&slots(run, machine)),
+        });
     updates.budgets =
         working.budgets.into_iter().filter(|(name, budget)| budgets.get(name) != Some(budget)).collect();
     updates
@@ -129,6 +131,29 @@ impl BudgetsWorkingCopy {
         let names = changed.keys().cloned().collect();
         self.budgets.extend(changed);
         Ok(names)
+    }
+
+    /// Like [`Self::reserve`], for the slots of one machine. A run moves no units, so the refusal is permanent if these
+    /// slots alone exceed a budget's limit.
+    fn reserve_for_run(&mut self, slots: &[BudgetSlot]) -> Result<BTreeSet<String>, RunBlocker> {
+        self.reserve(slots).map_err(|reason| {
+            let excess = self.members.iter().find_map(|(name, coverage)| {
+                // While slots are taken, a drain may still be moving units off the machine.
+                let budget = self.budgets.get(name).filter(|budget| budget.reserved_slots.is_empty())?;
+                let limit = budget.max_unavailable.to_count(coverage.members.len());
+                let members = slots.iter().flat_map(|slot| coverage.members_disrupted_by(slot));
+                let members: Vec<&str> = members.map(String::as_str).collect();
+                // A limit of 0 suspends all disruptions on purpose.
+                (limit > 0 && members.len() > limit).then(|| {
+                    format!(
+                        "budget {name} allows {limit} unavailable, but the machine runs {}; drain the machine or raise \
+                         the limit, then run `muster run attach --again`",
+                        members.join(", ")
+                    )
+                })
+            });
+            excess.map_or(RunBlocker::Temporary(reason), RunBlocker::Permanent)
+        })
     }
 }
 

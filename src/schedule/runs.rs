@@ -33,7 +33,7 @@ pub enum RunStep {
     /// Delete the machine's instruction to run the command, because the command has finished there or is no longer
     /// needed.
     Unassign(RunId, MachineId),
-    /// Give up on an offline machine, and record this outcome of the command on its behalf.
+    /// Give up on an offline or permanently blocked machine, and record this outcome of the command on its behalf.
     Abandon(RunId, MachineId, ExecutionOutcome),
     /// Record why the command cannot start on the next machine yet. `None` clears the reason.
     SetBlockedReason(RunId, Option<String>),
@@ -45,6 +45,14 @@ pub enum RunStep {
     CreateBudget(RunId, Budget),
     /// Delete the budget of a finished or removed run.
     DeleteBudget(RunId),
+}
+
+/// Why the command of a run cannot start on a machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RunBlocker {
+    Temporary(String),
+    /// Waiting cannot help, so the run fails on the machine.
+    Permanent(String),
 }
 
 /// The store directory that a [`RunStep`] writes to.
@@ -154,24 +162,21 @@ pub fn required_budget_slots(
 pub fn plan_steps(
     cluster: &ClusterState,
     runs: &RunsSnapshot,
-    mut reserve: impl FnMut(&RunId, &MachineId) -> Result<BTreeSet<String>, String>,
+    mut reserve: impl FnMut(&RunId, &MachineId) -> Result<BTreeSet<String>, RunBlocker>,
 ) -> Vec<(RunStep, BTreeSet<String>)> {
     let mut steps = Vec::new();
+    let unbudgeted = |step| (step, BTreeSet::new());
     let mut order: Vec<(&RunId, &RunProgress)> = runs.by_id.iter().collect();
     order.sort_by_key(|(id, progress)| (progress.run.since, *id));
     let mut quorum = QuorumCheck::new(cluster, runs);
     for (id, progress) in order {
-        steps.extend(
-            steps_for_assigned_machines(cluster, runs, id, progress)
-                .into_iter()
-                .map(|step| (step, BTreeSet::new())),
-        );
+        steps.extend(steps_for_assigned_machines(cluster, runs, id, progress).into_iter().map(unbudgeted));
         let budget = progress
             .run
             .max_unavailable_budget()
             .filter(|_| !progress.is_finished() && !runs.budget_names.contains(&id.budget_name()));
         if let Some(budget) = budget {
-            steps.push((RunStep::CreateBudget(id.clone(), budget), BTreeSet::new()));
+            steps.push(unbudgeted(RunStep::CreateBudget(id.clone(), budget)));
             continue;
         }
         let mut blocker = None;
@@ -179,21 +184,26 @@ pub fn plan_steps(
             |machine: &&MachineId| !runs.assignments.contains_key(&((*machine).clone(), id.clone()));
         let waiting = progress.pending_machines().filter(is_free).filter(|_| !progress.forbids_new_starts());
         for machine in waiting {
+            let refuse = |reason| {
+                unbudgeted(RunStep::Abandon(id.clone(), machine.clone(), ExecutionOutcome::Refused(reason)))
+            };
             let Some(present) = cluster.machines.get(machine) else {
                 if cluster.rebooting.contains(machine) {
                     blocker.get_or_insert_with(|| format!("{machine} is rebooting"));
                 } else if cluster.may_declare_dead {
-                    let gone = ExecutionOutcome::Refused("the machine is absent".into());
-                    steps.push((RunStep::Abandon(id.clone(), machine.clone(), gone), BTreeSet::new()));
+                    steps.push(refuse("the machine is absent".into()));
                 }
                 continue;
             };
             let allowed = if cluster.rebooting.contains(machine) || present.will_reboot {
-                Err(format!("{machine} is about to reboot"))
+                Err(RunBlocker::Temporary(format!("{machine} is about to reboot")))
             } else if present.agent_stopped {
-                Err(format!("the agent of {machine} is not running"))
+                Err(RunBlocker::Temporary(format!("the agent of {machine} is not running")))
             } else if progress.run.is_disruptive {
-                quorum.check_quorum_without(machine).and_then(|()| reserve(id, machine))
+                quorum
+                    .check_quorum_without(machine)
+                    .map_err(RunBlocker::Temporary)
+                    .and_then(|()| reserve(id, machine))
             } else {
                 Ok(BTreeSet::new())
             };
@@ -204,21 +214,30 @@ pub fn plan_steps(
                     }
                     steps.push((RunStep::Assign(id.clone(), machine.clone()), needed));
                 }
-                Err(reason) => drop(blocker.get_or_insert(reason)),
+                Err(RunBlocker::Temporary(reason)) => drop(blocker.get_or_insert(reason)),
+                Err(RunBlocker::Permanent(reason)) => {
+                    steps.push(refuse(reason));
+                    if progress.run.fail_fast {
+                        break;
+                    }
+                }
             }
         }
         if blocker != progress.blocked_reason {
-            steps.push((RunStep::SetBlockedReason(id.clone(), blocker), BTreeSet::new()));
+            steps.push(unbudgeted(RunStep::SetBlockedReason(id.clone(), blocker)));
         }
     }
+    steps.extend(cleanup_steps(runs).into_iter().map(unbudgeted));
+    steps
+}
+
+/// Plans the deletion of the assignments and budgets that no run needs any more.
+fn cleanup_steps(runs: &RunsSnapshot) -> Vec<RunStep> {
     let orphans = runs.assignments.keys().filter(|(_, run)| !runs.by_id.contains_key(run));
-    steps.extend(
-        orphans.map(|(machine, run)| (RunStep::Unassign(run.clone(), machine.clone()), BTreeSet::new())),
-    );
+    let unassign = orphans.map(|(machine, run)| RunStep::Unassign(run.clone(), machine.clone()));
     let budget = runs.budget_names.iter().filter_map(|name| RunId::from_budget_name(name));
     let unneeded = budget.filter(|id| runs.by_id.get(id).is_none_or(RunProgress::is_finished));
-    steps.extend(unneeded.map(|id| (RunStep::DeleteBudget(id), BTreeSet::new())));
-    steps
+    unassign.chain(unneeded.map(RunStep::DeleteBudget)).collect()
 }
 
 /// Plans the next steps of a `muster run` command for the machines on which it is already assigned or running.
@@ -431,7 +450,7 @@ mod tests {
         let mut left = 1;
         let steps = plan_steps(&cluster, &runs, |_, _| {
             if left == 0 {
-                return Err("budget b: enough".into());
+                return Err(RunBlocker::Temporary("budget b: enough".into()));
             }
             left -= 1;
             Ok(["b".to_string()].into())

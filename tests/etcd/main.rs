@@ -17,3 +17,4 @@ mod permissions;
 mod reboot;
 mod reboot_queue;
 mod reboot_quorum;
+mod runs;

@@ -1,6 +1,7 @@
 //! Prints a run's output and progress until it ends.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal;
 
 use serde_json::json;
 
@@ -45,6 +46,7 @@ pub(super) async fn follow_run(
         fully_printed_machines: BTreeSet::new(),
         output: BTreeMap::new(),
         status_lines: StatusLines::new(),
+        printed_blocker: None,
         format,
     };
     let mut mirror = Mirror::open(client, &id.dir());
@@ -86,6 +88,8 @@ struct RunPrinter {
     /// Command output of each machine. It is collected only for `--output json`.
     output: BTreeMap<MachineId, String>,
     status_lines: StatusLines,
+    /// Reason for waiting that was last printed without a terminal.
+    printed_blocker: Option<String>,
     format: Format,
 }
 
@@ -173,16 +177,23 @@ impl RunPrinter {
         self.line_prefixes.get(machine).cloned().unwrap_or_else(|| self.view.machine_name(machine))
     }
 
-    /// Updates the progress line on a terminal.
+    /// Updates the progress line on a terminal. Without a terminal, prints only each new reason for waiting.
     fn show_progress(&mut self, progress: &RunProgress) {
         let finished = progress.executions.values().filter(|execution| execution.is_finished()).count();
         let running = progress.executions.len() - finished;
         let text = format!("{finished} of {} done, {running} running", progress.run.machines.len());
-        let waits = progress.blocked_reason.as_ref().map(|reason| {
+        let waits = progress.blocked_reason.as_ref().filter(|_| !progress.is_finished()).map(|reason| {
             let names = self.line_prefixes.iter();
             let named = names.fold(reason.clone(), |text, (id, name)| text.replace(id.as_str(), name));
             format!("next machine is blocked: {named}")
         });
+        if let Some(blocker) = &waits
+            && waits != self.printed_blocker
+            && !std::io::stderr().is_terminal()
+        {
+            errln!("muster: {blocker}");
+            self.printed_blocker.clone_from(&waits);
+        }
         self.status_lines.show([text].into_iter().chain(waits));
     }
 
