@@ -19,7 +19,8 @@ use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::RecordTime;
 use crate::model::run::{
-    ExecutionOutcome, ExecutionRecord, RunAssignment, RunId, RunProgress, RunRecord, parse_run_assignment_key,
+    ExecutionOutcome, ExecutionRecord, RunAssignment, RunId, RunProgress, RunRecord,
+    parse_failure_notice_key, parse_run_assignment_key,
 };
 use crate::systemd::transient::{self, TransientCommand};
 use crate::systemd::{Bus, BusError, journal, persistent_run, systemctl};
@@ -74,7 +75,8 @@ impl RunExecutor {
         loop {
             let assigned = self.assignments.read(|tree| {
                 let assigned = tree.files.iter().filter_map(|(key, file)| {
-                    let (_, run) = parse_run_assignment_key(key)?;
+                    // A run's assignment sorts after its failure notice, and so replaces it.
+                    let (_, run) = parse_run_assignment_key(key).or_else(|| parse_failure_notice_key(key))?;
                     Some((run, serde_json::from_str::<RunAssignment>(&file.value).unwrap_or_default()))
                 });
                 assigned.collect::<BTreeMap<_, _>>()
@@ -146,15 +148,37 @@ enum ExecutionClaimOutcome {
 }
 
 impl RunExecution {
-    async fn execute(self, mut stop: watch::Receiver<bool>) {
-        // Do not trust the assignment alone, because any machine can write one. The run's own record must list this
-        // machine.
-        let Some(RunProgress { run, .. }) = self.read_progress().await.filter(|it| it.has_work_for(&self.me))
-        else {
-            // Sleep to avoid a busy loop: while the assignment exists, a new task is spawned as soon as this one ends.
-            sleep(RETRY_DELAY).await;
-            return;
-        };
+    async fn execute(self, stop: watch::Receiver<bool>) {
+        // Do not trust the assignment or notice alone, because any machine can write one. The run's own record must list
+        // this machine.
+        match self.read_progress().await {
+            Some(progress) if progress.has_work_for(&self.me) => {
+                return self.run_command(progress.run, stop).await;
+            }
+            Some(progress) if progress.machines_to_skip().any(|id| *id == self.me) => self.skip().await,
+            _ => {}
+        }
+        // Sleep to avoid a busy loop: while the assignment exists, a new task is spawned as soon as this one ends.
+        sleep(RETRY_DELAY).await;
+    }
+
+    /// Records that this machine does not start the command, because the run has failed under `--fail-fast`.
+    async fn skip(&self) {
+        let (_, put) = self.new_record(Some(ExecutionOutcome::skipped()));
+        match self.client.put(&self.run.execution_key(&self.me), &put).await {
+            Ok(response) => {
+                // A user may have retried the run just before the write.
+                if !self.read_progress().await.is_some_and(|progress| progress.has_failed_fast()) {
+                    self.withdraw_claim(response.node.modified_index).await;
+                }
+            }
+            Err(error) => {
+                tracing::debug!(run = %self.run, %error, "cannot record that this machine skips a failed run; retrying")
+            }
+        }
+    }
+
+    async fn run_command(self, run: RunRecord, mut stop: watch::Receiver<bool>) {
         let (execution, index, is_new_claim) = match self.claim_execution().await {
             ExecutionClaimOutcome::Finished => {
                 // Give the scheduler time to see the outcome and delete the assignment.
@@ -232,15 +256,13 @@ impl RunExecution {
         }
     }
 
-    /// Claims the command for this task by creating this machine's execution record in the store. If the record already
-    /// exists, the result tells whether the command is still in progress.
-    async fn claim_execution(&self) -> ExecutionClaimOutcome {
-        let key = self.run.execution_key(&self.me);
+    /// Returns a new execution record, and the write that creates it unless this machine already has one.
+    fn new_record(&self, outcome: Option<ExecutionOutcome>) -> (ExecutionRecord, PutOptions) {
         let execution = ExecutionRecord {
             boot_id: self.boot_id.clone(),
             agent_instance: self.claimant_id.clone(),
             since: RecordTime::new(wall_time()),
-            outcome: None,
+            outcome,
             duration_ms: None,
             output_tail: Vec::new(),
         };
@@ -249,6 +271,14 @@ impl RunExecution {
             prev_exist: Some(false),
             ..Default::default()
         };
+        (execution, put)
+    }
+
+    /// Claims the command for this task by creating this machine's execution record in the store. If the record already
+    /// exists, the result tells whether the command is still in progress.
+    async fn claim_execution(&self) -> ExecutionClaimOutcome {
+        let key = self.run.execution_key(&self.me);
+        let (execution, put) = self.new_record(None);
         let mut may_have_claimed = false;
         let mut backoff = STORE_BACKOFF;
         loop {

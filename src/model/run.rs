@@ -3,6 +3,10 @@
 //! The CLI writes a [`RunRecord`]. When a machine may start, the scheduler writes a [`RunAssignment`] for it. The
 //! machine's agent writes an [`ExecutionRecord`] before it starts the command, so that the command never runs twice.
 //! Afterwards the agent adds the outcome.
+//!
+//! A machine can delete its own failure, and any that the scheduler recorded. After a failure under `--fail-fast`, the
+//! scheduler therefore sends a failure notice to each remaining machine. That machine records that it skips the run, in a
+//! key that no other machine can write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,6 +26,11 @@ pub const RUN_TTL_SECONDS: u64 = 7 * 24 * 60 * 60;
 /// Prefix of `run-ID`, the name of a `muster run` command in assignment keys and budget keys. No unit can have that
 /// name, because unit names have a suffix such as `.service`.
 const RUN_KEY_PREFIX: &str = "run-";
+
+const FAILURE_NOTICE_PREFIX: &str = "failed-run-";
+
+/// Identifies the outcome of a skipped machine, so the text must not change. Older versions read an ordinary refusal.
+const SKIPPED_REASON: &str = "the run has failed on another machine";
 
 const RUN_ID_DIGITS: usize = 8;
 
@@ -173,6 +182,10 @@ impl RunId {
     pub fn assignment_key(&self, machine: &MachineId) -> String {
         format!("{ASSIGNMENTS_DIR}/{machine}/{RUN_KEY_PREFIX}{self}")
     }
+
+    pub fn failure_notice_key(&self, machine: &MachineId) -> String {
+        format!("{ASSIGNMENTS_DIR}/{machine}/{FAILURE_NOTICE_PREFIX}{self}")
+    }
 }
 
 impl fmt::Display for RunId {
@@ -225,6 +238,11 @@ impl ExecutionRecord {
 }
 
 impl ExecutionOutcome {
+    /// Returns the outcome with which a machine skips a run that has failed under `fail_fast`.
+    pub fn skipped() -> Self {
+        Self::Refused(SKIPPED_REASON.into())
+    }
+
     pub fn is_success(&self) -> bool {
         *self == Self::Exited(0)
     }
@@ -279,8 +297,16 @@ pub fn parse_run_key(key: &str) -> Option<(RunId, RunKeyKind)> {
 }
 
 pub fn parse_run_assignment_key(key: &str) -> Option<(MachineId, RunId)> {
+    parse_machine_and_run(key, RUN_KEY_PREFIX)
+}
+
+pub fn parse_failure_notice_key(key: &str) -> Option<(MachineId, RunId)> {
+    parse_machine_and_run(key, FAILURE_NOTICE_PREFIX)
+}
+
+fn parse_machine_and_run(key: &str, prefix: &str) -> Option<(MachineId, RunId)> {
     let (machine, run) = key.strip_prefix(ASSIGNMENTS_DIR)?.strip_prefix('/')?.split_once('/')?;
-    Some((machine.parse().ok()?, run.strip_prefix(RUN_KEY_PREFIX)?.parse().ok()?))
+    Some((machine.parse().ok()?, run.strip_prefix(prefix)?.parse().ok()?))
 }
 
 /// The state of one `muster run` command: its record and its progress on each machine.
@@ -293,6 +319,8 @@ pub struct RunProgress {
     /// Machines that the scheduler gave up on because they went offline. According to their last report, they are still
     /// running the command.
     pub abandoned_but_running: BTreeSet<MachineId>,
+    /// Machines that have recorded the run's failure under `fail_fast`. They count as pending, not as failed.
+    pub skipped: BTreeSet<MachineId>,
 }
 
 impl RunProgress {
@@ -329,11 +357,15 @@ impl RunProgress {
             }
         }
         let assemble = |(id, run): (RunId, RunRecord)| {
-            let (executions, blocked_reason) =
+            let (mut executions, blocked_reason) =
                 (executions.remove(&id).unwrap_or_default(), blocked_reasons.remove(&id));
+            let skip = Some(ExecutionOutcome::skipped());
+            let skipped =
+                executions.extract_if(.., |_, execution| run.fail_fast && execution.outcome == skip);
+            let skipped = skipped.map(|(machine, _)| machine).collect();
             let blocked_reason = blocked_reason.filter(|text| !text.is_empty());
             let abandoned_but_running = abandoned.remove(&id).unwrap_or_default();
-            (id, Self { run, executions, blocked_reason, abandoned_but_running })
+            (id, Self { run, executions, blocked_reason, abandoned_but_running, skipped })
         };
         runs.into_iter().map(assemble).collect()
     }
@@ -368,12 +400,19 @@ impl RunProgress {
     /// Returns whether the command must not start on any more machines. This is the case if a user stopped the run, or
     /// if `fail_fast` is set and the command has failed on some machine.
     pub fn forbids_new_starts(&self) -> bool {
-        let has_failed = || {
-            self.executions
-                .values()
-                .any(|execution| execution.outcome.as_ref().is_some_and(|it| !it.is_success()))
-        };
-        self.run.stop_requested || self.run.fail_fast && has_failed()
+        self.run.stop_requested || self.has_failed_fast() || !self.skipped.is_empty()
+    }
+
+    /// Returns whether `fail_fast` is set and a failure is on record.
+    pub fn has_failed_fast(&self) -> bool {
+        let mut outcomes = self.executions.values().filter_map(|execution| execution.outcome.as_ref());
+        self.run.fail_fast && outcomes.any(|outcome| !outcome.is_success())
+    }
+
+    /// Returns the machines that have yet to record that they skip this failed run.
+    pub fn machines_to_skip(&self) -> impl Iterator<Item = &MachineId> {
+        let pending = self.has_failed_fast().then(|| self.pending_machines());
+        pending.into_iter().flatten().filter(|machine| !self.skipped.contains(*machine))
     }
 
     /// Returns whether no execution is running and none will start.
@@ -452,7 +491,13 @@ mod tests {
         };
         let executions =
             executions.iter().map(|(name, outcome)| (machine(name), execution(outcome))).collect();
-        RunProgress { run, executions, blocked_reason: None, abandoned_but_running: BTreeSet::new() }
+        RunProgress {
+            run,
+            executions,
+            blocked_reason: None,
+            abandoned_but_running: BTreeSet::new(),
+            skipped: BTreeSet::new(),
+        }
     }
 
     #[test]
@@ -514,7 +559,8 @@ mod tests {
                     run,
                     executions,
                     blocked_reason: Some("wait".into()),
-                    abandoned_but_running: BTreeSet::new()
+                    abandoned_but_running: BTreeSet::new(),
+                    skipped: BTreeSet::new()
                 }
             )]
             .into()

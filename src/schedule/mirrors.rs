@@ -7,7 +7,7 @@ use futures_util::future::select_all;
 use crate::client::{Client, Mirror};
 use crate::ids::MachineId;
 use crate::model::budget::{BUDGETS_DIR, Budget, parse_budget_key};
-use crate::model::run::{RUNS_DIR, RunProgress, parse_run_assignment_key};
+use crate::model::run::{RUNS_DIR, RunProgress, parse_failure_notice_key, parse_run_assignment_key};
 use crate::model::{
     self, ASSIGNMENTS_DIR, LEASE_GUARDS_DIR, LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey,
     PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, REBOOT_DIR, UNITS_DIR, reboot,
@@ -177,6 +177,10 @@ impl StoreMirrors {
         self.units.assignments.read(|tree| {
             snapshot.runs.by_id = all;
             for (key, file) in &tree.files {
+                if let Some(notice) = parse_failure_notice_key(key) {
+                    snapshot.indexes.insert(key.clone(), file.modified_index);
+                    snapshot.runs.failure_notices.insert(notice);
+                }
                 let Some(assignment_id) = parse_run_assignment_key(key) else { continue };
                 snapshot.indexes.insert(key.clone(), file.modified_index);
                 // Use default values for an assignment that cannot be parsed, so that it is not treated as missing.

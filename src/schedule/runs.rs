@@ -18,6 +18,7 @@ use crate::model::run::{ExecutionOutcome, ExecutionRecord, RunAssignment, RunId,
 pub struct RunsSnapshot {
     pub by_id: BTreeMap<RunId, RunProgress>,
     pub assignments: BTreeMap<(MachineId, RunId), RunAssignment>,
+    pub failure_notices: BTreeSet<(MachineId, RunId)>,
     /// Client URLs of each voting store member; `None` if unknown.
     pub voter_urls: Option<Vec<Vec<String>>>,
     /// Names of all existing budgets.
@@ -40,6 +41,9 @@ pub enum RunStep {
     /// Delete the outcome that the scheduler recorded for an offline machine, because the machine has returned and is
     /// still running the command.
     ClearAbandoned(RunId, MachineId),
+    /// Tell a machine that has not started the command that the run has failed under `--fail-fast`.
+    CreateFailureNotice(RunId, MachineId),
+    DeleteFailureNotice(RunId, MachineId),
     /// Create the disruption budget that enforces the run's `--max-away` limit. It must exist before the command starts
     /// on any machine.
     CreateBudget(RunId, Budget),
@@ -104,6 +108,12 @@ impl RunStep {
             Self::ClearAbandoned(run, machine) => {
                 (RunWriteTarget::RunRecords, run.abandoned_execution_key(&machine), None)
             }
+            Self::CreateFailureNotice(run, machine) => {
+                (RunWriteTarget::Assignments, run.failure_notice_key(&machine), Some("{}".into()))
+            }
+            Self::DeleteFailureNotice(run, machine) => {
+                (RunWriteTarget::Assignments, run.failure_notice_key(&machine), None)
+            }
             Self::CreateBudget(run, budget) => {
                 (RunWriteTarget::Budgets, record_key(&run.budget_name()), serde_json::to_string(&budget).ok())
             }
@@ -124,6 +134,10 @@ impl RunsSnapshot {
                 None => self.assignments.contains_key(&(machine.clone(), run.clone())),
             }
         })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty() && self.assignments.is_empty() && self.failure_notices.is_empty()
     }
 
     /// Returns whether all runs have ended and no assignment remains.
@@ -165,7 +179,6 @@ pub fn plan_steps(
     mut reserve: impl FnMut(&RunId, &MachineId) -> Result<BTreeSet<String>, RunBlocker>,
 ) -> Vec<(RunStep, BTreeSet<String>)> {
     let mut steps = Vec::new();
-    let unbudgeted = |step| (step, BTreeSet::new());
     let mut order: Vec<(&RunId, &RunProgress)> = runs.by_id.iter().collect();
     order.sort_by_key(|(id, progress)| (progress.run.since, *id));
     let mut quorum = QuorumCheck::new(cluster, runs);
@@ -227,8 +240,22 @@ pub fn plan_steps(
             steps.push(unbudgeted(RunStep::SetBlockedReason(id.clone(), blocker)));
         }
     }
-    steps.extend(cleanup_steps(runs).into_iter().map(unbudgeted));
+    steps.extend(cleanup_steps(runs).into_iter().chain(failure_notice_steps(cluster, runs)).map(unbudgeted));
     steps
+}
+
+/// Keeps a failure notice for each present machine until it has recorded that it skips the run.
+fn failure_notice_steps(cluster: &ClusterState, runs: &RunsSnapshot) -> Vec<RunStep> {
+    let mut needed = BTreeSet::new();
+    for (id, progress) in &runs.by_id {
+        let present = progress.machines_to_skip().filter(|machine| cluster.machines.contains_key(*machine));
+        needed.extend(present.map(|machine| (machine.clone(), id.clone())));
+    }
+    let (missing, unneeded) = (&needed - &runs.failure_notices, &runs.failure_notices - &needed);
+    let create = missing.into_iter().map(|(machine, run)| RunStep::CreateFailureNotice(run, machine));
+    create
+        .chain(unneeded.into_iter().map(|(machine, run)| RunStep::DeleteFailureNotice(run, machine)))
+        .collect()
 }
 
 /// Plans the deletion of the assignments and budgets that no run needs any more.
@@ -238,6 +265,10 @@ fn cleanup_steps(runs: &RunsSnapshot) -> Vec<RunStep> {
     let budget = runs.budget_names.iter().filter_map(|name| RunId::from_budget_name(name));
     let unneeded = budget.filter(|id| runs.by_id.get(id).is_none_or(RunProgress::is_finished));
     unassign.chain(unneeded.map(RunStep::DeleteBudget)).collect()
+}
+
+fn unbudgeted(step: RunStep) -> (RunStep, BTreeSet<String>) {
+    (step, BTreeSet::new())
 }
 
 /// Plans the next steps of a `muster run` command for the machines on which it is already assigned or running.
@@ -384,6 +415,7 @@ mod tests {
             executions: BTreeMap::new(),
             blocked_reason: None,
             abandoned_but_running: BTreeSet::new(),
+            skipped: BTreeSet::new(),
         };
         let all = [(run_id.clone(), progress)].into();
         (
@@ -470,7 +502,14 @@ mod tests {
         for name in ["m2", "m3"] {
             runs.assignments.insert((id(name), run.clone()), RunAssignment::default());
         }
-        assert_eq!(all_steps(&cluster, &runs), [RunStep::Unassign(run.clone(), id("m3"))]);
+        assert_eq!(
+            all_steps(&cluster, &runs),
+            [
+                RunStep::Unassign(run.clone(), id("m3")),
+                RunStep::CreateFailureNotice(run.clone(), id("m3")),
+                RunStep::CreateFailureNotice(run.clone(), id("m4"))
+            ]
+        );
         runs.by_id.get_mut(&run).unwrap().run.stop_requested = true;
         let steps = all_steps(&cluster, &runs);
         assert!(steps.contains(&RunStep::Stop(run.clone(), id("m2"))), "{steps:?}");

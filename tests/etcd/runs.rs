@@ -2,13 +2,16 @@
 
 use std::process::Stdio;
 
+use muster::client::{DeleteOptions, PutOptions};
+use muster::model::run::{ExecutionRecord, RunId};
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::common::etcd::Etcd;
-use crate::common::machines::{PLAIN_UNIT, launch, state, until, with_machine};
-use crate::common::reboot::WAIT_TIMEOUT;
+use crate::common::machines::{PLAIN_UNIT, launch, read, state, until, with_machine};
+use crate::common::reboot::{WAIT_TIMEOUT, id};
 
 fn command(etcd: &Etcd, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
@@ -49,5 +52,46 @@ fn a_run_fails_on_a_machine_whose_units_exceed_a_budget() {
         muster(&etcd, "budget set db --units db* --max-unavailable 2", 0).await;
         let result = muster(&etcd, "run attach --again", 125).await;
         assert!(result.contains("program nonesuch not found"), "{result}");
+    });
+}
+
+#[test]
+fn deleting_a_failure_does_not_resume_a_fail_fast_run() {
+    with_machine(async |etcd, _machine, client| {
+        let put = async |key: &str, value: Value| {
+            let options = PutOptions { value: Some(value.to_string()), ..PutOptions::default() };
+            client.put(key, &options).await.expect("a write");
+        };
+        let (m1, m2, since) = (id("m1"), id("m2"), "2026-01-31T12:00:00Z");
+        let exited =
+            |status: i32| json!({"boot_id": "", "agent": "", "since": since, "outcome": {"exited": status}});
+        let (first, second) = (RunId::new(1), RunId::new(2));
+        // The two keys with a failure that m2 may write.
+        for (failure, run) in
+            [(first.execution_key(&m2), first), (second.abandoned_execution_key(&m2), second)]
+        {
+            put(&failure, exited(1)).await;
+            put(
+                &run.key(),
+                json!({"command": ["nonesuch"], "machines": [m1, m2], "since": since, "fail_fast": true}),
+            )
+            .await;
+            until("m1 to record the failure", async || {
+                read::<ExecutionRecord>(&client, &run.execution_key(&m1)).await.is_some()
+                    && read::<Value>(&client, &run.failure_notice_key(&m1)).await.is_none()
+            })
+            .await;
+            muster(&etcd, &format!("run attach {run}"), 1).await;
+
+            client.delete(&failure, &DeleteOptions::default()).await.expect("a deletion");
+            put(&run.execution_key(&m2), exited(0)).await;
+            put(&run.assignment_key(&m1), json!({})).await;
+            until("no assignment", async || read::<Value>(&client, &run.assignment_key(&m1)).await.is_none())
+                .await;
+            muster(&etcd, &format!("run attach {run}"), 1).await;
+
+            let result = muster(&etcd, &format!("run attach --again {run}"), 125).await;
+            assert!(result.contains("program nonesuch not found"), "{result}");
+        }
     });
 }

@@ -170,7 +170,8 @@ pub(super) async fn retry_unsuccessful_machines(client: &Client, id: &RunId) -> 
             returned.insert(machine.clone());
         }
     }
-    if to_retry.is_empty() && returned.is_empty() && !progress.run.stop_requested {
+    let can_resume = !progress.skipped.is_empty() && !progress.has_failed_fast();
+    if to_retry.is_empty() && returned.is_empty() && !can_resume && !progress.run.stop_requested {
         let hint = if progress.abandoned_but_running.is_empty() {
             ""
         } else {
@@ -184,7 +185,19 @@ pub(super) async fn retry_unsuccessful_machines(client: &Client, id: &RunId) -> 
         run.machines.extend(returned.iter().cloned());
     })
     .await?;
-    for key in to_retry
+    delete_results(client, id, &tree, to_retry).await?;
+    // Read again: machines keep skipping the run until its failures are deleted.
+    let tree = client.read_tree(&id.dir()).await?;
+    delete_results(client, id, &tree, parse_progress(&tree, id)?.skipped.iter().collect()).await
+}
+
+async fn delete_results(
+    client: &Client,
+    id: &RunId,
+    tree: &DirectoryTree,
+    machines: Vec<&MachineId>,
+) -> Result<(), Failure> {
+    for key in machines
         .into_iter()
         .flat_map(|machine| [id.execution_key(machine), id.abandoned_execution_key(machine)])
     {

@@ -58,7 +58,7 @@ impl ActiveScheduler<'_> {
     ) -> BudgetApprovedActions {
         let BudgetSnapshot { budgets, runs, error, indexes } = snapshot;
         self.budget_error.take_if(|logged| error.as_ref() != Some(&*logged));
-        if error.is_none() && budgets.is_empty() && runs.by_id.is_empty() && runs.assignments.is_empty() {
+        if error.is_none() && budgets.is_empty() && runs.is_empty() {
             return BudgetApprovedActions { actions, steps: Vec::new(), recheck_at: None };
         }
         let named = |(name, budget): (&String, &Budget)| {
