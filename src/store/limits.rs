@@ -15,7 +15,7 @@ pub const MIN_OPEN_FILES: u64 = RESERVED_FILE_DESCRIPTORS + MIN_CLIENT_CONNECTIO
 
 const MIN_CLIENT_CONNECTIONS: u64 = 64;
 
-/// Memory budget for all large request bodies together.
+/// Memory budget for the large request bodies of one [`ClientClass`].
 const MAX_BUFFERED_BODY_BYTES: usize = 64 << 20;
 
 /// Largest request body that is read without reserving memory from the shared budget.
@@ -46,7 +46,7 @@ const MAX_CONNECTIONS_BEING_REFUSED: usize = 128;
 const ANONYMOUS_LIMIT_DIVISOR: usize = 2;
 
 /// Time that a large request or response waits for memory.
-const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(7);
+pub const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(7);
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
@@ -57,12 +57,23 @@ pub struct OpenFileLimitTooLow {
     pub open_files: u64,
 }
 
+/// Each class has its own memory for request bodies, so that clients cannot block those with more rights.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientClass {
+    /// A user with the root role, or any client while auth is disabled.
+    Root,
+    User,
+    /// A client whose identity is not verified before its body is read.
+    Anonymous,
+}
+
 #[derive(Debug)]
 pub struct ClientLimits {
     connection_permits: Arc<Semaphore>,
     max_connections: usize,
     anonymous_connection_permits: Arc<Semaphore>,
-    request_body_memory: Arc<Semaphore>,
+    /// Indexed by [`ClientClass`].
+    request_body_memory: [Arc<Semaphore>; 3],
     response_memory: Arc<Semaphore>,
     refusal_permits: Arc<Semaphore>,
 }
@@ -112,7 +123,7 @@ impl ClientLimits {
             connection_permits: Arc::new(Semaphore::new(max_connections)),
             max_connections,
             anonymous_connection_permits: Arc::new(Semaphore::new(max_connections / ANONYMOUS_LIMIT_DIVISOR)),
-            request_body_memory: Arc::new(Semaphore::new(MAX_BUFFERED_BODY_BYTES)),
+            request_body_memory: std::array::from_fn(|_| Arc::new(Semaphore::new(MAX_BUFFERED_BODY_BYTES))),
             response_memory: Arc::new(Semaphore::new(RESPONSE_BUDGET_BYTES)),
             refusal_permits: Arc::new(Semaphore::new(MAX_CONNECTIONS_BEING_REFUSED)),
         })
@@ -144,20 +155,28 @@ impl ClientLimits {
 
     /// Reserves `bytes` of memory for the start of a request body. Returns `None` if the memory does not become
     /// available within [`MEMORY_WAIT_TIMEOUT`].
-    pub async fn reserve_body_memory(&self, bytes: usize) -> Option<ResourcePermit> {
+    pub async fn reserve_body_memory(&self, class: ClientClass, bytes: usize) -> Option<ResourcePermit> {
         let bytes = u32::try_from(bytes.min(MAX_BUFFERED_BODY_BYTES)).unwrap_or(u32::MAX);
-        wait_for_memory_permit(self.request_body_memory.clone().acquire_many_owned(bytes)).await
+        wait_for_memory_permit(self.request_body_memory[class as usize].clone().acquire_many_owned(bytes))
+            .await
     }
 
     /// Reserves more memory for a request body without waiting.
-    pub fn try_reserve_body_memory(&self, bytes: usize) -> Option<ResourcePermit> {
+    pub fn try_reserve_body_memory(&self, class: ClientClass, bytes: usize) -> Option<ResourcePermit> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        self.request_body_memory.clone().try_acquire_many_owned(bytes).ok().map(ResourcePermit)
+        self.request_body_memory[class as usize]
+            .clone()
+            .try_acquire_many_owned(bytes)
+            .ok()
+            .map(ResourcePermit)
     }
 
     /// Returns the memory currently reserved for request bodies.
     pub fn reserved_body_bytes(&self) -> usize {
-        MAX_BUFFERED_BODY_BYTES - self.request_body_memory.available_permits()
+        self.request_body_memory
+            .iter()
+            .map(|memory| MAX_BUFFERED_BODY_BYTES - memory.available_permits())
+            .sum()
     }
 
     /// Reserves memory for a large response without waiting.
@@ -250,10 +269,10 @@ mod tests {
     #[tokio::test]
     async fn body_waits_for_memory_budget() {
         let limits = ClientLimits::new(10_000, 10).unwrap();
-        let all = limits.reserve_body_memory(usize::MAX).await;
-        assert!(all.is_some() && limits.reserve_body_memory(1).now_or_never().is_none());
+        let all = limits.reserve_body_memory(ClientClass::Root, usize::MAX).await;
+        assert!(all.is_some() && limits.reserve_body_memory(ClientClass::Root, 1).now_or_never().is_none());
         drop(all);
-        assert!(limits.reserve_body_memory(1).await.is_some());
+        assert!(limits.reserve_body_memory(ClientClass::Root, 1).await.is_some());
     }
 
     #[tokio::test]

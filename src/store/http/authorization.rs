@@ -19,6 +19,7 @@ use crate::clock;
 use crate::keyspace::OperationCount;
 use crate::keyspace::auth::{AuthState, KeyAccess, PasswordHash, Principal};
 use crate::model::builtin_roles::ON_BEHALF_OF_HEADER;
+use crate::store::limits::ClientClass;
 use crate::store::{Consistency, Store};
 
 /// Maximum time that this node spends catching up with the leader before it denies a request. Catching up may reveal a
@@ -101,6 +102,10 @@ pub async fn authorize_before_body(
 pub struct ProvisionalAuthorization(Authorization);
 
 impl ProvisionalAuthorization {
+    pub fn client_class(&self) -> ClientClass {
+        self.0.client_class()
+    }
+
     /// Authorizes the write again now that `recursive` is known. Fails with etcd error 110 (unauthorized).
     pub async fn complete(self, recursive: bool) -> Result<Authorization, KeysApiError> {
         let Self(mut authorization) = self;
@@ -165,6 +170,8 @@ pub struct Authorization {
     /// each access check.
     verified_hash: Option<PasswordHash>,
     auth_enabled: bool,
+    /// Class of the verified v2 user.
+    class: ClientClass,
 }
 
 impl Authorization {
@@ -183,6 +190,7 @@ impl Authorization {
             certificate_expired,
             verified_hash: None,
             auth_enabled: false,
+            class: ClientClass::Anonymous,
         }
     }
 
@@ -208,6 +216,10 @@ impl Authorization {
         } else {
             Err(AccessDenied)
         }
+    }
+
+    pub fn client_class(&self) -> ClientClass {
+        if self.store.is_any_auth_enabled() { self.class } else { ClientClass::Root }
     }
 
     /// Whether auth was enabled at the last check.
@@ -279,6 +291,11 @@ impl Authorization {
                 auth.user(name.as_bytes()).map_or(Principal::Guest, |(name, _)| Principal::User(name))
             }
             _ => return false,
+        };
+        self.class = match principal {
+            Principal::Guest => ClientClass::Anonymous,
+            Principal::User(name) if auth.is_root(name) => ClientClass::Root,
+            Principal::User(_) => ClientClass::User,
         };
         match (&self.required_access, principal) {
             (RequiredAccess::Nothing, _) => true,

@@ -17,7 +17,7 @@ use warp::http::{HeaderMap, StatusCode};
 use warp::reply::Response;
 
 use super::response::KeysApiError;
-use crate::store::limits::{ClientLimits, MAX_SMALL_BODY_BYTES, ResourcePermit};
+use crate::store::limits::{ClientClass, ClientLimits, MAX_SMALL_BODY_BYTES, ResourcePermit};
 use crate::store::stall_timeout::StallTimeout;
 
 /// Largest accepted request body. Equals Go's size limit for forms.
@@ -109,7 +109,7 @@ impl<D> From<BodyError> for BodyOrAccessError<D> {
 }
 
 /// Authorization check that runs before a large body is buffered. Boxed, because most bodies are small and skip it.
-type AccessCheck<'a, D> = BoxFuture<'a, Result<(), D>>;
+type AccessCheck<'a, D> = BoxFuture<'a, Result<ClientClass, D>>;
 
 /// Reads a body of up to [`MAX_BODY_BYTES`].
 pub async fn read(
@@ -143,7 +143,20 @@ pub async fn read_with_access_check<'a>(
     })
 }
 
-/// Reads a body of up to `limit` bytes.
+/// Reads a body of up to `limit` bytes from a client that is not authorized yet. Awaits `class` only for a large body.
+pub async fn read_before_authorization<'a>(
+    body: impl BodyStream,
+    limit: usize,
+    headers: &HeaderMap,
+    limits: &ClientLimits,
+    class: BoxFuture<'a, ClientClass>,
+) -> Result<BufferedBody, BodyError> {
+    let classify = move || -> AccessCheck<'a, Infallible> { Box::pin(async move { Ok(class.await) }) };
+    let budget = Some((expected_length(headers, limit), limits));
+    into_body_result(read_and_drain_on_error(body, limit, budget, Some(classify)).await)
+}
+
+/// Reads a body of up to `limit` bytes. The caller must have required the root role.
 pub async fn read_limited(
     body: impl BodyStream,
     limit: usize,
@@ -218,7 +231,7 @@ async fn read_to_buffer<'a, D>(
     authorize: Option<impl FnOnce() -> AccessCheck<'a, D> + Send>,
 ) -> Result<BufferedBody, BodyOrAccessError<D>> {
     let mut buffered = BufferedBody::default();
-    let (mut authorize, mut reserved) = (authorize, 0);
+    let (mut authorize, mut reserved, mut class) = (authorize, 0, ClientClass::Root);
     while let Some(data) = body.next().await {
         let mut data = data
             .map_err(|error| if is_timeout(&error) { BodyError::TimedOut } else { BodyError::Truncated })?;
@@ -231,15 +244,15 @@ async fn read_to_buffer<'a, D>(
         {
             let capacity = INITIAL_BODY_MEMORY_BYTES.max(2 * reserved).min(length).max(size);
             match &mut buffered.permit {
-                Some(budget) => {
-                    budget.merge(limits.try_reserve_body_memory(capacity - reserved).ok_or(BodyError::Busy)?)
-                }
+                Some(budget) => budget.merge(
+                    limits.try_reserve_body_memory(class, capacity - reserved).ok_or(BodyError::Busy)?,
+                ),
                 None => {
                     if let Some(authorize) = authorize.take() {
-                        authorize().await.map_err(BodyOrAccessError::Denied)?;
+                        class = authorize().await.map_err(BodyOrAccessError::Denied)?;
                     }
                     buffered.permit =
-                        Some(limits.reserve_body_memory(capacity).await.ok_or(BodyError::Busy)?);
+                        Some(limits.reserve_body_memory(class, capacity).await.ok_or(BodyError::Busy)?);
                 }
             }
             reserved = capacity;

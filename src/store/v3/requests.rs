@@ -10,7 +10,7 @@ use tokio_util::bytes::{Buf, BytesMut};
 
 use super::call::{Encoding, GRPC_PREFIX_BYTES, V3Call};
 use crate::proto::{Bytes, Code, JsonMessage, Message, V3Error};
-use crate::store::limits::{MAX_SMALL_BODY_BYTES, ResourcePermit};
+use crate::store::limits::{ClientClass, MAX_SMALL_BODY_BYTES, ResourcePermit};
 use crate::store::stall_timeout::MIN_BYTES_PER_SECOND;
 
 /// Number of bytes by which a request may exceed `max_request_bytes` and still be decoded, as in etcd. Writes are
@@ -37,8 +37,8 @@ pub struct RequestReader {
     scanner: JsonScanner,
     /// Time at which the wait for the rest of the current message began.
     waiting_since: Option<Instant>,
-    /// Memory reserved for a large message, and its size. It is held until the next message is requested.
-    reservation: Option<(ResourcePermit, usize)>,
+    /// Memory reserved for a large message, with its size and budget. It is held until the next message is requested.
+    reservation: Option<(ResourcePermit, usize, ClientClass)>,
 }
 
 impl RequestReader {
@@ -123,15 +123,16 @@ impl RequestReader {
             return Err(message_too_large_error(buffered, max));
         }
         match &mut self.reservation {
-            Some((_, reserved)) if *reserved >= buffered => {}
-            Some((permit, reserved)) => {
-                let more = limits.try_reserve_body_memory(2 * buffered - *reserved);
+            Some((_, reserved, _)) if *reserved >= buffered => {}
+            Some((permit, reserved, class)) => {
+                let more = limits.try_reserve_body_memory(*class, 2 * buffered - *reserved);
                 permit.merge(more.ok_or(V3Error::TooManyRequests)?);
                 *reserved = 2 * buffered;
             }
             None => {
-                let permit = limits.reserve_body_memory(2 * buffered).await;
-                self.reservation = Some((permit.ok_or(V3Error::TooManyRequests)?, 2 * buffered));
+                let class = client_class(call);
+                let permit = limits.reserve_body_memory(class, 2 * buffered).await;
+                self.reservation = Some((permit.ok_or(V3Error::TooManyRequests)?, 2 * buffered, class));
             }
         }
         Ok(())
@@ -179,6 +180,16 @@ impl<T: Message + JsonMessage> RequestStream<T> {
     /// Returns the next message, or `None` once the client has finished sending. Cancel-safe.
     pub async fn next(&mut self, call: &V3Call) -> Result<Option<T>, V3Error> {
         self.0.next(call).await
+    }
+}
+
+fn client_class(call: &V3Call) -> ClientClass {
+    if call.check_rights(|rights| rights.require_root()).is_ok() {
+        ClientClass::Root
+    } else if call.check_rights(|rights| rights.require_user()).is_ok() {
+        ClientClass::User
+    } else {
+        ClientClass::Anonymous
     }
 }
 

@@ -24,6 +24,7 @@ use super::origin::ClientConnectionInfo;
 use super::{HandlerContext, body, response};
 use crate::clock::wall_time;
 use crate::serve::HttpBody;
+use crate::store::limits::ClientClass;
 
 /// Limit on the body of a request to the dashboard.
 const MAX_BODY_BYTES: usize = 2 << 20;
@@ -52,8 +53,13 @@ pub(super) async fn serve(
         return response::plain_text_error_response(StatusCode::NOT_FOUND, text);
     };
     let (parts, incoming) = request.into_parts();
-    let reading =
-        body::read_limited(body::data_stream(incoming), MAX_BODY_BYTES, &parts.headers, api.store.limits());
+    let reading = body::read_before_authorization(
+        body::data_stream(incoming),
+        MAX_BODY_BYTES,
+        &parts.headers,
+        api.store.limits(),
+        Box::pin(async { ClientClass::Anonymous }),
+    );
     // `buffered` holds its share of the memory budget until the response is ready.
     let mut buffered = match reading.await {
         Ok(buffered) => buffered,

@@ -15,6 +15,7 @@ use crate::store::http::go_compat::form::RequestForm;
 use crate::store::http::head::RequestHead;
 use crate::store::http::response::{KeysApiError, json as page, message_response};
 use crate::store::http::{HandlerContext, audit, authorization, body};
+use crate::store::limits::ClientClass;
 
 /// Maximum number of writes per request. Equals the number of commands that fit in one log entry.
 const MAX_WRITES_PER_REQUEST: usize = 512;
@@ -42,8 +43,14 @@ struct BulkWriteItem {
 /// Executes a bulk write request. The response has status 200 and lists one result per write: its HTTP status, store
 /// index and response body. Each body has the `/v2/keys` format, without the key's value.
 pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, stream: impl BodyStream) -> Response {
-    let buffered = match body::read_limited(stream, MAX_REQUEST_BYTES, head.headers, api.store.limits()).await
-    {
+    let class = Box::pin(async move {
+        authorization::authenticate(api, head)
+            .await
+            .map_or(ClientClass::Anonymous, |client| client.client_class())
+    });
+    let reading =
+        body::read_before_authorization(stream, MAX_REQUEST_BYTES, head.headers, api.store.limits(), class);
+    let buffered = match reading.await {
         Ok(buffered) => buffered,
         Err(body_error) => {
             let (status, detail) = body_error.status_and_message();

@@ -50,8 +50,8 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
                 let early_authorization = &mut early_authorization;
                 let authorize = move || -> BoxFuture<'_, _> {
                     Box::pin(async move {
-                        *early_authorization = Some(authorization::authorize_before_body(api, head).await?);
-                        Ok(())
+                        let authorized = authorization::authorize_before_body(api, head).await?;
+                        Ok(early_authorization.insert(authorized).client_class())
                     })
                 };
                 Some(body::read_with_access_check(body, headers, limits, authorize).await?)
