@@ -1,11 +1,11 @@
-//! Proposes v3 writes. The member that receives a request first validates it and checks the size limit and storage
-//! quota.
+//! Proposes v3 writes. The member that receives a request first validates it and checks its size, its cost and
+//! the storage quota.
 
 use super::{Store, StoreError};
 use crate::config::V3Settings;
 use crate::keyspace::Command;
 use crate::keyspace::v3::auth::V3Principal;
-use crate::keyspace::v3::{V3Command, V3Request, V3Response, V3Result, validate_request};
+use crate::keyspace::v3::{V3Command, V3Request, V3Result, WriteCost, validate_request};
 use crate::proto::{AlarmAction, AlarmRequest, AlarmType, Code, V3Error};
 
 impl From<StoreError> for V3Error {
@@ -34,35 +34,38 @@ impl Store {
         self.pending.v3_revision.subscribe()
     }
 
-    /// Validates and proposes a v3 command and returns its complete response. A large response is built on a blocking
-    /// thread, so the result is never `V3Response::Unfinished`.
-    ///
-    /// # Errors
-    /// After `Timeout` the command may still take effect. If the response is too large, the command has taken effect.
-    /// After any other error nothing changed.
-    pub async fn propose_v3(&self, command: V3Command) -> V3Result {
+    /// Validates a client's write and returns its cost on this node's current keys. Fails if it exceeds a limit.
+    pub fn check_v3_write(&self, request: &V3Request) -> Result<WriteCost, V3Error> {
         let settings = self.v3_settings();
-        validate_request(&command.request, settings.max_txn_ops)?;
-        let bytes = command.request.approx_bytes();
-        if bytes > settings.max_request_bytes {
+        validate_request(request, settings.max_txn_ops)?;
+        if request.approx_bytes() > settings.max_request_bytes {
             return Err(V3Error::RequestTooLarge);
         }
+        // A plain put takes no view, because a view makes concurrent writes copy tree nodes.
+        if matches!(request, V3Request::Put(put) if !put.ignore_value) {
+            return Ok(WriteCost::default());
+        }
+        let view = self.node.state().read().keyspace.v3().view();
+        let cost = view.write_cost(request);
+        cost.apply.check_apply()?;
+        cost.result.check_read()?;
+        Ok(cost)
+    }
+
+    /// Proposes a v3 command and returns its response, which may be `V3Response::Unfinished`. A client's command must
+    /// have passed [`Self::check_v3_write`].
+    ///
+    /// # Errors
+    /// After `Timeout` the command may still take effect. After any other error nothing changed.
+    pub async fn propose_v3(&self, command: V3Command) -> V3Result {
+        let bytes = command.request.approx_bytes();
         if command.request.can_add_data() && self.exceeds_quota(bytes) {
             return Err(Box::pin(self.raise_no_space_alarm(command)).await);
         }
-        match self.propose_validated_v3(command).await? {
-            unfinished @ V3Response::Unfinished(_) => {
-                let finish = move || -> V3Result {
-                    unfinished.check_result_size()?;
-                    Ok(unfinished.finish())
-                };
-                tokio::task::spawn_blocking(finish).await.map_err(|_| V3Error::Timeout)?
-            }
-            response => Ok(response),
-        }
+        self.propose_v3_ignoring_quota(command).await
     }
 
-    async fn propose_validated_v3(&self, command: V3Command) -> V3Result {
+    async fn propose_v3_ignoring_quota(&self, command: V3Command) -> V3Result {
         let result = self.propose(Command::V3(Box::new(command))).await?.v3;
         *result.ok_or_else(|| V3Error::Other(Code::Internal, "a v3 command has no result".into()))?
     }
@@ -88,7 +91,7 @@ impl Store {
             alarm: AlarmType::NoSpace.into(),
         };
         let command = V3Command { request: V3Request::Alarm(alarm), user: V3Principal::Unrestricted };
-        if let Err(error) = self.propose_validated_v3(command).await {
+        if let Err(error) = self.propose_v3_ignoring_quota(command).await {
             tracing::warn!(%error, "cannot raise the NOSPACE alarm; the next write over the quota tries again");
         }
         V3Error::NoSpace

@@ -73,14 +73,15 @@ impl Change {
 
 impl ListItem for Change {
     fn totals(&self) -> ListTotals {
-        let bytes = match self {
-            Self::Put { previous, .. } => {
-                PUT_OVERHEAD_BYTES + previous.as_ref().map_or(0, KeyEntry::size_bytes)
+        let removed = match self {
+            Self::Put { entry, previous } => {
+                let bytes = PUT_OVERHEAD_BYTES + previous.as_ref().map_or(0, KeyEntry::size_bytes);
+                ListTotals { bytes, key_bytes: entry.key().len() as u64, ..ListTotals::default() }
             }
-            Self::Delete { previous, .. } => previous.size_bytes(),
-            Self::DeleteMany { previous, .. } => previous.totals().bytes,
+            Self::Delete { previous, .. } => previous.totals(),
+            Self::DeleteMany { previous, .. } => previous.totals(),
         };
-        ListTotals { items: 1, bytes, leased: 0 }
+        ListTotals { items: 1, leased: 0, deleted: removed.items, ..removed }
     }
 }
 

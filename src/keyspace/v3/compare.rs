@@ -1,6 +1,7 @@
 //! Evaluates the conditions of a transaction.
 
-use super::entry::{EntryMetadata, KeyEntry};
+use super::cancel::CancelFlag;
+use super::entry::{EntryMetadata, KeyEntry, compare_values};
 use super::key_range::KeyRange;
 use super::list::SharedList;
 use crate::proto::{Compare, CompareOperand, CompareResult, CompareTarget, TxnOperation, TxnRequest};
@@ -9,8 +10,9 @@ use crate::proto::{Compare, CompareOperand, CompareResult, CompareTarget, TxnOpe
 pub(super) fn choose_branch<'a>(
     keys: &SharedList<KeyEntry>,
     txn: &'a TxnRequest,
+    cancel: &CancelFlag,
 ) -> (bool, impl Iterator<Item = &'a TxnOperation> + use<'a>) {
-    let succeeded = txn.compare.iter().all(|compare| condition_holds(keys, compare));
+    let succeeded = cancel.until_cancelled(txn.compare.iter()).all(|compare| condition_holds(keys, compare));
     let branch = if succeeded { &txn.success } else { &txn.failure };
     (succeeded, branch.iter().filter_map(|operation| operation.request.as_ref()))
 }
@@ -40,7 +42,7 @@ fn condition_holds(keys: &SharedList<KeyEntry>, compare: &Compare) -> bool {
 fn condition_holds_for_key(compare: &Compare, metadata: EntryMetadata, value: &[u8]) -> bool {
     use {CompareOperand as Operand, CompareTarget as Target};
     let order = match (Target::try_from(compare.target), &compare.target_union) {
-        (Ok(Target::Value), Some(Operand::Value(operand))) => value.cmp(operand),
+        (Ok(Target::Value), Some(Operand::Value(operand))) => compare_values(value, operand),
         (Ok(Target::Value), _) => value.len().cmp(&0),
         (Ok(Target::Version), Some(Operand::Version(operand))) => metadata.version.cmp(operand),
         (Ok(Target::Version), _) => metadata.version.cmp(&0),

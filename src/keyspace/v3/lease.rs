@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use imbl::{OrdMap, OrdSet};
 
+use super::cost::RequestCost;
 use super::entry::KeyEntry;
 use super::list::SharedList;
 use crate::clock::NANOS_PER_SECOND;
@@ -64,6 +65,19 @@ impl LeaseTable {
     /// Returns the keys that are attached to lease `id`, in order.
     pub fn keys(&self, id: i64) -> impl Iterator<Item = &[u8]> {
         self.attached.range(self.attached_key_positions(id)).map(KeyEntry::key)
+    }
+
+    /// Returns the cost of listing all leases.
+    pub fn listing_cost(&self) -> RequestCost {
+        RequestCost::of_result_keys(self.len())
+    }
+
+    /// Returns the cost of listing the keys of lease `id`.
+    pub fn keys_cost(&self, id: i64) -> RequestCost {
+        let totals = self.attached.totals_in(self.attached_key_positions(id));
+        // The response holds a copy of each key, and its JSON encoding holds two more in Base64.
+        RequestCost { visited_keys: 0, compared_bytes: totals.key_bytes, held_bytes: 4 * totals.key_bytes }
+            + RequestCost::of_result_keys(totals.items)
     }
 
     /// Returns the first key of lease `id` that sorts at or after `start`.

@@ -8,13 +8,17 @@ use std::sync::Arc;
 
 const MAX_ENTRIES_PER_NODE: usize = 32;
 
-/// Item count, size and leased-key count of a list, or of a part of it.
+/// Counts and sizes of a list, or of a part of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ListTotals {
     pub items: usize,
     pub bytes: u64,
     /// Number of keys that are attached to a lease.
     pub leased: usize,
+    /// Number of keys that history items delete.
+    pub deleted: usize,
+    /// Length of the keys without their values.
+    pub key_bytes: u64,
 }
 
 impl Add for ListTotals {
@@ -25,6 +29,8 @@ impl Add for ListTotals {
             items: self.items + other.items,
             bytes: self.bytes + other.bytes,
             leased: self.leased + other.leased,
+            deleted: self.deleted + other.deleted,
+            key_bytes: self.key_bytes + other.key_bytes,
         }
     }
 }
@@ -37,12 +43,14 @@ impl Sub for ListTotals {
             items: self.items - other.items,
             bytes: self.bytes - other.bytes,
             leased: self.leased - other.leased,
+            deleted: self.deleted - other.deleted,
+            key_bytes: self.key_bytes - other.key_bytes,
         }
     }
 }
 
 pub(super) trait ListItem: Clone {
-    /// Returns the size and leased-key count of this one item. The list sums them. `ListTotals::items` must be 1.
+    /// Returns the totals of this one item. The list sums them. `ListTotals::items` must be 1.
     fn totals(&self) -> ListTotals;
 }
 
@@ -73,6 +81,25 @@ impl<T> Default for SharedList<T> {
 impl<T: ListItem> SharedList<T> {
     pub fn totals(&self) -> ListTotals {
         self.0.as_ref().map_or_else(ListTotals::default, |root| root.totals)
+    }
+
+    pub fn totals_in(&self, positions: Range<usize>) -> ListTotals {
+        self.totals_before(positions.end) - self.totals_before(positions.start)
+    }
+
+    fn totals_before(&self, mut position: usize) -> ListTotals {
+        let mut sum = ListTotals::default();
+        let Some(mut subtree) = self.0.as_ref() else { return sum };
+        loop {
+            match &*subtree.node {
+                Node::Leaf(items) => return items[..position].iter().map(T::totals).fold(sum, Add::add),
+                Node::Branch(children) => {
+                    let index = locate_child(children, &mut position);
+                    sum = children[..index].iter().map(|child| child.totals).fold(sum, Add::add);
+                    subtree = &children[index];
+                }
+            }
+        }
     }
 
     pub fn len(&self) -> usize {
@@ -132,7 +159,10 @@ impl<T: ListItem> SharedList<T> {
             next += leaf.len();
             (!leaf.is_empty()).then_some(leaf)
         });
-        leaves.flatten().take(positions.len())
+        let items = leaves.flatten();
+        #[cfg(test)]
+        let items = items.inspect(|_| super::work_counter_test::count_visit());
+        items.take(positions.len())
     }
 
     /// Finds the tree leaf that holds `position`, and returns the leaf's items from that position on.
@@ -184,8 +214,11 @@ impl<T: ListItem> SharedList<T> {
         }
     }
 
-    /// Returns a list of the items at `positions`.
+    /// Returns a list of the items at `positions`. It keeps no other item in memory.
     pub fn slice(&self, positions: Range<usize>) -> Self {
+        if positions.len() < MAX_ENTRIES_PER_NODE {
+            return self.range(positions).cloned().collect();
+        }
         let mut slice = self.clone();
         slice.remove(positions.end..self.len());
         slice.remove(0..positions.start);

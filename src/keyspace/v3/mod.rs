@@ -4,15 +4,17 @@
 //! - [`V3View`] answers reads and gives watchers their events. It holds the current keys, sorted, and the history as a
 //!   list of changes. Both share one allocation per revision of a key (`entry`).
 //! - Both are persistent lists (`list`), so a view costs nothing and large ranges are cut in logarithmic time.
-//! - `validate` has the checks that run before a request is proposed.
+//! - `validate` has the checks that run before a request is proposed; `cost` estimates and limits its work.
 //! - [`auth`] has the users and roles.
 //! - `record` has the form in snapshots and backups; `import` builds a state from the data of another store.
 
 pub mod auth;
+mod cancel;
 mod change;
 mod command;
 mod compact;
 mod compare;
+mod cost;
 mod entry;
 mod import;
 mod key_range;
@@ -25,8 +27,10 @@ mod validate;
 mod view;
 mod write;
 
+pub use cancel::CancelFlag;
 pub use command::{V3Command, V3Request, is_read_only};
 pub use compact::MAX_HISTORY_BYTES;
+pub use cost::{RequestCost, WriteCost};
 pub use entry::KeyEntry;
 pub use import::{V3ImportError, V3Importer};
 pub use key_range::KeyRange;
@@ -34,7 +38,7 @@ pub use lease::{Lease, LeaseTable, MAX_LEASE_TTL_SECONDS, MIN_LEASE_TTL_SECONDS}
 pub use record::{V3Counts, V3Record, V3RecordValidator};
 pub use response::{UnfinishedResponse, V3Response};
 pub use selection::RangeSelection;
-pub use validate::{validate_range, validate_request, validate_txn};
+pub use validate::{validate_range, validate_request, validate_txn, validate_txn_size};
 pub use view::{EventPage, EventsCompactedError, V3View};
 
 use std::collections::BTreeSet;
@@ -111,7 +115,7 @@ impl V3State {
     }
 
     /// Borrows the current keys and history. The caller holds the state lock, so use this only for [small
-    /// reads](V3View::is_cheap_range).
+    /// reads](RequestCost::MAX_INLINE).
     pub fn current(&self) -> &V3View {
         &self.current
     }
@@ -305,6 +309,10 @@ impl V3State {
 }
 
 #[cfg(test)]
+mod cost_test;
+#[cfg(test)]
 mod model_test;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod work_counter_test;

@@ -370,7 +370,7 @@ proptest! {
                 if let V3Request::Txn(txn) = &request && is_read_only(txn) {
                     let at = LogEntryTimestamp { clock: now * NANOS_PER_SECOND, wall: 0 };
                     keyspace.apply(&Command::Expire, at, &mut Vec::new()).unwrap();
-                    prop_assert_eq!(keyspace.v3().current().txn(txn).map(V3Response::Txn), expected.clone());
+                    prop_assert_eq!(keyspace.v3().current().txn(txn, &CancelFlag::default()).map(V3Response::Txn), expected.clone());
                 }
                 let result = apply(keyspace, request.clone(), now);
                 // With several faults in one transaction, the model may report another one first.
@@ -384,7 +384,7 @@ proptest! {
             }
             prop_assert_eq!(steady.v3().size_bytes(), reloaded.v3().size_bytes());
         }
-        prop_assert_eq!(steady.v3().current().hash(0), reloaded.v3().current().hash(0));
+        prop_assert_eq!(steady.v3().current().hash(0, &CancelFlag::default()), reloaded.v3().current().hash(0, &CancelFlag::default()));
         assert_same_state(steady.v3(), &model);
         assert_same_state(reloaded.v3(), &model);
     }

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use super::cancel::CancelFlag;
+use super::cost::RequestCost;
 use super::entry::KeyEntry;
 use super::list::SharedList;
-use super::view::{V3View, check_txn_result_keys};
+use super::view::V3View;
 use crate::proto::{
     AlarmResponse, CompactionResponse, DeleteRangeResponse, LeaseGrantResponse, LeaseKeepAliveResponse,
     LeaseRevokeResponse, PutResponse, RangeRequest, ResponseHeader, TxnResponse, TxnResult, V3Error,
@@ -24,21 +26,39 @@ pub enum V3Response {
     LeaseKeepAlive(LeaseKeepAliveResponse),
     Alarm(AlarmResponse),
     Auth(ResponseHeader),
-    /// A `Txn` or `DeleteRange` response that is too large to build on Raft's thread. Call [`V3Response::finish`].
+    /// A `Txn` or `DeleteRange` response that is too large to build on Raft's thread. Call [`UnfinishedResponse::finish`].
     Unfinished(UnfinishedResponse),
 }
 
 /// A response without its large key lists, plus the data from which those lists are built later.
 #[derive(Clone, Debug)]
-pub struct UnfinishedResponse(Arc<(V3Response, Vec<DeferredKeyList>)>);
+pub struct UnfinishedResponse(Arc<(V3Response, DeferredKeyLists)>);
+
+#[derive(Debug, Default)]
+pub(super) struct DeferredKeyLists {
+    /// Empty if `cost` exceeds the limit, because the result is then never built.
+    lists: Vec<DeferredKeyList>,
+    cost: RequestCost,
+}
+
+impl DeferredKeyLists {
+    pub fn push(&mut self, path: &[usize], cost: RequestCost, source: impl FnOnce() -> KeyListSource) {
+        self.cost = self.cost + cost;
+        if self.cost.is_within(RequestCost::MAX_READ) {
+            self.lists.push(DeferredKeyList { path: path.to_vec(), source: source() });
+        } else {
+            self.lists.clear();
+        }
+    }
+}
 
 /// A key list that was left out of a response because it is too large to build on Raft's thread.
 #[derive(Debug)]
-pub(super) struct DeferredKeyList {
+struct DeferredKeyList {
     /// Position of the operation that returns these keys, as one index per level of transaction nesting. Empty if the
     /// request is not a transaction.
-    pub path: Vec<usize>,
-    pub source: KeyListSource,
+    path: Vec<usize>,
+    source: KeyListSource,
 }
 
 #[derive(Debug)]
@@ -49,45 +69,42 @@ pub(super) enum KeyListSource {
 
 impl PartialEq for UnfinishedResponse {
     fn eq(&self, other: &Self) -> bool {
-        self.finish() == other.finish()
+        self.finish(&CancelFlag::default()) == other.finish(&CancelFlag::default())
     }
 }
 
 impl Eq for UnfinishedResponse {}
 
 impl V3Response {
-    pub(super) fn with_deferred_key_lists(self, parts: Vec<DeferredKeyList>) -> Self {
-        if parts.is_empty() { self } else { Self::Unfinished(UnfinishedResponse(Arc::new((self, parts)))) }
+    pub(super) fn with_deferred_key_lists(self, parts: DeferredKeyLists) -> Self {
+        if parts.cost == RequestCost::default() {
+            self
+        } else {
+            Self::Unfinished(UnfinishedResponse(Arc::new((self, parts))))
+        }
     }
 
-    /// Fails if [`Self::finish`] would build too large a result. This check may sort many keys, so it must not run on
-    /// Raft's thread.
-    pub fn check_result_size(&self) -> Result<(), V3Error> {
-        let Self::Unfinished(unfinished) = self else { return Ok(()) };
-        let (_, parts) = &*unfinished.0;
-        let keys = parts.iter().map(|part| match &part.source {
-            KeyListSource::Range(view, request) => view.select_unchecked(request).len(),
-            // Deleted keys need no limit: each occurs once, so they cannot outnumber the keyspace.
-            KeyListSource::Deleted(_) => 0,
-        });
-        check_txn_result_keys(keys.sum())
-    }
-
-    /// Builds the key lists that an `Unfinished` response lacks, which takes time proportional to their length. Returns
-    /// any other response unchanged.
-    pub fn finish(self) -> Self {
+    /// Returns the response as far as it is built. It has the revision and the outcome of the compares.
+    pub fn summary(&self) -> &Self {
         match self {
-            Self::Unfinished(unfinished) => unfinished.finish(),
+            Self::Unfinished(unfinished) => &unfinished.0.0,
             complete => complete,
         }
     }
 }
 
 impl UnfinishedResponse {
-    fn finish(&self) -> V3Response {
+    /// Returns the cost of [`Self::finish`].
+    pub fn cost(&self) -> RequestCost {
+        self.0.1.cost
+    }
+
+    /// Builds the missing key lists. Fails if their cost exceeds the limit; the write has taken effect regardless.
+    pub fn finish(&self, cancel: &CancelFlag) -> Result<V3Response, V3Error> {
+        self.cost().check_read()?;
         let (response, parts) = &*self.0;
         let mut response = response.clone();
-        for DeferredKeyList { path, source } in parts {
+        for DeferredKeyList { path, source } in cancel.until_cancelled(parts.lists.iter()) {
             let (range, delete) = match &mut response {
                 V3Response::DeleteRange(delete) => (None, Some(delete)),
                 V3Response::Txn(txn) => match txn_result_at_path(txn, path) {
@@ -99,7 +116,7 @@ impl UnfinishedResponse {
             };
             match (source, range, delete) {
                 (KeyListSource::Range(view, request), Some(range), _) => {
-                    *range = view.select_unchecked(request).to_response();
+                    *range = view.select_unchecked(request, cancel).to_response();
                 }
                 (KeyListSource::Deleted(entries), _, Some(delete)) => {
                     delete.prev_kvs = entries.iter().map(KeyEntry::to_key_value).collect();
@@ -107,7 +124,7 @@ impl UnfinishedResponse {
                 _ => unreachable!("a missing part has the path of its operation"),
             }
         }
-        response
+        cancel.check().map(|()| response)
     }
 }
 

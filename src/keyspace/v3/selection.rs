@@ -1,9 +1,11 @@
 //! The result of a range request: filtering, sorting, the limit, and conversion to messages in pieces.
 
 use std::cmp::Ordering;
+use std::collections::BinaryHeap;
 use std::ops::Range;
 
-use super::entry::KeyEntry;
+use super::cancel::CancelFlag;
+use super::entry::{KeyEntry, compare_values};
 use super::list::SharedList;
 use crate::proto::{Bytes, KeyValue, RangeRequest, RangeResponse, ResponseHeader, SortOrder, SortTarget};
 
@@ -32,9 +34,10 @@ impl RangeSelection {
         mut positions: Range<usize>,
         request: &RangeRequest,
         revision: i64,
+        cancel: &CancelFlag,
     ) -> Self {
         let count = positions.len();
-        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let limit = key_limit(request);
         if request.count_only {
             positions = 0..0;
         } else if count > 0 && !is_unfiltered_ascending_scan(request) {
@@ -42,18 +45,24 @@ impl RangeSelection {
             let is_cut_first = request.sort_order() == SortOrder::None && !has_filter(request);
             let candidates =
                 entries.range(positions).take(if is_cut_first { limit.saturating_add(1) } else { count });
-            let mut selected: Vec<_> = candidates.filter(|entry| passes_filter(request, entry)).collect();
-            selected.sort_by(|a, b| match request.sort_order() {
-                SortOrder::Descend => compare_by(request.sort_target(), b, a),
-                SortOrder::None | SortOrder::Ascend => compare_by(request.sort_target(), a, b),
-            });
-            let sorted: SharedList<_> = selected.into_iter().take(limit.saturating_add(1)).cloned().collect();
+            let selected = cancel.until_cancelled(candidates).filter(|entry| passes_filter(request, entry));
+            let sorted = first_in_sort_order(selected, request, limit.saturating_add(1), cancel);
             positions = 0..sorted.len();
             entries = sorted;
         }
         let more = positions.len() > limit;
         positions.end = positions.start + positions.len().min(limit);
         Self { entries, positions, keys_only: request.keys_only, count, more, revision }
+    }
+
+    /// Returns a copy that keeps only the selected keys in memory, not the whole keyspace.
+    pub fn detached(&self) -> Self {
+        Self { entries: self.entries.slice(self.positions.clone()), positions: 0..self.len(), ..*self }
+    }
+
+    /// Returns the size of the keys and values that the selection keeps in memory.
+    pub fn pinned_bytes(&self) -> u64 {
+        self.entries.totals().bytes
     }
 
     /// Returns the number of keys that the response holds.
@@ -126,12 +135,69 @@ fn passes_filter(request: &RangeRequest, entry: &KeyEntry) -> bool {
         && is_within(metadata.create_revision, request.min_create_revision, request.max_create_revision)
 }
 
-fn compare_by(target: SortTarget, a: &KeyEntry, b: &KeyEntry) -> Ordering {
-    match target {
-        SortTarget::Key => a.key().cmp(b.key()),
-        SortTarget::Version => a.metadata().version.cmp(&b.metadata().version),
-        SortTarget::Create => a.metadata().create_revision.cmp(&b.metadata().create_revision),
-        SortTarget::Mod => a.metadata().mod_revision.cmp(&b.metadata().mod_revision),
-        SortTarget::Value => a.value().cmp(b.value()),
+pub(super) fn key_limit(request: &RangeRequest) -> usize {
+    usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+}
+
+/// Returns the first `count` of `entries` in the order that `request` asks for. Ties stay in key order. Uses a heap,
+/// which holds only `count` entries and, unlike a sort, can be abandoned.
+fn first_in_sort_order<'a>(
+    entries: impl Iterator<Item = &'a KeyEntry>,
+    request: &RangeRequest,
+    count: usize,
+    cancel: &CancelFlag,
+) -> SharedList<KeyEntry> {
+    let (target, is_descending) = (request.sort_target(), request.sort_order() == SortOrder::Descend);
+    if target == SortTarget::Key && !is_descending {
+        return entries.take(count).cloned().collect();
+    }
+    let mut heap = BinaryHeap::new();
+    for (position, entry) in (0..).zip(entries) {
+        let key = match target {
+            SortTarget::Key => SortKey::Number(position),
+            SortTarget::Version => SortKey::Number(entry.metadata().version),
+            SortTarget::Create => SortKey::Number(entry.metadata().create_revision),
+            SortTarget::Mod => SortKey::Number(entry.metadata().mod_revision),
+            SortTarget::Value => SortKey::Value(entry.value()),
+        };
+        let item = SortItem { position, key, is_descending, entry };
+        if heap.len() < count {
+            heap.push(item);
+        } else if let Some(mut last) = heap.peek_mut().filter(|last| item < **last) {
+            *last = item;
+        }
+    }
+    let reversed: Vec<_> = cancel.until_cancelled(std::iter::from_fn(|| Some(heap.pop()?.entry))).collect();
+    reversed.into_iter().rev().cloned().collect()
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum SortKey<'a> {
+    Number(i64),
+    Value(&'a [u8]),
+}
+
+#[derive(PartialEq, Eq)]
+struct SortItem<'a> {
+    position: i64,
+    key: SortKey<'a>,
+    is_descending: bool,
+    entry: &'a KeyEntry,
+}
+
+impl Ord for SortItem<'_> {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let ascending = match (&self.key, &other.key) {
+            (SortKey::Value(a), SortKey::Value(b)) => compare_values(a, b),
+            (a, b) => a.cmp(b),
+        };
+        let order = if self.is_descending { ascending.reverse() } else { ascending };
+        order.then(self.position.cmp(&other.position))
+    }
+}
+
+impl PartialOrd for SortItem<'_> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }

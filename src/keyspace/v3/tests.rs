@@ -14,7 +14,11 @@ fn timestamp_at(seconds: i64) -> LogEntryTimestamp {
 }
 
 /// Encodes `request` as for the Raft log, decodes it and applies it. A large response is returned as `Unfinished`.
-fn apply_without_finishing_response(keyspace: &mut Keyspace, request: V3Request, seconds: i64) -> V3Result {
+pub(super) fn apply_without_finishing_response(
+    keyspace: &mut Keyspace,
+    request: V3Request,
+    seconds: i64,
+) -> V3Result {
     let command = Command::V3(Box::new(V3Command { request, user: V3Principal::Unrestricted }));
     let commands = batch::decode(&batch::encode(&[command], VERSION_0_2).unwrap()).unwrap();
     let applied = keyspace.apply(&commands[0], timestamp_at(seconds), &mut Vec::new()).unwrap();
@@ -23,7 +27,14 @@ fn apply_without_finishing_response(keyspace: &mut Keyspace, request: V3Request,
 }
 
 pub(super) fn apply(keyspace: &mut Keyspace, request: V3Request, seconds: i64) -> V3Result {
-    apply_without_finishing_response(keyspace, request, seconds).map(V3Response::finish)
+    finish(apply_without_finishing_response(keyspace, request, seconds)?)
+}
+
+pub(super) fn finish(response: V3Response) -> V3Result {
+    match response {
+        V3Response::Unfinished(unfinished) => unfinished.finish(&CancelFlag::default()),
+        complete => Ok(complete),
+    }
 }
 
 /// Saves `keyspace` to an encoded snapshot and loads it again. Also asserts that a backup would hold all its v3 keys.
@@ -46,15 +57,15 @@ fn restore(
     Keyspace::from_backup(1, VERSION_0_2, |add| add(&chunk))
 }
 
-fn put_request(key: &str, value: &str, lease: i64) -> PutRequest {
+pub(super) fn put_request(key: &str, value: &str, lease: i64) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), lease, ..PutRequest::default() }
 }
 
-fn put(keyspace: &mut Keyspace, key: &str, value: &str) {
+pub(super) fn put(keyspace: &mut Keyspace, key: &str, value: &str) {
     apply(keyspace, V3Request::Put(put_request(key, value, 0)), 0).unwrap();
 }
 
-fn delete_request(key: &'static str, range_end: &'static str) -> DeleteRangeRequest {
+pub(super) fn delete_request(key: &'static str, range_end: &'static str) -> DeleteRangeRequest {
     DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: true }
 }
 
@@ -63,16 +74,16 @@ fn compact(keyspace: &mut Keyspace) {
     apply(keyspace, V3Request::Compact(CompactionRequest { revision, physical: false }), 0).unwrap();
 }
 
-fn txn(operations: impl IntoIterator<Item = TxnOperation>) -> TxnRequest {
+pub(super) fn txn(operations: impl IntoIterator<Item = TxnOperation>) -> TxnRequest {
     let success = operations.into_iter().map(|operation| RequestOp { request: Some(operation) }).collect();
     TxnRequest { success, ..TxnRequest::default() }
 }
 
-fn all_keys() -> RangeRequest {
+pub(super) fn all_keys() -> RangeRequest {
     RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() }
 }
 
-fn keyspace_with_keys(count: usize) -> Keyspace {
+pub(super) fn keyspace_with_keys(count: usize) -> Keyspace {
     let mut keyspace = Keyspace::new(1);
     (0..count).for_each(|n| put(&mut keyspace, &format!("k{n:05}"), "value"));
     keyspace
@@ -80,7 +91,7 @@ fn keyspace_with_keys(count: usize) -> Keyspace {
 
 impl ListItem for u64 {
     fn totals(&self) -> ListTotals {
-        ListTotals { items: 1, bytes: *self, leased: 0 }
+        ListTotals { items: 1, bytes: *self, ..ListTotals::default() }
     }
 }
 
@@ -100,6 +111,7 @@ proptest! {
                     vector.drain(positions);
                 }
                 1 => {
+                    prop_assert_eq!(list.totals_in(positions.clone()), list.slice(positions.clone()).totals());
                     prop_assert!(list.slice(positions.clone()).iter().eq(&vector[positions.clone()]));
                     positions.for_each(|n| assert_eq!(list.replace(n, 3), Some(std::mem::replace(&mut vector[n], 3))));
                 }
@@ -158,7 +170,7 @@ fn large_results_are_built_later_and_ignore_later_writes() {
     let response = apply_without_finishing_response(&mut keyspace, request, 0).unwrap();
     assert!(matches!(response, V3Response::Unfinished(_)));
     put(&mut keyspace, "k", "later");
-    let V3Response::Txn(response) = response.finish() else { panic!("not a transaction") };
+    let V3Response::Txn(response) = finish(response).unwrap() else { panic!("not a transaction") };
     let results: Vec<_> = response.responses.into_iter().filter_map(|op| op.response).collect();
     let [TxnResult::Range(range), TxnResult::Txn(nested)] = &results[..] else { panic!("{results:?}") };
     let Some(TxnResult::DeleteRange(deleted)) = &nested.responses[0].response else { panic!("{nested:?}") };
@@ -166,20 +178,10 @@ fn large_results_are_built_later_and_ignore_later_writes() {
 }
 
 #[test]
-fn transaction_whose_ranges_return_too_many_keys_gets_no_result() {
-    let mut keyspace = keyspace_with_keys(4000);
-    let allowed = super::view::MAX_TXN_RESULT_KEYS / 4000;
-    for (ranges, is_allowed) in [(allowed, true), (allowed + 1, false)] {
-        let request = V3Request::Txn(txn((0..ranges).map(|_| TxnOperation::Range(all_keys()))));
-        let response = apply_without_finishing_response(&mut keyspace, request, 0).unwrap();
-        assert_eq!(response.check_result_size().is_ok(), is_allowed);
-    }
-}
-
-#[test]
 fn pieces_of_a_range_add_up_to_the_range() {
     let view = keyspace_with_keys(500).v3().view();
-    let pieces: Vec<_> = view.select(&all_keys()).unwrap().into_chunks(4096).collect();
+    let pieces: Vec<_> =
+        view.select(&all_keys(), &CancelFlag::default()).unwrap().into_chunks(4096).collect();
     assert!(pieces.len() > 10);
     assert_eq!(pieces.concat(), view.range(&all_keys()).unwrap().kvs);
 }
@@ -254,7 +256,10 @@ fn loading_a_snapshot_does_not_change_automatic_compaction() {
         assert!(steady.v3().history_bytes() < 28_000);
     }
     assert!((19_000..21_000).contains(&steady.v3().history_bytes()), "{}", steady.v3().history_bytes());
-    assert_eq!(steady.v3().current().hash(0), reloaded.v3().current().hash(0));
+    assert_eq!(
+        steady.v3().current().hash(0, &CancelFlag::default()),
+        reloaded.v3().current().hash(0, &CancelFlag::default())
+    );
 }
 
 #[test]
@@ -262,11 +267,11 @@ fn hash_of_a_revision_ignores_later_writes() {
     let (mut keyspace, mut other) = (keyspace_with_keys(3), keyspace_with_keys(3));
     put(&mut keyspace, "k00001", "one");
     put(&mut other, "k00001", "two");
-    let hash = keyspace.v3().current().hash(0);
-    assert_ne!(hash, other.v3().current().hash(0));
+    let hash = keyspace.v3().current().hash(0, &CancelFlag::default());
+    assert_ne!(hash, other.v3().current().hash(0, &CancelFlag::default()));
     put(&mut keyspace, "k00001", "later");
-    assert_eq!(keyspace.v3().current().hash(5), hash);
-    assert_eq!(keyspace.v3().current().hash(7), Err(V3Error::FutureRevision));
+    assert_eq!(keyspace.v3().current().hash(5, &CancelFlag::default()), hash);
+    assert_eq!(keyspace.v3().current().hash(7, &CancelFlag::default()), Err(V3Error::FutureRevision));
 }
 
 #[test]

@@ -11,6 +11,24 @@ use crate::proto::{
 /// entry.
 const MAX_TXN_DEPTH: usize = 32;
 
+/// Limit on the compares and operations of a transaction and all nested ones. etcd's `max_txn_ops` bounds only each
+/// path through the nesting, which allows millions.
+const MAX_TOTAL_TXN_OPS: usize = 16_384;
+
+/// Limits the total size of a transaction. One without nesting passes if it is within `max_txn_ops`.
+pub fn validate_txn_size(txn: &TxnRequest, max_txn_ops: usize) -> Result<(), V3Error> {
+    let limit = MAX_TOTAL_TXN_OPS.max(max_txn_ops.saturating_mul(3));
+    if count_operations(txn) > limit { Err(V3Error::TooManyOps) } else { Ok(()) }
+}
+
+fn count_operations(txn: &TxnRequest) -> usize {
+    let counts = txn.success.iter().chain(&txn.failure).map(|operation| match &operation.request {
+        Some(TxnOperation::Txn(nested)) => 1 + count_operations(nested),
+        _ => 1,
+    });
+    txn.compare.len() + counts.sum::<usize>()
+}
+
 /// Checks a write before it is proposed. `max_txn_ops` limits the number of operations in a transaction.
 pub fn validate_request(request: &V3Request, max_txn_ops: usize) -> Result<(), V3Error> {
     match request {

@@ -5,26 +5,20 @@
 
 use std::collections::BTreeMap;
 
+use super::cancel::CancelFlag;
 use super::change::{Change, KeyChange};
-use super::compare::{choose_branch, count_compared_keys};
+use super::compare::choose_branch;
 use super::entry::KeyEntry;
 use super::key_range::KeyRange;
 use super::list::SharedList;
-use super::selection::{RangeSelection, header, is_unfiltered_ascending_scan};
+use super::selection::{RangeSelection, header};
 use crate::proto::{
     Code, Event, EventType, KeyValue, RangeRequest, RangeResponse, ResponseOp, TxnOperation, TxnRequest,
     TxnResponse, TxnResult, V3Error,
 };
 
-/// Maximum number of keys that a read may visit while it holds the state lock.
-pub(super) const MAX_KEYS_READ_UNDER_LOCK: usize = 256;
-
 /// Number of history items after which [`V3View::events`] returns, even if none of them matched.
 const MAX_SCANNED_CHANGES_PER_PAGE: usize = 16_384;
-
-/// Maximum total number of keys that the range requests of one transaction may return. The result needs about 128 bytes
-/// of memory per key, and overlapping ranges can return the same key many times.
-pub(super) const MAX_TXN_RESULT_KEYS: usize = 4_000_000;
 
 pub(super) const ALL_KEYS: KeyRange<'static> = KeyRange { key: &[], range_end: &[0] };
 
@@ -37,6 +31,7 @@ pub struct V3View {
     pub(super) history: SharedList<Change>,
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
+    pub(super) overwritten_bytes: u64,
 }
 
 /// A page of events for a watch, in order. It never ends in the middle of a revision.
@@ -76,16 +71,6 @@ pub struct EventsCompactedError {
     pub compact_revision: i64,
 }
 
-/// Fails if `keys` exceeds [`MAX_TXN_RESULT_KEYS`].
-pub(super) fn check_txn_result_keys(keys: usize) -> Result<(), V3Error> {
-    if keys <= MAX_TXN_RESULT_KEYS {
-        return Ok(());
-    }
-    let text =
-        format!("the transaction was executed, but its ranges return more than {MAX_TXN_RESULT_KEYS} keys");
-    Err(V3Error::Other(Code::ResourceExhausted, text))
-}
-
 impl Default for V3View {
     fn default() -> Self {
         Self {
@@ -93,6 +78,7 @@ impl Default for V3View {
             history: SharedList::default(),
             revision: 1,
             compact_revision: -1,
+            overwritten_bytes: 0,
         }
     }
 }
@@ -108,6 +94,12 @@ impl V3View {
         self.compact_revision
     }
 
+    /// Returns the total size of the entries that were overwritten or deleted since this state was loaded. Its growth
+    /// bounds the old data that an earlier view keeps in memory. It differs between members.
+    pub fn overwritten_bytes(&self) -> u64 {
+        self.overwritten_bytes
+    }
+
     pub fn key_count(&self) -> usize {
         self.keys.len()
     }
@@ -120,47 +112,28 @@ impl V3View {
         self.keys.get(self.keys.partition_point(|entry| entry.key() < key)).filter(|entry| entry.key() == key)
     }
 
-    /// Whether `request` is cheap enough for [`Self::range`] to run under the state machine's lock.
-    pub fn is_cheap_range(&self, request: &RangeRequest) -> bool {
-        let is_limited = (1..=MAX_KEYS_READ_UNDER_LOCK as i64).contains(&request.limit);
-        (request.revision <= 0 || request.revision >= self.revision)
-            && (request.range_end.is_empty()
-                || request.count_only
-                || (is_limited && is_unfiltered_ascending_scan(request))
-                || KeyRange::new(&request.key, &request.range_end).positions(&self.keys).len()
-                    <= MAX_KEYS_READ_UNDER_LOCK)
-    }
-
-    /// Whether [`Self::txn`] answers `request` fast enough to run under the state lock.
-    pub fn is_cheap_txn(&self, request: &TxnRequest) -> bool {
-        let mut operations = request.success.iter().chain(&request.failure);
-        request.success.len().max(request.failure.len()) <= 8
-            && count_compared_keys(&self.keys, request) <= MAX_KEYS_READ_UNDER_LOCK
-            && operations.all(
-                |op| matches!(&op.request, Some(TxnOperation::Range(range)) if self.is_cheap_range(range)),
-            )
-    }
-
     /// Runs a range request.
     ///
     /// # Errors
     /// `Compacted` or `FutureRevision`.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, V3Error> {
-        Ok(self.select(request)?.to_response())
+        Ok(self.select(request, &CancelFlag::default())?.to_response())
     }
 
     /// Selects the keys of a range request without building the response, so that a large result can be sent in pieces.
-    pub fn select(&self, request: &RangeRequest) -> Result<RangeSelection, V3Error> {
+    pub fn select(&self, request: &RangeRequest, cancel: &CancelFlag) -> Result<RangeSelection, V3Error> {
         self.check_revision(request.revision)?;
-        Ok(self.select_unchecked(request))
+        let selection = self.select_unchecked(request, cancel);
+        cancel.check().map(|()| selection)
     }
 
-    /// Selects the keys of a range request. The caller must have checked its revision with [`Self::check_revision`].
-    pub(super) fn select_unchecked(&self, request: &RangeRequest) -> RangeSelection {
+    /// Selects the keys of a range request. The caller must have checked its revision with [`Self::check_revision`],
+    /// and must check `cancel` afterwards.
+    pub(super) fn select_unchecked(&self, request: &RangeRequest, cancel: &CancelFlag) -> RangeSelection {
         let range = KeyRange::new(&request.key, &request.range_end);
-        let keys = self.keys_at(range, request.revision);
+        let keys = self.keys_at(range, request.revision, cancel);
         let positions = range.positions(&keys);
-        RangeSelection::new(keys, positions, request, self.revision)
+        RangeSelection::new(keys, positions, request, self.revision, cancel)
     }
 
     /// Checks that `revision` can be read. Zero and below mean the current one.
@@ -181,22 +154,30 @@ impl V3View {
         self.check_revision(revision)
     }
 
-    /// Returns a copy of the key list with the keys in `range` rolled back to `revision`. Other keys keep their current
-    /// values.
-    fn keys_at(&self, range: KeyRange<'_>, revision: i64) -> SharedList<KeyEntry> {
-        let is_single = range.range_end.is_empty();
+    /// Whether reading `range` at `revision` has to scan the history. A compacted revision fails without a scan.
+    pub(super) fn needs_rollback(&self, range: KeyRange<'_>, revision: i64) -> bool {
         let is_unchanged =
             || self.entry(range.key).is_some_and(|entry| entry.metadata().mod_revision <= revision);
+        (self.compact_revision.max(1)..self.revision).contains(&revision)
+            && !(range.range_end.is_empty() && is_unchanged())
+    }
+
+    /// Returns a copy of the key list with the keys in `range` rolled back to `revision`. Other keys keep their current
+    /// values.
+    fn keys_at(&self, range: KeyRange<'_>, revision: i64, cancel: &CancelFlag) -> SharedList<KeyEntry> {
+        let is_single = range.range_end.is_empty();
         let mut keys = self.keys.clone();
-        if revision <= 0 || revision >= self.revision || (is_single && is_unchanged()) {
+        if !self.needs_rollback(range, revision) {
             return keys;
         }
         let later = self.changes_from(revision + 1).flat_map(|change| change.key_changes(range));
         let mut old_entries = BTreeMap::new();
-        for KeyChange { key, previous, .. } in later.take(if is_single { 1 } else { usize::MAX }) {
+        for KeyChange { key, previous, .. } in
+            cancel.until_cancelled(later).take(if is_single { 1 } else { usize::MAX })
+        {
             old_entries.entry(key).or_insert(previous);
         }
-        for (key, old) in old_entries {
+        for (key, old) in cancel.until_cancelled(old_entries.into_iter()) {
             let positions = KeyRange::new(key, &[]).positions(&keys);
             match old {
                 Some(old) if positions.is_empty() => keys.insert(positions.start, old.clone()),
@@ -222,22 +203,20 @@ impl V3View {
     }
 
     /// Runs a transaction that [writes nothing](super::is_read_only).
-    pub fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, V3Error> {
-        Ok(TxnResponse { header: header(self.revision), ..self.nested_txn(request, &mut 0)? })
+    pub fn txn(&self, request: &TxnRequest, cancel: &CancelFlag) -> Result<TxnResponse, V3Error> {
+        Ok(TxnResponse { header: header(self.revision), ..self.nested_txn(request, cancel)? })
     }
 
-    fn nested_txn(&self, request: &TxnRequest, returned_keys: &mut usize) -> Result<TxnResponse, V3Error> {
-        let (succeeded, operations) = choose_branch(&self.keys, request);
+    fn nested_txn(&self, request: &TxnRequest, cancel: &CancelFlag) -> Result<TxnResponse, V3Error> {
+        let (succeeded, operations) = choose_branch(&self.keys, request, cancel);
+        cancel.check()?;
         let responses = operations.map(|operation| {
             let result = match operation {
                 TxnOperation::Range(range) => {
                     self.check_revision_in_txn(range.revision)?;
-                    let selection = self.select_unchecked(range);
-                    *returned_keys += selection.len();
-                    check_txn_result_keys(*returned_keys)?;
-                    TxnResult::Range(selection.to_response())
+                    TxnResult::Range(self.select(range, cancel)?.to_response())
                 }
-                TxnOperation::Txn(txn) => TxnResult::Txn(self.nested_txn(txn, returned_keys)?),
+                TxnOperation::Txn(txn) => TxnResult::Txn(self.nested_txn(txn, cancel)?),
                 TxnOperation::Put(_) | TxnOperation::DeleteRange(_) => {
                     return Err(V3Error::Other(
                         Code::Internal,
@@ -286,7 +265,7 @@ impl V3View {
     /// Returns a checksum of the keys and history as of `revision`; 0 means the current revision. Members with the same
     /// compact revision return the same checksum. This reads all keys, so do not call it under the state machine's
     /// lock.
-    pub fn hash(&self, revision: i64) -> Result<u32, V3Error> {
+    pub fn hash(&self, revision: i64, cancel: &CancelFlag) -> Result<u32, V3Error> {
         self.check_revision(revision)?;
         let revision = if revision > 0 { revision } else { self.revision };
         let mut hasher = crc32fast::Hasher::new();
@@ -298,12 +277,13 @@ impl V3View {
             hasher.update(entry.key());
             hasher.update(entry.value());
         };
-        self.keys_at(ALL_KEYS, revision).iter().for_each(&mut add);
+        cancel.until_cancelled(self.keys_at(ALL_KEYS, revision, cancel).iter()).for_each(&mut add);
         let changes = self.history.range(0..self.history_position(revision + 1));
-        changes
+        cancel
+            .until_cancelled(changes)
             .flat_map(|change| change.key_changes(ALL_KEYS))
             .filter_map(|change| change.previous)
             .for_each(add);
-        Ok(hasher.finalize())
+        cancel.check().map(|()| hasher.finalize())
     }
 }

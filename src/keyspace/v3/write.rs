@@ -2,21 +2,22 @@
 //! nothing.
 
 use super::V3State;
+use super::cancel::CancelFlag;
 use super::change::Change;
 use super::compare::{choose_branch, count_compared_keys};
+use super::cost::RequestCost;
 use super::entry::{EntryMetadata, KeyEntry};
 use super::key_range::KeyRange;
 use super::list::SharedList;
-use super::response::{DeferredKeyList, KeyListSource, V3Response};
+use super::response::{DeferredKeyLists, KeyListSource, V3Response};
 use super::selection::header;
-use super::view::MAX_KEYS_READ_UNDER_LOCK;
 use crate::proto::{
-    Code, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeResponse, ResponseOp,
-    TxnOperation, TxnRequest, TxnResponse, TxnResult, V3Error,
+    Code, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    ResponseOp, TxnOperation, TxnRequest, TxnResponse, TxnResult, V3Error,
 };
 
 /// Maximum number of keys that the conditions of one write transaction may compare. The limit exists because the
-/// comparisons run on Raft's thread.
+/// comparisons run on Raft's thread. It decides whether a log entry takes effect, so it must not change.
 pub(super) const MAX_COMPARED_KEYS: usize = 1_000_000;
 
 /// Minimum number of keys for which a delete is stored in the history as one `DeleteMany` item.
@@ -44,22 +45,32 @@ impl TxnPlan<'_> {
 }
 
 /// State of one v3 write request while it is being applied.
+#[derive(Default)]
 struct WriteContext {
     /// Revision that all changes of the request get.
     revision: i64,
     path: Vec<usize>,
-    deferred_key_lists: Vec<DeferredKeyList>,
+    deferred_key_lists: DeferredKeyLists,
+    /// Cost of the key lists that were built on Raft's thread.
+    inline_cost: RequestCost,
 }
 
 impl WriteContext {
-    fn defer_key_list(&mut self, source: KeyListSource) {
-        self.deferred_key_lists.push(DeferredKeyList { path: self.path.clone(), source });
+    /// Returns whether a key list may be built on Raft's thread, and counts its cost if so. A single key always may,
+    /// because deferring it would cost more.
+    fn try_charge_inline(&mut self, cost: RequestCost) -> bool {
+        let total = self.inline_cost + cost;
+        let is_within_budget = total.is_within(RequestCost::MAX_INLINE);
+        if is_within_budget {
+            self.inline_cost = total;
+        }
+        is_within_budget || cost.visited_keys <= 1
     }
 }
 
 impl V3State {
     fn begin_write(&self) -> WriteContext {
-        WriteContext { revision: self.revision() + 1, path: Vec::new(), deferred_key_lists: Vec::new() }
+        WriteContext { revision: self.revision() + 1, ..WriteContext::default() }
     }
 
     pub(super) fn apply_put(&mut self, request: &PutRequest) -> Result<V3Response, V3Error> {
@@ -111,7 +122,7 @@ impl V3State {
             );
             return Err(V3Error::Other(Code::InvalidArgument, text));
         }
-        let (succeeded, operations) = choose_branch(&self.current.keys, request);
+        let (succeeded, operations) = choose_branch(&self.current.keys, request, &CancelFlag::default());
         let steps = operations.map(|operation| match operation {
             TxnOperation::Txn(nested) => self.plan_txn(nested, compared).map(TxnStep::Nested),
             other => Ok(TxnStep::Operation(other)),
@@ -129,12 +140,8 @@ impl V3State {
                 TxnStep::Operation(TxnOperation::DeleteRange(delete)) => {
                     TxnResult::DeleteRange(self.delete(delete, context))
                 }
-                TxnStep::Operation(TxnOperation::Range(range)) if self.current.is_cheap_range(range) => {
-                    TxnResult::Range(self.current.select_unchecked(range).to_response())
-                }
                 TxnStep::Operation(TxnOperation::Range(range)) => {
-                    context.defer_key_list(KeyListSource::Range(Box::new(self.view()), range.clone()));
-                    TxnResult::Range(RangeResponse::default())
+                    TxnResult::Range(self.range(range, context))
                 }
                 TxnStep::Operation(TxnOperation::Txn(_)) => {
                     unreachable!("the plan has a nested plan instead")
@@ -144,6 +151,16 @@ impl V3State {
             responses.push(ResponseOp { response: Some(result) });
         }
         TxnResponse { header: header(0), succeeded: plan.succeeded, responses }
+    }
+
+    fn range(&self, request: &RangeRequest, context: &mut WriteContext) -> RangeResponse {
+        let cost = self.current.txn_range_cost(request);
+        if context.try_charge_inline(cost) {
+            return self.current.select_unchecked(request, &CancelFlag::default()).to_response();
+        }
+        let source = || KeyListSource::Range(Box::new(self.view()), request.clone());
+        context.deferred_key_lists.push(&context.path, cost, source);
+        RangeResponse::default()
     }
 
     fn put(&mut self, request: &PutRequest, revision: i64) -> PutResponse {
@@ -157,6 +174,7 @@ impl V3State {
         let prev_kv = previous.filter(|_| request.prev_kv).map(KeyEntry::to_key_value);
         let entry = KeyEntry::new(&request.key, metadata, value);
         let previous = self.store_entry(positions, entry.clone());
+        self.current.overwritten_bytes += previous.as_ref().map_or(0, KeyEntry::size_bytes);
         self.current.history.push(Change::Put { entry, previous });
         self.current.revision = revision;
         PutResponse { header: header(revision), prev_kv }
@@ -185,10 +203,11 @@ impl V3State {
     fn delete(&mut self, request: &DeleteRangeRequest, context: &mut WriteContext) -> DeleteRangeResponse {
         let deleted = self.delete_range(KeyRange::new(&request.key, &request.range_end), context.revision);
         let (count, mut prev_kvs) = (deleted.len(), Vec::new());
-        if request.prev_kv && count <= MAX_KEYS_READ_UNDER_LOCK {
+        let cost = RequestCost::of_result_keys(count);
+        if request.prev_kv && context.try_charge_inline(cost) {
             prev_kvs = deleted.iter().map(KeyEntry::to_key_value).collect();
         } else if request.prev_kv {
-            context.defer_key_list(KeyListSource::Deleted(deleted));
+            context.deferred_key_lists.push(&context.path, cost, || KeyListSource::Deleted(deleted));
         }
         DeleteRangeResponse { header: header(self.revision()), deleted: count as i64, prev_kvs }
     }
@@ -197,11 +216,7 @@ impl V3State {
     pub(super) fn delete_range(&mut self, range: KeyRange<'_>, revision: i64) -> SharedList<KeyEntry> {
         let keys = &mut self.current.keys;
         let positions = range.positions(keys);
-        let deleted = if positions.len() < DELETE_MANY_THRESHOLD {
-            keys.range(positions.clone()).cloned().collect()
-        } else {
-            keys.slice(positions.clone())
-        };
+        let deleted = keys.slice(positions.clone());
         keys.remove(positions);
         let leased = deleted.iter().filter(|entry| entry.metadata().lease != 0);
         leased.take(deleted.totals().leased).for_each(|entry| self.leases.detach(entry));
@@ -221,6 +236,7 @@ impl V3State {
     }
 
     fn record_deletes(&mut self, deleted: &SharedList<KeyEntry>, revision: i64) {
+        self.current.overwritten_bytes += deleted.totals().bytes;
         let history = &mut self.current.history;
         match deleted.len() {
             0 => return,

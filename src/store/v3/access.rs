@@ -1,5 +1,6 @@
 //! Decides who may call each v3 method, and lets handlers check the caller's rights on keys.
 
+use super::budget::ReservedResult;
 use super::call::V3Call;
 use super::caller::reject_expired;
 use crate::keyspace::v3::auth::{CombinedAuthState, V3Principal, V3Rights};
@@ -104,15 +105,24 @@ impl V3Call {
 
     /// Proposes a write with the caller's rights, audits it and waits until it is applied.
     pub(super) async fn propose(&self, request: V3Request) -> Result<V3Response, V3Error> {
+        Ok(self.propose_with_large_result(request).await?.value)
+    }
+
+    /// Like [`Self::propose`], but keeps the memory of the result reserved.
+    pub(super) async fn propose_with_large_result(
+        &self,
+        request: V3Request,
+    ) -> Result<ReservedResult<V3Response>, V3Error> {
         let entry = self.audit_write(&request).await?;
         // Authorize first, to keep denied writes out of the Raft log. A lease's keys are checked later, on apply.
         let result =
             match self.authorize(|rights| rights.check_request(&request, &LeaseTable::default())).await {
-                Ok(user) => self.store.propose_v3(V3Command { request, user }).await,
+                Ok(user) => self.propose_within_budget(V3Command { request, user }).await,
                 Err(denied) => Err(denied),
             };
-        entry.finish_write(&result);
-        result
+        // Audit first: the write has taken effect even if its result cannot be built.
+        entry.finish_write(result.as_ref().map(|applied| applied.value.summary()));
+        self.finish_response(result?).await
     }
 
     async fn check_with_catch_up_retry<T>(

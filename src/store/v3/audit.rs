@@ -52,7 +52,7 @@ impl PendingAuditEntry<'_> {
     }
 
     /// Logs the entry with the result of a v3 write. If a transaction's comparison failed, the entry records that.
-    pub fn finish_write(mut self, result: &Result<V3Response, V3Error>) {
+    pub fn finish_write(mut self, result: Result<&V3Response, &V3Error>) {
         let Some(line) = &mut self.line else { return };
         let header = match result {
             Err(error) => return self.finish(Err(error)),

@@ -1,13 +1,13 @@
 //! One call of a v3 method, and what its handler can do with it.
 
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hyper::HeaderMap;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::caller::Caller;
 use super::metrics::V3Metrics;
@@ -32,6 +32,11 @@ pub enum Encoding {
     Json,
 }
 
+/// Whether the end of an HTTP/1 client's input cancels its current call. If not, a client may shut down its write side
+/// and still get the response.
+#[derive(Clone, Default)]
+pub struct DisconnectFlag(pub Arc<AtomicBool>);
+
 #[derive(Clone)]
 pub struct V3Call {
     pub store: Arc<Store>,
@@ -49,6 +54,8 @@ pub struct V3Call {
     pub deadline: Option<Instant>,
     /// Cancelled when the connection begins to shut down.
     pub stop: CancellationToken,
+    /// `None` for HTTP/2, on which a disconnect cancels every call.
+    pub ends_on_disconnect: Option<DisconnectFlag>,
     /// Verified caller, or the reason why its credentials were rejected. Set before the handler runs.
     pub caller: OnceLock<Result<Caller, V3Error>>,
 }
@@ -83,16 +90,6 @@ impl V3Call {
 
     pub async fn wait_for_consistency(&self, consistency: Consistency) -> Result<(), V3Error> {
         Ok(self.store.wait_for_consistency(consistency).await?)
-    }
-
-    /// Runs `work` on the low-priority threads. Use it for work that a client can make arbitrarily expensive.
-    pub async fn run_in_background<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, V3Error> {
-        let task = AbortOnDropHandle::new(self.store.runtimes().responses.spawn(async { work() }));
-        task.await
-            .map_err(|error| V3Error::Other(Code::Internal, format!("a background task failed: {error}")))
     }
 
     pub(super) fn metrics(&self) -> &V3Metrics {

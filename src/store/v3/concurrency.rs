@@ -16,7 +16,7 @@ pub async fn lock(call: &V3Call, request: proto::LockRequest) -> Result<proto::L
 pub async fn unlock(call: &V3Call, request: proto::UnlockRequest) -> Result<proto::UnlockResponse, V3Error> {
     let deletion = proto::DeleteRangeRequest { key: request.key, ..Default::default() };
     Ok(proto::UnlockResponse {
-        header: kv::delete_range(call, deletion).await.map_err(with_etcd_grpc_code)?.header,
+        header: kv::delete_range(call, deletion).await.map_err(with_etcd_grpc_code)?.value.header,
     })
 }
 
@@ -42,13 +42,15 @@ pub async fn proclaim(
     if entry.create_revision == 0 {
         return Err(not_leader());
     }
-    let response = kv::txn(call, entry.put_txn(request.value)).await.map_err(with_etcd_grpc_code)?;
+    let response = kv::txn(call, entry.put_txn(request.value)).await.map_err(with_etcd_grpc_code)?.value;
     response.succeeded.then_some(proto::ProclaimResponse { header: response.header }).ok_or_else(not_leader)
 }
 
 pub async fn resign(call: &V3Call, request: proto::ResignRequest) -> Result<proto::ResignResponse, V3Error> {
     let deletion = leader_key_to_queue_entry(request.leader)?.delete_txn();
-    Ok(proto::ResignResponse { header: kv::txn(call, deletion).await.map_err(with_etcd_grpc_code)?.header })
+    Ok(proto::ResignResponse {
+        header: kv::txn(call, deletion).await.map_err(with_etcd_grpc_code)?.value.header,
+    })
 }
 
 pub async fn leader(call: &V3Call, request: proto::LeaderRequest) -> Result<LeaderResponse, V3Error> {

@@ -72,7 +72,7 @@ impl<'a> KeyQueue<'a> {
         let mut entry = QueueEntry { key, lease, create_revision: 0 };
         let mut insertion = entry.put_txn(value.clone().unwrap_or_default());
         insertion.failure = to_request_ops(TxnOperation::Range(entry.range_request()));
-        let response = kv::txn(self.call, insertion).await?;
+        let response = kv::txn(self.call, insertion).await?.value;
         let existing = match response.responses.first().and_then(|op| op.response.as_ref()) {
             Some(TxnResult::Range(range)) => range.kvs.first(),
             _ => None,
@@ -96,7 +96,7 @@ impl<'a> KeyQueue<'a> {
             let mut request = self.range_by_create_revision(SortOrder::Descend, 2);
             request.max_create_revision = entry.create_revision;
             let mut response =
-                kv::range(self.call, RangeRequest { keys_only: true, ..request }).await?.to_response();
+                kv::range(self.call, RangeRequest { keys_only: true, ..request }).await?.value.to_response();
             response.kvs.retain(|kv| kv.create_revision < entry.create_revision || kv.key == entry.key);
             if !response.kvs.iter().any(|kv| kv.key == entry.key) {
                 return Err(V3Error::Other(Code::Unknown, "mutex: session is expired".into()));
@@ -129,8 +129,10 @@ impl<'a> KeyQueue<'a> {
 
     /// Returns the key that holds the lock, if any.
     pub async fn first(&self) -> Result<(Option<KeyValue>, Option<ResponseHeader>), V3Error> {
-        let mut response =
-            kv::range(self.call, self.range_by_create_revision(SortOrder::Ascend, 1)).await?.to_response();
+        let mut response = kv::range(self.call, self.range_by_create_revision(SortOrder::Ascend, 1))
+            .await?
+            .value
+            .to_response();
         Ok((response.kvs.pop(), response.header))
     }
 

@@ -1,9 +1,12 @@
 //! The KV service.
 
+use super::budget::ReservedResult;
 use super::call::{V3Call, unexpected_response};
 use super::pieces::RangeResult;
 use crate::keyspace::v3::auth::RangeAccess;
-use crate::keyspace::v3::{LeaseTable, V3Request, V3Response, is_read_only, validate_range, validate_txn};
+use crate::keyspace::v3::{
+    LeaseTable, V3Request, V3Response, is_read_only, validate_range, validate_txn, validate_txn_size,
+};
 use crate::proto::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, TxnOperation, TxnRequest, TxnResponse, V3Error,
@@ -11,18 +14,16 @@ use crate::proto::{
 use crate::store::Consistency;
 
 /// Serves `Range`. Call [`RangeResult::to_response`] to convert the result to a `RangeResponse`.
-pub async fn range(call: &V3Call, request: RangeRequest) -> Result<RangeResult, V3Error> {
+pub async fn range(call: &V3Call, request: RangeRequest) -> Result<ReservedResult<RangeResult>, V3Error> {
     validate_range(&request)?;
     call.wait_for_consistency(consistency(request.serializable)).await?;
     call.authorize(|rights| rights.check_range(RangeAccess::Read, &request.key, &request.range_end)).await?;
     call.metrics().ranges.inc();
     let view = call.view();
     let revision = view.revision();
-    let selection = match view.is_cheap_range(&request) {
-        true => view.select(&request)?,
-        false => Box::pin(call.run_in_background(move || view.select(&request))).await??,
-    };
-    Ok(RangeResult { header: call.header(revision), selection })
+    let cost = view.select_cost(&request);
+    let selection = call.run_read(cost, move |cancel| Ok(view.select(&request, cancel)?.detached())).await?;
+    Ok(selection.map(|selection| RangeResult { header: call.header(revision), selection }))
 }
 
 pub async fn put(call: &V3Call, request: PutRequest) -> Result<PutResponse, V3Error> {
@@ -36,36 +37,35 @@ pub async fn put(call: &V3Call, request: PutRequest) -> Result<PutResponse, V3Er
 pub async fn delete_range(
     call: &V3Call,
     request: DeleteRangeRequest,
-) -> Result<DeleteRangeResponse, V3Error> {
-    let V3Response::DeleteRange(mut response) = call.propose(V3Request::DeleteRange(request)).await? else {
-        return Err(unexpected_response());
-    };
-    call.fill_in_header(&mut response.header);
-    Ok(response)
+) -> Result<ReservedResult<DeleteRangeResponse>, V3Error> {
+    let ReservedResult { value, memory } =
+        call.propose_with_large_result(V3Request::DeleteRange(request)).await?;
+    let V3Response::DeleteRange(mut value) = value else { return Err(unexpected_response()) };
+    call.fill_in_header(&mut value.header);
+    Ok(ReservedResult { value, memory })
 }
 
-pub async fn txn(call: &V3Call, request: TxnRequest) -> Result<TxnResponse, V3Error> {
+pub async fn txn(call: &V3Call, request: TxnRequest) -> Result<ReservedResult<TxnResponse>, V3Error> {
+    // Check this before any wait: a decoded transaction can be many times the size of its message.
+    validate_txn_size(&request, call.store.v3_settings().max_txn_ops)?;
     let mut response = if is_read_only(&request) {
         read_only_txn(call, request).await?
     } else {
-        match call.propose(V3Request::Txn(request)).await? {
-            V3Response::Txn(response) => response,
-            _ => return Err(unexpected_response()),
-        }
+        let ReservedResult { value, memory } =
+            call.propose_with_large_result(V3Request::Txn(request)).await?;
+        let V3Response::Txn(value) = value else { return Err(unexpected_response()) };
+        ReservedResult { value, memory }
     };
-    call.fill_in_header(&mut response.header);
+    call.fill_in_header(&mut response.value.header);
     Ok(response)
 }
 
-async fn read_only_txn(call: &V3Call, request: TxnRequest) -> Result<TxnResponse, V3Error> {
+async fn read_only_txn(call: &V3Call, request: TxnRequest) -> Result<ReservedResult<TxnResponse>, V3Error> {
     validate_txn(&request, call.store.v3_settings().max_txn_ops)?;
     call.wait_for_consistency(consistency(is_serializable(&request))).await?;
     call.authorize(|rights| rights.check_txn(&request, &LeaseTable::default())).await?;
     let view = call.view();
-    match view.is_cheap_txn(&request) {
-        true => view.txn(&request),
-        false => call.run_in_background(move || view.txn(&request)).await?,
-    }
+    call.run_read(view.read_only_txn_cost(&request), move |cancel| view.txn(&request, cancel)).await
 }
 
 pub async fn compact(call: &V3Call, request: CompactionRequest) -> Result<CompactionResponse, V3Error> {

@@ -3,7 +3,9 @@
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 
+use super::budget::ReservedResult;
 use super::call::{V3Call, unexpected_response};
+use super::pieces::UnchunkedMessage;
 use super::reply::ResponseSender;
 use super::requests::RequestStream;
 use crate::keyspace::v3::auth::RangeAccess;
@@ -67,27 +69,39 @@ async fn renew(call: &V3Call, request: LeaseKeepAliveRequest) -> Result<LeaseKee
 pub async fn time_to_live(
     call: &V3Call,
     request: LeaseTimeToLiveRequest,
-) -> Result<LeaseTimeToLiveResponse, V3Error> {
+) -> Result<ReservedResult<UnchunkedMessage<LeaseTimeToLiveResponse>>, V3Error> {
     let (id, (header, leases)) = (request.id, read_leases(call).await?);
     let Some(lease) = leases.get(id) else {
-        return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
+        let response = LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() };
+        return Ok(ReservedResult::small(UnchunkedMessage(response)));
     };
     if request.keys {
         call.authorize(|rights| rights.check_lease(RangeAccess::Read, &leases, id)).await?;
     }
     let keys = match request.keys {
-        true => call.run_in_background(move || leases.keys(id).map(Bytes::copy_from_slice).collect()).await?,
-        false => Vec::new(),
+        true => {
+            call.run_read(leases.keys_cost(id), move |cancel| {
+                leases.keys(id).map(|key| cancel.check().map(|()| Bytes::copy_from_slice(key))).collect()
+            })
+            .await?
+        }
+        false => ReservedResult::small(Vec::new()),
     };
     let ttl = lease.remaining_ttl(call.store.node().read_clock());
-    Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: lease.granted_ttl, keys })
+    Ok(keys.map(|keys| {
+        UnchunkedMessage(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: lease.granted_ttl, keys })
+    }))
 }
 
-pub async fn leases(call: &V3Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, V3Error> {
+pub async fn leases(
+    call: &V3Call,
+    _: LeaseLeasesRequest,
+) -> Result<ReservedResult<UnchunkedMessage<LeaseLeasesResponse>>, V3Error> {
     let (header, table) = read_leases(call).await?;
-    let leases =
-        call.run_in_background(move || table.iter().map(|(id, _)| LeaseStatus { id }).collect()).await?;
-    Ok(LeaseLeasesResponse { header, leases })
+    let listing = call.run_read(table.listing_cost(), move |cancel| {
+        table.iter().map(|(id, _)| cancel.check().map(|()| LeaseStatus { id })).collect()
+    });
+    Ok(listing.await?.map(|leases| UnchunkedMessage(LeaseLeasesResponse { header, leases })))
 }
 
 async fn read_leases(call: &V3Call) -> Result<(Option<ResponseHeader>, LeaseTable), V3Error> {

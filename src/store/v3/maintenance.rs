@@ -1,13 +1,12 @@
 //! The Maintenance service.
 
 use sha2::{Digest, Sha256};
-use tokio::sync::Semaphore;
 
 use super::call::{V3Call, unexpected_response};
 use super::cluster;
 use super::reply::ResponseSender;
 use crate::keyspace::backup::etcdctl_snapshot_suffix;
-use crate::keyspace::v3::{V3Request, V3Response};
+use crate::keyspace::v3::{RequestCost, V3Request, V3Response};
 use crate::proto::{self, AlarmAction, AlarmType, Bytes, Code, DowngradeAction, V3Error};
 use crate::store::backup::live::LiveBackupError;
 use crate::store::http::ETCD_VERSION;
@@ -20,8 +19,8 @@ const DB_PAGE_BYTES: u64 = 4096;
 /// Size of one message of a snapshot, well below the 4 MiB that gRPC clients accept by default.
 const SNAPSHOT_MESSAGE_BYTES: usize = 64 << 10;
 
-/// Allows one keyspace hash at a time, because each reads every key.
-static HASH_PERMITS: Semaphore = Semaphore::const_new(1);
+/// A hash reads every key, so it runs among the expensive calls. It is never refused, because only root may ask for it.
+const HASH_COST: RequestCost = RequestCost { held_bytes: 0, ..RequestCost::MAX_READ };
 
 pub async fn status(call: &V3Call, _: proto::StatusRequest) -> Result<proto::StatusResponse, V3Error> {
     let node = call.store.node();
@@ -80,18 +79,10 @@ pub async fn hash(call: &V3Call, _: proto::HashRequest) -> Result<proto::HashRes
 }
 
 pub async fn hash_kv(call: &V3Call, request: proto::HashKvRequest) -> Result<proto::HashKvResponse, V3Error> {
-    let permit = HASH_PERMITS.acquire().await.map_err(|_| V3Error::Stopped)?;
     let view = call.view();
     let (header, compact_revision) = (call.header(view.revision()), view.compact_revision());
-    let hashing = tokio::task::spawn_blocking(move || {
-        let _permit = permit;
-        view.hash(request.revision)
-    });
-    Ok(proto::HashKvResponse {
-        header,
-        hash: hashing.await.map_err(|_| V3Error::Stopped)??,
-        compact_revision,
-    })
+    let hash = call.run_read(HASH_COST, move |cancel| view.hash(request.revision, cancel)).await?.value;
+    Ok(proto::HashKvResponse { header, hash, compact_revision })
 }
 
 /// Serves `Snapshot`: streams a backup of the v2 and v3 keys. Appends the padding and checksum that `etcdctl` expects

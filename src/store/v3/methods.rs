@@ -25,8 +25,8 @@ pub struct Method {
     pub(super) run: for<'a> fn(&'a V3Call, &'a mut RequestReader) -> BoxFuture<'a, Result<Reply, V3Error>>,
 }
 
-/// Declares a unary method. The gRPC path is derived from the handler's request type. With `in_pieces`, a large
-/// response is encoded incrementally while it is sent.
+/// Declares a unary method. The gRPC path is derived from the handler's request type. With `in_pieces`, the handler
+/// returns a result with reserved memory, which is encoded while it is sent.
 macro_rules! unary {
     (in_pieces $handler:path $(, $route:literal)*) => {
         unary!(@ $handler, pieces::reply $(, $route)*)
@@ -99,8 +99,8 @@ pub static METHODS: &[Method] = &[
     bidi_stream!(proto::LeaseKeepAliveRequest::PATH, lease::keep_alive, "lease/keepalive"),
     unary!(lease::grant, "lease/grant"),
     unary!(lease::revoke, "lease/revoke", "kv/lease/revoke"),
-    unary!(lease::time_to_live, "lease/timetolive", "kv/lease/timetolive"),
-    unary!(lease::leases, "lease/leases", "kv/lease/leases"),
+    unary!(in_pieces lease::time_to_live, "lease/timetolive", "kv/lease/timetolive"),
+    unary!(in_pieces lease::leases, "lease/leases", "kv/lease/leases"),
     unary!(auth::authenticate, "auth/authenticate"),
     unary!(auth::enable, "auth/enable"),
     unary!(auth::disable, "auth/disable"),

@@ -3,6 +3,7 @@
 //! - `methods` lists every method with its gRPC path, its gateway routes and its handler.
 //! - `dispatch` admits a call and runs its handler, which gets a [`V3Call`].
 //! - `requests` decodes request messages within the size limits; `reply`, `pieces` and `writer` encode the responses.
+//! - `budget` runs the work whose cost a client chooses, with threads and memory from `pools`.
 //! - `caller` and `tokens` verify credentials, `access` checks rights, and `audit` logs changes.
 //! - `kv`, `lease`, `watch`, `auth`, `cluster`, `maintenance`, `concurrency` and `health` are the handlers.
 //!
@@ -13,6 +14,7 @@
 mod access;
 mod audit;
 mod auth;
+mod budget;
 mod call;
 mod caller;
 mod cluster;
@@ -26,6 +28,7 @@ mod maintenance;
 mod methods;
 mod metrics;
 mod pieces;
+mod pools;
 mod reply;
 mod requests;
 mod state;
@@ -33,7 +36,7 @@ mod tokens;
 mod watch;
 mod writer;
 
-pub use call::{Encoding, V3Call};
+pub use call::{DisconnectFlag, Encoding, V3Call};
 pub use dispatch::dispatch;
 pub use methods::{Method, MethodKind, method_paths};
 pub use metrics::{CallMetricsGuard, V3Metrics};

@@ -4,6 +4,7 @@ use std::mem::take;
 
 use futures_util::future::BoxFuture;
 
+use super::budget::{ReservedResult, UNKNOWN_PINNED_BYTES};
 use super::call::{Encoding, V3Call};
 use super::reply::Reply;
 use super::state::too_many_large_responses_error;
@@ -13,7 +14,7 @@ use crate::proto::{
     DeleteRangeResponse, JsonMessage, KeyValue, Message, RangeResponse, ResponseHeader, TxnResponse,
     TxnResult, V3Error,
 };
-use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
+use crate::store::limits::{MAX_SMALL_RESPONSE_BYTES, RESPONSE_CHUNK_BYTES};
 
 /// A response with more keys than this is treated as large, without computing its encoded size.
 const MAX_SMALL_RESPONSE_KEYS: usize = 1024;
@@ -31,13 +32,18 @@ pub trait ChunkedEncode: Sized + Send + 'static {
     /// Returns the result's memory use in bytes, excluding data that it shares with the keyspace.
     fn unshared_memory_bytes(&self) -> usize;
 
+    /// Returns the size of the keys and values that the result shares with the keyspace.
+    fn pinned_bytes(&self) -> u64 {
+        UNKNOWN_PINNED_BYTES
+    }
+
     fn write(self, writer: &mut MessageWriter<'_>) -> impl Future<Output = Result<(), V3Error>> + Send;
 }
 
-pub async fn reply(call: &V3Call, result: impl ChunkedEncode) -> Result<Reply, V3Error> {
-    match result.encode_if_small(call.encoding) {
+pub async fn reply(call: &V3Call, result: ReservedResult<impl ChunkedEncode>) -> Result<Reply, V3Error> {
+    match result.value.encode_if_small(call.encoding) {
         Some(reply) => Ok(reply),
-        None => Box::pin(reply_large(call, result)).await,
+        None => reply_large(call, result),
     }
 }
 
@@ -46,19 +52,30 @@ pub async fn reply_unchunked(
     call: &V3Call,
     message: impl Message + JsonMessage + 'static,
 ) -> Result<Reply, V3Error> {
-    reply(call, UnchunkedMessage(message)).await
+    reply(call, ReservedResult::small(UnchunkedMessage(message))).await
 }
 
-async fn reply_large(call: &V3Call, result: impl ChunkedEncode) -> Result<Reply, V3Error> {
-    let result_memory = call.store.v3.reserve_result_memory(result.unshared_memory_bytes())?;
-    let piece_memory =
-        call.store.limits().reserve_response_memory().await.ok_or_else(too_many_large_responses_error)?;
-    let encoding = call.encoding;
+fn reply_large(call: &V3Call, result: ReservedResult<impl ChunkedEncode>) -> Result<Reply, V3Error> {
+    let ReservedResult { value: result, memory } = result;
+    let result_memory = match memory {
+        Some(memory) => memory,
+        None => call.store.v3.reserve_result_memory(result.unshared_memory_bytes())?,
+    };
+    let owned_call = call.clone();
     Ok(Reply::spawn(&call.store.runtimes().responses, |pieces| async move {
-        let _reserved = (result_memory, piece_memory);
-        let mut writer = MessageWriter::for_unary(&pieces, encoding);
-        result.write(&mut writer).await?;
-        writer.flush().await
+        let (call, _result_memory, pinned_bytes) = (owned_call, result_memory, result.pinned_bytes());
+        let sending = async {
+            let _piece_memory = call
+                .store
+                .limits()
+                .reserve_response_memory()
+                .await
+                .ok_or_else(too_many_large_responses_error)?;
+            let mut writer = MessageWriter::for_unary(&pieces, call.encoding);
+            result.write(&mut writer).await?;
+            writer.flush().await
+        };
+        call.limit_pinned_bytes(pinned_bytes, sending).await
     }))
 }
 
@@ -67,7 +84,7 @@ fn encode_if_small(message: &(impl Message + JsonMessage), keys: usize, encoding
         .then(|| Reply::whole(encoding, message))
 }
 
-struct UnchunkedMessage<T>(T);
+pub struct UnchunkedMessage<T>(pub T);
 
 impl<T: Message + JsonMessage + 'static> ChunkedEncode for UnchunkedMessage<T> {
     fn encode_if_small(&self, encoding: Encoding) -> Option<Reply> {
@@ -107,11 +124,20 @@ impl ChunkedEncode for RangeResult {
         0
     }
 
+    fn pinned_bytes(&self) -> u64 {
+        self.selection.pinned_bytes()
+    }
+
     async fn write(self, writer: &mut MessageWriter<'_>) -> Result<(), V3Error> {
         let summary = RangeResponse { header: self.header, ..self.selection.summary() };
-        writer.begin_message(|| {
-            summary.encoded_len() + repeated_field_encoded_len(KVS_FIELD, self.selection.key_values())
-        })?;
+        let mut length = summary.encoded_len();
+        if writer.needs_message_length() {
+            for chunk in self.selection.clone().into_chunks(RESPONSE_CHUNK_BYTES) {
+                length += repeated_field_encoded_len(KVS_FIELD, chunk.into_iter());
+                tokio::task::coop::consume_budget().await;
+            }
+        }
+        writer.begin_message(|| length)?;
         write_range(writer, summary, self.selection.key_values()).await?;
         writer.end_message().await
     }
@@ -221,6 +247,8 @@ async fn write_txn_result(writer: &mut MessageWriter<'_>, result: TxnResult) -> 
             write_delete(writer, delete).await?;
         }
         TxnResult::Txn(nested) => {
+            // Each level of nesting measures all keys below it without sending anything.
+            tokio::task::yield_now().await;
             writer.begin_field(MessageField(4, "response_txn"), &nested);
             write_txn(writer, nested).await?;
         }

@@ -4,23 +4,25 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::pools::ResourcePools;
 use super::watch::WatchHub;
 use crate::proto::{Code, V3Error};
 
-/// Memory budget for large v3 results that are held in memory in full while they are sent.
+/// Memory budget for large results whose size is not estimated in advance, such as pages of watch events.
 const RESULT_MEMORY_BUDGET_BYTES: u32 = 512 << 20;
 
 pub struct V3NodeState {
     /// Maximum number of v3 watches. Long-running calls have a separate limit of the same size.
     pub(super) max_watchers: u64,
     pub(super) hub: WatchHub,
+    pub(super) pools: ResourcePools,
     result_memory: Arc<Semaphore>,
 }
 
 impl V3NodeState {
     pub fn new(max_watchers: u64) -> Self {
         let result_memory = Arc::new(Semaphore::new(RESULT_MEMORY_BUDGET_BYTES as usize));
-        Self { max_watchers, hub: WatchHub::default(), result_memory }
+        Self { max_watchers, hub: WatchHub::default(), pools: ResourcePools::default(), result_memory }
     }
 
     /// Reserves `bytes` from the memory budget for large results. Fails at once if the budget is exhausted. Waiting

@@ -59,6 +59,10 @@ impl<'a> MessageWriter<'a> {
         self.stall_timeout = is_required.then(|| StallTimeout::new(READER_STALL_TIMEOUT));
     }
 
+    pub fn needs_message_length(&self) -> bool {
+        self.encoding == Encoding::Protobuf
+    }
+
     /// Begins a top-level message. `length` returns the length of its protobuf form.
     pub fn begin_message(&mut self, length: impl FnOnce() -> usize) -> Result<(), V3Error> {
         self.needs_comma = false;

@@ -1,6 +1,7 @@
 //! The transports and the KV, Watch and Lease services.
 
 mod clients;
+mod cost;
 mod gateway;
 mod limits;
 mod watches;

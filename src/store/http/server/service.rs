@@ -20,6 +20,7 @@ use crate::store::http::metrics::RouteLabel;
 use crate::store::http::router::Router;
 use crate::store::http::v3::grpc::GrpcBody;
 use crate::store::http::v3::{V3Connection, gateway};
+use crate::store::v3::DisconnectFlag;
 
 /// Warp's body type, which warp does not export.
 type WarpBody = <warp::reply::Response as HasBody>::Body;
@@ -43,8 +44,8 @@ pub struct DeferredResponse {
 pub struct HttpExchangeState {
     /// A request is being answered.
     is_handling_request: AtomicBool,
-    /// Whether the current request is a streaming or blocking v3 call, which is cancelled if the client disconnects.
-    ends_on_disconnect: AtomicBool,
+    /// Whether the current request is a streaming, blocking or expensive v3 call, which a disconnect cancels.
+    ends_on_disconnect: DisconnectFlag,
     /// Part of the next request head has arrived.
     is_receiving_headers: AtomicBool,
     /// Whether hyper has buffered the headers of a response whose body will be written directly to the socket.
@@ -69,7 +70,7 @@ impl HttpExchangeState {
     }
 
     pub fn ends_on_disconnect(&self) -> bool {
-        self.ends_on_disconnect.load(Ordering::Relaxed)
+        self.ends_on_disconnect.0.load(Ordering::Relaxed)
     }
 
     pub fn is_receiving_request_head(&self) -> bool {
@@ -125,7 +126,7 @@ impl hyper::service::Service<Request<Incoming>> for RouterService {
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
 
-    fn call(&self, request: Request<Incoming>) -> Self::Future {
+    fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         self.progress.begin_request(request.body().size_hint().exact());
         let began = Instant::now();
         let framing = BodyFraming::for_request(&request);
@@ -133,7 +134,7 @@ impl hyper::service::Service<Request<Incoming>> for RouterService {
         let method = request.method().clone();
         let v3_method = gateway::requested_method(&request);
         let is_long_running = v3_method.is_some_and(|method| method.is_long_running());
-        self.progress.ends_on_disconnect.store(is_long_running, Ordering::Relaxed);
+        self.progress.ends_on_disconnect.0.store(is_long_running, Ordering::Relaxed);
         let (router, connection, progress) =
             (self.router.clone(), self.connection.clone(), self.progress.clone());
         Box::pin(async move {
@@ -141,6 +142,7 @@ impl hyper::service::Service<Request<Incoming>> for RouterService {
             let mut response = match v3_method {
                 // Boxed, to keep the future of v2 requests small.
                 Some(method) => {
+                    request.extensions_mut().insert(progress.ends_on_disconnect.clone());
                     Box::pin(gateway::handle(V3Connection::clone(&connection), method, request)).await
                 }
                 None => router.handle(request, origin).await,
@@ -228,7 +230,7 @@ impl Drop for StoreResponseBody {
     fn drop(&mut self) {
         if let Self::Inline { progress: Some(progress), .. } | Self::Deferred { progress } = self {
             progress.is_handling_request.store(false, Ordering::Relaxed);
-            progress.ends_on_disconnect.store(false, Ordering::Relaxed);
+            progress.ends_on_disconnect.0.store(false, Ordering::Relaxed);
         }
     }
 }

@@ -42,6 +42,7 @@ impl V3Connection {
             requires_leader: headers.get(leader_header).is_some_and(|value| value == "true"),
             deadline: deadline(&headers),
             stop: self.stop,
+            ends_on_disconnect: parts.extensions.get().cloned(),
             headers,
             caller: Default::default(),
         };

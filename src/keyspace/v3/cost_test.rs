@@ -1,0 +1,162 @@
+//! Compares the counted work of requests with their estimates and with the budget of Raft's thread.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use super::cost::BYTES_PER_RESULT_KEY;
+use super::tests::{
+    all_keys, apply, apply_without_finishing_response, delete_request, finish, keyspace_with_keys, put,
+    put_request, txn,
+};
+use super::work_counter_test::{COMPARED_BYTES, RESULT_KEYS, VISITED_ITEMS};
+use super::*;
+use crate::keyspace::Keyspace;
+use crate::proto::*;
+
+const VALUE_BYTES: usize = 4096;
+
+/// Comparisons per value and level of the heap: up to one on the way in and three on the way out.
+const COMPARISONS_PER_LEVEL: u64 = 4;
+
+fn measure<T>(work: impl FnOnce() -> T) -> (T, RequestCost) {
+    let take = || RequestCost {
+        visited_keys: VISITED_ITEMS.take(),
+        compared_bytes: COMPARED_BYTES.take() / COMPARISONS_PER_LEVEL,
+        held_bytes: RESULT_KEYS.take() * BYTES_PER_RESULT_KEY,
+    };
+    take();
+    (work(), take())
+}
+
+/// Returns 300 keys with equal values. The history has 400 puts and the deletion of 100 keys.
+fn keyspace_with_history() -> Keyspace {
+    let mut keyspace = Keyspace::new(1);
+    (0..400).for_each(|n| put(&mut keyspace, &format!("k{:03}", n * 7 % 400), &"v".repeat(VALUE_BYTES)));
+    apply(&mut keyspace, V3Request::DeleteRange(delete_request("k1", "k2")), 0).unwrap();
+    keyspace
+}
+
+fn bounds() -> impl Strategy<Value = (Bytes, Bytes)> {
+    let key = || (0..400u32).prop_map(|n| Bytes::from(format!("k{n:03}")));
+    (key(), prop_oneof![key(), Just(Bytes::new()), Just(Bytes::from("l"))])
+}
+
+fn range() -> impl Strategy<Value = TxnOperation> {
+    let number = || prop_oneof![4 => Just(0), 1 => Just(1), 2 => 1..400i64];
+    (bounds(), number(), number(), number(), 0..3, 0..5, prop::bool::weighted(0.1)).prop_map(
+        |((key, range_end), limit, revision, min_mod_revision, sort_order, sort_target, count_only)| {
+            TxnOperation::Range(RangeRequest {
+                key,
+                range_end,
+                limit,
+                revision,
+                min_mod_revision,
+                sort_order,
+                sort_target,
+                count_only,
+                ..Default::default()
+            })
+        },
+    )
+}
+
+fn read_only_txn() -> impl Strategy<Value = TxnRequest> {
+    let compare = bounds().prop_map(|(key, range_end)| Compare {
+        key,
+        range_end,
+        target: CompareTarget::Value.into(),
+        target_union: Some(CompareOperand::Value("v".repeat(VALUE_BYTES).into())),
+        ..Default::default()
+    });
+    (vec(compare, 0..2), vec(range(), 0..8), vec(range(), 0..8)).prop_map(|(compare, success, failure)| {
+        TxnRequest { compare, failure: txn(failure).success, ..txn(success) }
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(128) })]
+
+    #[test]
+    fn counted_work_stays_within_the_estimate(reads in vec(read_only_txn(), 1..5), (key, range_end) in bounds()) {
+        let mut keyspace = keyspace_with_history();
+        let view = keyspace.v3().view();
+        // An operation may visit its own key, and one key beyond its limit, without counting them.
+        let slack = |operations: usize| RequestCost::of_result_keys(2 * operations);
+        for read in &reads {
+            let (estimate, estimating) = measure(|| view.read_only_txn_cost(read));
+            prop_assert_eq!(estimating, RequestCost::default());
+            let (_, work) = measure(|| view.txn(read, &CancelFlag::default()).unwrap());
+            prop_assert!(work.is_within(estimate + slack(8)), "{work:?} {estimate:?}");
+        }
+        let mut operations: Vec<_> = reads.into_iter().map(TxnOperation::Txn).collect();
+        operations.insert(1, TxnOperation::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: true }));
+        let write = V3Request::Txn(txn(operations));
+        let budget = view.write_cost(&write).apply + RequestCost::MAX_INLINE + slack(64);
+        let (response, work) = measure(|| apply_without_finishing_response(&mut keyspace, write, 0).unwrap());
+        prop_assert!(work.is_within(budget), "on Raft's thread: {work:?} {budget:?}");
+        if let V3Response::Unfinished(response) = response {
+            let (_, work) = measure(|| response.finish(&CancelFlag::default()).unwrap());
+            prop_assert!(work.is_within(response.cost() + slack(32)), "{work:?} {:?}", response.cost());
+        }
+    }
+}
+
+#[test]
+fn committed_txn_over_the_limits_takes_effect_without_running_its_ranges() {
+    let mut keyspace = keyspace_with_keys(256);
+    let nest = |operation, count| TxnOperation::Txn(txn(vec![operation; count]));
+    let ranges = nest(nest(nest(TxnOperation::Range(all_keys()), 64), 64), 34);
+    let request = txn([ranges, TxnOperation::Put(put_request("a", "", 0))]);
+    assert_eq!(validate_txn_size(&request, 128), Err(V3Error::TooManyOps));
+    let (result, work) = measure(|| {
+        finish(apply_without_finishing_response(&mut keyspace, V3Request::Txn(request), 0).unwrap())
+    });
+    assert_eq!(result.unwrap_err().code(), Code::ResourceExhausted);
+    assert!(work.is_within(RequestCost::MAX_INLINE), "{work:?}");
+    assert_eq!(keyspace.v3().current().get(b"a").unwrap().mod_revision, 258);
+}
+
+#[test]
+fn large_values_are_not_sorted_on_the_raft_thread_or_after_cancellation() {
+    let mut keyspace = keyspace_with_history();
+    let sorted = RangeRequest {
+        range_end: "k1".into(),
+        limit: 1,
+        sort_order: SortOrder::Ascend.into(),
+        sort_target: SortTarget::Value.into(),
+        ..all_keys()
+    };
+    let (request, cancel) = (txn(vec![TxnOperation::Range(sorted.clone()); 100]), CancelFlag::default());
+    cancel.cancel();
+    let ((), work) = measure(|| {
+        let response = apply_without_finishing_response(&mut keyspace, V3Request::Txn(request.clone()), 0);
+        let Ok(V3Response::Unfinished(response)) = response else { panic!("{response:?}") };
+        let view = keyspace.v3().current();
+        assert!(response.finish(&cancel).is_err() && view.txn(&request, &cancel).is_err());
+        assert!(view.select(&RangeRequest { revision: 2, ..sorted }, &cancel).is_err());
+        assert!(view.hash(0, &cancel).is_err());
+    });
+    assert!(work.is_within(RequestCost::of_result_keys(8)), "{work:?}");
+}
+
+#[test]
+fn each_limit_is_exact_and_named() {
+    let (limit, zero) = (RequestCost::MAX_READ, RequestCost::default());
+    assert_eq!(limit.check_read(), Ok(()));
+    for (excess, text) in [
+        (RequestCost { visited_keys: 1, ..zero }, "visit 20000001 keys"),
+        (RequestCost { compared_bytes: 1, ..zero }, "compare or copy 8589934593 bytes"),
+        (RequestCost { held_bytes: 1, ..zero }, "hold 536870913 bytes"),
+    ] {
+        assert!((limit + excess).check_read().unwrap_err().to_string().contains(text));
+    }
+}
+
+#[test]
+fn detached_selection_pins_only_its_own_keys() {
+    let view = keyspace_with_history().v3().view();
+    let all = view.select(&RangeRequest { limit: 50, ..all_keys() }, &CancelFlag::default()).unwrap();
+    assert_eq!(all.detached().to_response(), all.to_response());
+    assert_eq!(all.detached().pinned_bytes() / VALUE_BYTES as u64, 50);
+}

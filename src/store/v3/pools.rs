@@ -1,0 +1,65 @@
+//! Threads and memory that the v3 calls of a node share.
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+
+use crate::keyspace::v3::RequestCost;
+
+/// Calls up to this cost have a pool of their own, so that they never wait for expensive calls.
+const MAX_ORDINARY_COST: RequestCost =
+    RequestCost { visited_keys: 200_000, compared_bytes: 64 << 20, held_bytes: 16 << 20 };
+
+const ORDINARY_RESULT_BUDGET_BYTES: u64 = 256 << 20;
+const THREADS_PER_POOL: usize = 2;
+
+/// Once this much was overwritten since a response began, the response must reserve the size of its keys and values
+/// from a budget of the same size. All responses together therefore pin at most twice this much old data.
+pub const PINNED_BUDGET_BYTES: u64 = 256 << 20;
+
+pub struct ReadPool {
+    pub threads: Arc<Semaphore>,
+    /// Bytes for results, from before they are built until they are sent.
+    pub memory: Arc<Semaphore>,
+    pub is_for_expensive_calls: bool,
+}
+
+pub struct ResourcePools {
+    ordinary: ReadPool,
+    expensive: ReadPool,
+    /// Limits the work of this node's writes that are proposed but not applied, and so the work in one log entry.
+    pub apply_work: Arc<Semaphore>,
+    pub pinned_memory: Semaphore,
+}
+
+impl Default for ResourcePools {
+    fn default() -> Self {
+        let pool = |bytes: u64, is_for_expensive_calls| ReadPool {
+            threads: Arc::new(Semaphore::new(THREADS_PER_POOL)),
+            memory: Arc::new(Semaphore::new(bytes as usize)),
+            is_for_expensive_calls,
+        };
+        Self {
+            ordinary: pool(ORDINARY_RESULT_BUDGET_BYTES, false),
+            expensive: pool(RequestCost::MAX_READ.held_bytes, true),
+            apply_work: Arc::new(Semaphore::new(apply_permits(RequestCost::MAX_APPLY) as usize)),
+            pinned_memory: Semaphore::new(PINNED_BUDGET_BYTES as usize),
+        }
+    }
+}
+
+impl ResourcePools {
+    pub fn for_cost(&self, cost: RequestCost) -> &ReadPool {
+        if cost.is_within(MAX_ORDINARY_COST) { &self.ordinary } else { &self.expensive }
+    }
+}
+
+/// Returns a write's share of [`ResourcePools::apply_work`]. A cheap write needs none.
+pub fn apply_permits(cost: RequestCost) -> u64 {
+    let bytes_per_key = RequestCost::MAX_APPLY.compared_bytes / RequestCost::MAX_APPLY.visited_keys;
+    if cost.is_within(RequestCost::MAX_INLINE) {
+        0
+    } else {
+        cost.visited_keys.max(cost.compared_bytes / bytes_per_key)
+    }
+}

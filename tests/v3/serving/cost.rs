@@ -1,0 +1,182 @@
+//! Requests that are small to send but expensive to serve.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::{TIMEOUT, base64, call, metric, number, put, wait_for_metric};
+use crate::common::http::{Connection, RawResponse};
+use crate::common::store::{Cluster, Node};
+use crate::common::wait_for;
+use crate::gateway::Gateway;
+
+fn send(node: &Node, route: &str, token: &str, body: &Value) -> Connection {
+    let mut connection = Connection::open_with_timeout(&node.url(), TIMEOUT).expect("a connection");
+    let body = body.to_string();
+    let head = format!("POST /v3/{route} HTTP/1.1\r\nHost: a\r\nAuthorization: {token}\r\n");
+    let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
+    connection.send_raw(request.as_bytes()).expect("send the request");
+    connection
+}
+
+#[track_caller]
+fn expect_status(mut connection: Connection, status: u16) -> RawResponse {
+    let head = connection.read_head().expect("the response head");
+    assert_eq!(head.status, status);
+    connection.read_body("POST", head).expect("the body")
+}
+
+/// Returns a node that allows long transactions, with `keys` keys of `bytes` bytes.
+fn start(keys: usize, bytes: usize) -> Cluster {
+    let cluster = Cluster::start(1, &["--max-txn-ops", "5000"]);
+    for puts in puts(keys, &json!({"value": base64(&"v".repeat(bytes))})).chunks((1 << 20) / bytes) {
+        call(&cluster.nodes[0].url(), "kv/txn", &json!({"success": puts}));
+    }
+    cluster
+}
+
+fn puts(count: usize, fields: &Value) -> Vec<Value> {
+    let put = |n| {
+        let mut put = json!({"request_put": fields});
+        put["request_put"]["key"] = base64(&format!("a{n:04}")).into();
+        put
+    };
+    (0..count).map(put).collect()
+}
+
+fn all_keys(mut fields: Value) -> Value {
+    (fields["key"], fields["range_end"]) = (base64("a").into(), base64("b").into());
+    fields
+}
+
+fn ranges(count: usize, fields: Value) -> Vec<Value> {
+    vec![json!({"request_range": all_keys(fields)}); count]
+}
+
+fn write_txn(mut operations: Vec<Value>) -> Value {
+    operations.push(json!({"request_put": {"key": base64("written")}}));
+    json!({"success": operations})
+}
+
+fn write_count(node: &Node) -> i64 {
+    number(&call(&node.url(), "kv/range", &json!({"key": base64("written")}))["kvs"][0]["version"])
+}
+
+/// Enables auth and returns the tokens of root and of a user with one prefix.
+fn enable_auth(node: &Node) -> [String; 2] {
+    let gateway = Gateway::new(node.url());
+    gateway.add_users();
+    gateway.ok("auth/enable", json!({}));
+    [gateway.token("root", "r"), gateway.token("ann", "a")]
+}
+
+#[test]
+fn txn_over_a_limit_is_refused_before_it_takes_effect() {
+    let cluster = start(1000, 4096);
+    let nested = json!({"request_txn": {"success": ranges(200, json!({"limit": 1}))}});
+    let by_value = json!({"limit": 1, "sort_order": "ASCEND", "sort_target": "VALUE"});
+    let mut compares = write_txn(vec![]);
+    compares["compare"] =
+        vec![all_keys(json!({"target": "VALUE", "value": base64(&"v".repeat(4096))})); 100].into();
+    for (txn, status, reason) in [
+        (write_txn(vec![nested; 100]), 400, "too many operations"),
+        (write_txn(ranges(3000, by_value)), 429, "the request would compare"),
+        (write_txn(ranges(4500, json!({}))), 429, "the request would hold"),
+        (json!({"failure": ranges(4500, json!({}))}), 429, "the request would hold"),
+        (compares, 400, "applying the write would compare"),
+    ] {
+        let text = expect_status(send(&cluster.nodes[0], "kv/txn", "", &txn), status).text();
+        assert!(text.contains(reason), "{text}");
+    }
+    assert_eq!(write_count(&cluster.nodes[0]), 0);
+}
+
+#[test]
+fn write_waits_for_the_memory_of_its_result_before_it_takes_effect() {
+    let cluster = start(2, 500_000);
+    let (node, txn) = (&cluster.nodes[0], write_txn(ranges(4500, json!({}))));
+    let mut first = send(node, "kv/txn", "", &txn);
+    assert_eq!(first.read_head().expect("the response head").status, 200);
+    std::thread::scope(|scope| {
+        let second = scope.spawn(|| expect_status(send(node, "kv/txn", "", &txn), 429));
+        call(&node.url(), "kv/txn", &json!({"success": ranges(100, json!({"keys_only": true}))}));
+        while !second.is_finished() {
+            first.chunk().expect("a chunk");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    });
+    assert_eq!(write_count(node), 1);
+}
+
+#[test]
+fn expensive_reads_end_when_their_clients_leave() {
+    let cluster = start(4000, 1);
+    let node = &cluster.nodes[0];
+    let txn = json!({"success": ranges(2000, json!({"limit": 1, "sort_order": "DESCEND", "revision": 1}))});
+    let connections = [(); 2].map(|()| send(node, "kv/txn", "", &txn));
+    drop(connections);
+    let labels = r#"grpc_code="Canceled",grpc_method="Txn",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
+    let line = format!("grpc_server_handled_total{{{labels}}} 2");
+    wait_for(&line, TIMEOUT, || node.request("GET", "/metrics", None).text().contains(&line));
+}
+
+#[test]
+fn slow_reader_is_cut_off_only_if_it_may_pin_too_much() {
+    let cluster = start(32, 1 << 20);
+    let node = &cluster.nodes[0];
+    let mut readers = [(); 8].map(|()| send(node, "kv/range", "", &all_keys(json!({}))));
+    readers.iter_mut().for_each(|reader| drop(reader.read_head().expect("the response head")));
+    for _ in 0..9 {
+        readers.iter_mut().for_each(|reader| drop(reader.chunk()));
+        call(&node.url(), "kv/txn", &json!({"success": puts(32, &json!({"ignore_value": true}))}));
+    }
+    // Seven of the responses fit into the budget for pinned data.
+    wait_for_metric(node, "muster_http_slow_readers_total", 1);
+}
+
+#[test]
+fn unfinished_bodies_do_not_block_clients_with_more_rights() {
+    let cluster = Cluster::start(1, &[]);
+    let node = &cluster.nodes[0];
+    put(&node.url(), "a", "");
+    let tokens = enable_auth(node);
+    let large_put = json!({"key": base64("a"), "value": base64(&"v".repeat(1_500_000))});
+    for (path, token, writers) in [
+        ("/v3/auth/authenticate", "", &tokens[..]),
+        ("/muster/v1/writes", "", &tokens[..]),
+        ("/v2/keys/a", "", &tokens[..]),
+        ("/v3/kv/put", &tokens[1][..], &tokens[..1]),
+    ] {
+        let request = format!(
+            "POST {path} HTTP/1.1\r\nHost: a\r\nAuthorization: {token}\r\nContent-Length: 2000000\r\n\
+             Content-Type: application/x-www-form-urlencoded\r\n\r\n{{{}",
+            " ".repeat(300_000)
+        );
+        let mut connections = Vec::new();
+        while metric(node, "muster_http_large_bodies_bytes") < 63 << 20 {
+            assert!(connections.len() < 900, "{path} reserves no memory");
+            let mut connection = Connection::open_with_timeout(&node.url(), TIMEOUT).expect("a connection");
+            connection.send_raw(request.as_bytes()).expect("send a part of the request");
+            connections.push(connection);
+        }
+        for token in writers {
+            expect_status(send(node, "kv/put", token, &large_put), 200);
+        }
+        drop(connections);
+        wait_for_metric(node, "muster_http_large_bodies_bytes", 0);
+    }
+}
+
+#[test]
+fn txn_that_took_effect_without_a_result_is_audited_as_done() {
+    let cluster = start(1, 1);
+    let node = &cluster.nodes[0];
+    let [_, token] = enable_auth(node);
+    // The ranges are expensive only after the transaction's own puts.
+    let operations = [puts(2400, &json!({})), ranges(2400, json!({}))].concat();
+    let text = expect_status(send(node, "kv/txn", &token, &json!({"success": operations})), 429).text();
+    assert!(text.contains("was executed"), "{text}");
+    let line = || node.log().lines().find(|line| line.contains("v3 txn")).map(str::to_owned);
+    wait_for("the audit line", TIMEOUT, || line().is_some());
+    assert!(line().is_some_and(|line| line.contains("done") && !line.contains("refused")), "{:?}", line());
+}
