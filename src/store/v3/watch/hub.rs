@@ -6,16 +6,20 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::index::{RangeIndex, WatchedRange};
-use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, event_bytes, event_key, event_revision};
+use super::index::{EventsByKey, RangeIndex, WatchedRange};
+use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, event_bytes, event_revision};
 use crate::keyspace::v3::V3View;
 use crate::proto::{Event, V3Error};
 use crate::raft::drop_in_background;
+use crate::store::v3::pools::PINNED_BUDGET_BYTES;
 use crate::store::{Store, StoreError};
 
 /// Size above which a stream's queued events are discarded; the stream then reads them from the history. A single
 /// revision may exceed this size.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
+
+/// Limit on the events that one page adds to all queues together. Further streams read the page from the history.
+const MAX_QUEUED_EVENTS_PER_PAGE: usize = 16 << 20;
 
 /// A watch with long keys counts as several watches toward `max_watchers`. Its count is
 /// `1 + (key bytes + range end bytes) / KEY_BYTES_PER_WATCH_SLOT`.
@@ -32,6 +36,8 @@ struct HubState {
     last_id: i64,
     /// Revision up to which all events have been distributed.
     dispatched: i64,
+    /// The keyspace's count of overwritten bytes and its revision at the last [`Self::release_stale_queues`].
+    last_release: (u64, i64),
     /// Number of watches that count toward `max_watchers`. A watch with long keys counts more than once.
     weight: u64,
     /// Task that distributes new events to the queues. It runs only while there are subscriptions.
@@ -58,11 +64,10 @@ pub struct QueuedEvents {
 }
 
 impl EventQueue {
-    /// Queues `event`, unless it is a duplicate. Returns `true` if the queue has just overflowed and was emptied.
+    /// Queues `event`. Returns `true` if the queue has just overflowed and was emptied.
     fn push(&mut self, event: &Arc<Event>) -> bool {
         match self.events.last() {
             _ if self.missed_from.is_some() => return false,
-            Some(last) if Arc::ptr_eq(last, event) => return false,
             Some(last) if self.bytes > MAX_QUEUED_BYTES && event_revision(last) != event_revision(event) => {
                 self.fall_back_to_history(event_revision(event));
                 return true;
@@ -105,6 +110,7 @@ impl HubState {
         if recorded_compaction.max(self.dispatched) < current.compact_revision() {
             return;
         }
+        self.release_stale_queues(&current);
         if !self.dispatch(&current, store) {
             let first_missed = self.dispatched + 1;
             self.queues.values_mut().for_each(|queue| queue.fall_back_to_history(first_missed));
@@ -117,18 +123,57 @@ impl HubState {
     fn dispatch(&mut self, view: &V3View, store: &Store) -> bool {
         while self.dispatched < view.revision() {
             let Ok(page) = view.events(ALL_KEYS, self.dispatched + 1, EVENT_PAGE_BYTES) else { return false };
-            for event in page.events.into_iter().map(Arc::new) {
-                self.index.for_each_match(event_key(&event), |_, ids| {
-                    for id in ids {
-                        if self.queues.get_mut(id).is_some_and(|queue| queue.push(&event)) {
-                            store.metrics().v3.watch_overflows.inc();
-                        }
-                    }
-                });
-            }
+            self.queue_page(&page.events.into_iter().map(Arc::new).collect::<Vec<_>>(), store);
             self.dispatched = page.next_revision - 1;
         }
         true
+    }
+
+    fn queue_page(&mut self, events: &[Arc<Event>], store: &Store) {
+        let sorted = EventsByKey::new(events, |_| true);
+        let mut spans = Vec::new();
+        for (range, ids) in self.index.matches(&sorted) {
+            let span = sorted.span(range);
+            spans.extend(ids.iter().map(|id| (*id, span.start, span.end)));
+        }
+        spans.sort_unstable();
+        let (mut positions, mut queued) = (Vec::new(), 0);
+        for stream_spans in spans.chunk_by(|a, b| a.0 == b.0) {
+            let Some(queue) = self.queues.get_mut(&stream_spans[0].0) else { continue };
+            if queue.missed_from.is_some() {
+                continue;
+            }
+            if queued > MAX_QUEUED_EVENTS_PER_PAGE {
+                queue.fall_back_to_history(self.dispatched + 1);
+                store.metrics().v3.watch_overflows.inc();
+                continue;
+            }
+            // A stream gets each event once, however many of its ranges overlap.
+            let mut covered = 0;
+            for &(_, start, end) in stream_spans {
+                positions.extend_from_slice(&sorted.positions[start.max(covered)..end.max(covered)]);
+                covered = covered.max(end);
+            }
+            positions.sort_unstable();
+            queued += positions.len();
+            if positions.drain(..).any(|position| queue.push(&events[position])) {
+                store.metrics().v3.watch_overflows.inc();
+            }
+        }
+    }
+
+    /// Empties the queues that have held an oversized revision while [`PINNED_BUDGET_BYTES`] were overwritten.
+    fn release_stale_queues(&mut self, current: &V3View) {
+        let (overwritten, revision) = self.last_release;
+        if current.overwritten_bytes().abs_diff(overwritten) <= PINNED_BUDGET_BYTES {
+            return;
+        }
+        self.last_release = (current.overwritten_bytes(), current.revision());
+        for queue in self.queues.values_mut().filter(|queue| queue.bytes > MAX_QUEUED_BYTES) {
+            if queue.events.last().is_some_and(|last| event_revision(last) <= revision) {
+                queue.fall_back_to_history(revision);
+            }
+        }
     }
 }
 
@@ -141,6 +186,7 @@ async fn run_dispatcher(store: Arc<Store>) {
     let mut revisions = store.watch_v3_revision();
     loop {
         lock_hub(&store).catch_up(&store);
+        tokio::task::yield_now().await;
         if revisions.changed().await.is_err() {
             return;
         }
@@ -269,7 +315,7 @@ mod tests {
     #[test]
     fn full_queue_keeps_a_revision_whole_and_then_remembers_where_to_continue() {
         let (mut queue, large) = (EventQueue::default(), event(5, MAX_QUEUED_BYTES));
-        for event in [&event(4, 0), &large, &large, &event(5, 0)] {
+        for event in [&event(4, 0), &large, &event(5, 0)] {
             assert!(!queue.push(event));
         }
         assert_eq!((queue.events.len(), queue.missed_from), (3, None));

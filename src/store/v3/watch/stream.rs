@@ -1,15 +1,14 @@
 //! Serves the watches of one `Watch` call.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
 use tokio::time::Instant;
 
 use super::hub::Subscription;
-use super::index::WatchedRange;
-use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, ReplayCursor, event_bytes, event_key, event_revision};
+use super::index::{EventsByKey, WatchedRange};
+use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, ReplayCursor, event_bytes, event_revision};
 use crate::keyspace::v3::KeyRange;
 use crate::keyspace::v3::auth::RangeAccess;
 use crate::proto::{
@@ -30,6 +29,9 @@ const EVENTS_FIELD: MessageField = MessageField(11, "events");
 /// A batch with more watch events than this counts as large. While a large batch is sent, a client that stops reading
 /// is disconnected, to free the batch's memory.
 const MAX_SMALL_BATCH_EVENTS: usize = 16_384;
+
+/// A batch of watch events above this size counts toward the limit on pinned data.
+const MAX_SMALL_BATCH_BYTES: usize = 4 << 20;
 
 /// Maximum number of waiting requests that are handled before their responses are flushed together.
 const MAX_REQUESTS_PER_FLUSH: usize = 64;
@@ -59,9 +61,16 @@ impl Watcher {
         }
     }
 
-    fn wants(&self, event: &Event) -> bool {
-        event_revision(event) >= self.next_revision
-            && if event.kind() == EventType::Put { self.wants_puts } else { self.wants_deletes }
+    /// Returns the positions of the events in `range` that pass this watch's filters, in order.
+    fn filter(&self, range: &WatchedRange, puts: &EventsByKey<'_>, deletes: &EventsByKey<'_>) -> Vec<usize> {
+        let mut positions = Vec::new();
+        for (is_wanted, events) in [(self.wants_puts, puts), (self.wants_deletes, deletes)] {
+            if is_wanted {
+                positions.extend_from_slice(&events.positions[events.span(range)]);
+            }
+        }
+        positions.sort_unstable();
+        positions
     }
 
     fn to_message(&self, event: &Event) -> Event {
@@ -151,6 +160,7 @@ impl WatchStream<'_> {
     }
 
     async fn handle(&mut self, request: WatchRequest) -> Result<(), V3Error> {
+        tokio::task::coop::consume_budget().await;
         match request.request_union {
             Some(WatchOperation::Create(create)) => self.create(create).await,
             Some(WatchOperation::Cancel(cancel)) => {
@@ -239,12 +249,17 @@ impl WatchStream<'_> {
         if let Some(next) = queued.missed_from {
             Box::pin(self.send_history(ReplayCursor { next, last: queued.revision }, None)).await?;
         }
-        let mut rest = &queued.events[..];
-        while let Some(batch) =
-            rest.split_off(..next_batch_event_count(rest)).filter(|batch| !batch.is_empty())
-        {
-            self.send_batch(batch, None, None).await?;
-        }
+        let call = self.call;
+        let sending = async {
+            let mut rest = &queued.events[..];
+            while let Some(batch) =
+                rest.split_off(..next_batch_event_count(rest)).filter(|batch| !batch.is_empty())
+            {
+                self.send_batch(batch, None, None).await?;
+            }
+            Ok(())
+        };
+        limit_pinned_events(call, &queued.events, sending).await?;
         Ok(queued.revision)
     }
 
@@ -265,7 +280,8 @@ impl WatchStream<'_> {
                     let _memory = is_large
                         .then(|| self.call.store.v3.reserve_result_memory(unshared_memory_bytes))
                         .transpose()?;
-                    self.send_batch(&events, only, Some(replay.next - 1)).await?;
+                    let (call, sending) = (self.call, self.send_batch(&events, only, Some(replay.next - 1)));
+                    limit_pinned_events(call, &events, sending).await?;
                 }
                 Err(compacted) => {
                     replay.next = compacted.compact_revision;
@@ -305,27 +321,37 @@ impl WatchStream<'_> {
         if self.auth.changed_since_last_check(&self.call.store) {
             Box::pin(self.cancel_unauthorized_watches()).await?;
         }
-        let mut matches: BTreeMap<&WatchedRange, (&BTreeSet<i64>, Range<usize>)> = BTreeMap::new();
-        for (position, event) in events.iter().enumerate() {
-            self.subscription.index().for_each_match(event_key(event), |range, ids| {
-                matches.entry(range).or_insert((ids, position..position)).1.end = position + 1;
-            });
+        let mut matches: Vec<(&WatchedRange, i64)> = Vec::new();
+        match only {
+            Some(id) => matches.extend(self.subscription.range(id).map(|range| (range, id))),
+            None => {
+                for (range, ids) in self.subscription.index().matches(&EventsByKey::new(events, |_| true)) {
+                    matches.extend(ids.iter().map(|id| (range, *id)));
+                }
+            }
         }
+        let [puts, deletes] = [EventType::Put, EventType::Delete]
+            .map(|kind| EventsByKey::new(events, |event| event.kind() == kind));
         let header = self.call.header(0).unwrap_or_default();
         self.writer.set_stall_timeout_enabled(events.len() > MAX_SMALL_BATCH_EVENTS);
-        for (range, (ids, positions)) in matches {
-            for &watch_id in ids.range(only.map_or(i64::MIN..=i64::MAX, |id| id..=id)) {
-                let Some(watcher) = self.watchers.get_mut(&watch_id) else { continue };
-                let mut wanted: Vec<&Event> = events[positions.clone()].iter().map(Arc::as_ref).collect();
-                wanted.retain(|event| range.contains(event_key(event)) && watcher.wants(event));
-                let Some(last) = wanted.last().map(|event| event_revision(event)) else { continue };
-                (watcher.next_revision, watcher.has_new_events) = (last + 1, true);
-                let header = Some(ResponseHeader { revision: revision.unwrap_or(last), ..header.clone() });
-                let response = WatchResponse { header, watch_id, ..Default::default() };
-                write_events(&mut self.writer, response, watcher, &wanted, self.call.max_request_bytes())
-                    .await?;
-                self.call.metrics().events.inc_by(wanted.len() as u64);
+        for (range, watch_id) in matches {
+            tokio::task::coop::consume_budget().await;
+            let Some(watcher) = self.watchers.get_mut(&watch_id) else { continue };
+            if events.last().is_none_or(|last| event_revision(last) < watcher.next_revision) {
+                continue;
             }
+            let mut wanted: Vec<&Event> = watcher
+                .filter(range, &puts, &deletes)
+                .into_iter()
+                .map(|position| &*events[position])
+                .collect();
+            wanted.retain(|event| event_revision(event) >= watcher.next_revision);
+            let Some(last) = wanted.last().map(|event| event_revision(event)) else { continue };
+            (watcher.next_revision, watcher.has_new_events) = (last + 1, true);
+            let header = Some(ResponseHeader { revision: revision.unwrap_or(last), ..header.clone() });
+            let response = WatchResponse { header, watch_id, ..Default::default() };
+            write_events(&mut self.writer, response, watcher, &wanted, self.call.max_request_bytes()).await?;
+            self.call.metrics().events.inc_by(wanted.len() as u64);
         }
         self.writer.set_stall_timeout_enabled(false);
         Ok(())
@@ -345,6 +371,19 @@ impl WatchStream<'_> {
         }
         Ok(())
     }
+}
+
+/// Runs `sending`, which holds `events`, within the node's limit on pinned data.
+async fn limit_pinned_events(
+    call: &V3Call,
+    events: &[Arc<Event>],
+    sending: impl Future<Output = Result<(), V3Error>>,
+) -> Result<(), V3Error> {
+    let (bytes, sending) = (events.iter().map(|event| event_bytes(event)).sum::<usize>(), Box::pin(sending));
+    if bytes <= MAX_SMALL_BATCH_BYTES {
+        return sending.await;
+    }
+    Box::pin(call.limit_pinned_bytes(bytes as u64, sending)).await
 }
 
 /// Returns the ids of the watches that may get a progress notification for `revision`. If all may, returns just
