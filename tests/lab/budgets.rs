@@ -38,7 +38,7 @@ fn unavailable_units(lab: &Lab) -> Vec<&'static str> {
 fn concurrent_reboots_drains_and_stops_respect_budget() {
     let rounds: usize =
         std::env::var("MUSTER_TEST_TIMES").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
-    let mut seed: usize = crate::common::seed();
+    let mut seed: usize = crate::common::seed() as usize;
     let lab = Lab::up(3);
     let one = lab.machine(1);
     one.write("/root/db@.service", DB);

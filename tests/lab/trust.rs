@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use crate::common::TIMEOUT;
 use common::lab::{Lab, Machine, REPORT_TIMEOUT, wait_for};
 use muster::trust::fingerprint::Fingerprint;
 use muster::trust::token::ParsedJoinToken;

@@ -455,26 +455,26 @@ mod privileged {
             assert!(unfinished.exists(), "the backup changed the data directory");
         }
     }
-}
 
-#[test]
-fn the_journal_frees_space_while_only_v3_keys_are_written() {
-    let mut cluster = Cluster::start(1, &["--journal-bytes", "33554432"]);
-    let node = &mut cluster.nodes[0];
-    node.kill();
-    let Some(disk) = SmallDisk::mount(node.data_dir(), "2g") else { return };
-    node.start();
-    let has_part = |name: &str| node.data_dir().join("journal").join(name).exists();
-    wait_for("a second part", TIMEOUT, || {
-        node.request("PUT", "/v2/keys/a", Some(&format!("value={}", "x".repeat(500_000))));
-        // A query waits until the change is in the journal.
-        node.muster(&["kv", "history", "/b"]);
-        has_part("00000002")
-    });
-    assert!(has_part("00000001"));
-    disk.remount("size=500m");
-    wait_for("the deletion of the first part", TIMEOUT, || {
-        node.muster(&["kv", "--api", "3", "put", "k", "v"]);
-        !has_part("00000001")
-    });
+    #[test]
+    fn the_journal_frees_space_while_only_v3_keys_are_written() {
+        let mut cluster = Cluster::start(1, &["--journal-bytes", "33554432"]);
+        let node = &mut cluster.nodes[0];
+        node.kill();
+        let Some(disk) = SmallDisk::mount(node.data_dir(), "2g") else { return };
+        node.start();
+        let has_part = |name: &str| node.data_dir().join("journal").join(name).exists();
+        wait_for("a second part", TIMEOUT, || {
+            node.request("PUT", "/v2/keys/a", Some(&format!("value={}", "x".repeat(500_000))));
+            // A query waits until the change is in the journal.
+            node.muster(&["kv", "history", "/b"]);
+            has_part("00000002")
+        });
+        assert!(has_part("00000001"));
+        disk.remount("size=500m");
+        wait_for("the deletion of the first part", TIMEOUT, || {
+            node.muster(&["kv", "--api", "3", "put", "k", "v"]);
+            !has_part("00000001")
+        });
+    }
 }
