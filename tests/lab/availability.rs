@@ -54,6 +54,7 @@ fn dependents_run_again_after_their_dependency() {
     step!(start_a_database_with_dependents(one));
     step!(an_update_resumes_the_dependents_that_ran(one));
     step!(dependents_wait_for_a_stopped_or_broken_dependency(one));
+    step!(one_apply_repairs_a_dependency_and_its_dependents(one));
     step!(apply_starts_a_unit_that_is_inactive(one));
 }
 
@@ -87,6 +88,16 @@ fn dependents_wait_for_a_stopped_or_broken_dependency(one: Machine<'_>) {
     one.write("/root/db.service", &format!("{DAEMON}\nExecStartPre=/bin/false"));
     assert!(!one.succeeds(&["muster", "unit", "start", "--replace", "/root/db.service"]));
     sh(one, "muster unit start --replace /root/app/db.service");
+    wait_until(one, DEPENDENTS_RUN);
+}
+
+fn one_apply_repairs_a_dependency_and_its_dependents(one: Machine<'_>) {
+    one.write("/root/app/db.service", &format!("{DAEMON}\nExecStartPre=/bin/false"));
+    sh(one, "systemctl reset-failed");
+    assert!(!one.succeeds(&["muster", "apply", "/root/app"]));
+    wait_until(one, "muster unit status web | grep 'stopped until db.service runs again'");
+    one.write("/root/app/db.service", &format!("{DAEMON}\nExecStartPre=/bin/true"));
+    sh(one, "muster apply /root/app; systemctl is-active web");
     wait_until(one, DEPENDENTS_RUN);
 }
 

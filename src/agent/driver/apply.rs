@@ -69,7 +69,7 @@ impl UnitDriver {
                 UnitStep::Reload if !has_new_files => {}
                 UnitStep::Start { unit, .. }
                     if deferred.contains(&unit)
-                        || self.is_dependency_stopping(&unit)
+                        || self.is_dependency_changing(&unit, desired)
                         || self.must_wait_for_dependency(&unit, desired) => {}
                 step => self.apply_step(step).await,
             }

@@ -50,7 +50,7 @@ impl UnitDriver {
             }
             allowed.push(step.clone());
         }
-        // Starts come last, so that `is_dependency_stopping` sees the stops of this round.
+        // Starts come last, so that `is_dependency_changing` sees the stops of this round.
         allowed.sort_by_key(|step| matches!(step, UnitStep::Start { .. }));
         allowed
     }
@@ -111,10 +111,19 @@ impl UnitDriver {
         }
     }
 
-    /// Returns whether a start of `unit` would cancel the stop of one of its dependencies.
-    pub(super) fn is_dependency_stopping(&self, unit: &UnitName) -> bool {
+    /// Returns whether a start of `unit` would cancel the stop of one of its dependencies, or run its outdated file.
+    pub(super) fn is_dependency_changing(
+        &self,
+        unit: &UnitName,
+        desired: &BTreeMap<UnitName, UnitAssignment>,
+    ) -> bool {
+        let is_outdated = |cause: &UnitName| match (desired.get(cause), self.managed.get(cause)) {
+            (Some(UnitAssignment::Assigned { hash, .. }), Some(installed)) => installed.hash != *hash,
+            _ => false,
+        };
         let mut causes = self.stopped_dependents.get(unit).into_iter().flat_map(|it| it.causes.keys());
-        causes.any(|cause| self.running_jobs.get(cause).is_some_and(|job| !job.is_start))
+        causes
+            .any(|cause| is_outdated(cause) || self.running_jobs.get(cause).is_some_and(|job| !job.is_start))
     }
 
     /// Returns the message to publish for a started unit that is down until its dependencies are back.

@@ -99,6 +99,11 @@ pub(super) async fn execute(
         }
         while !pending.is_empty() {
             let round = reserve_slots_for_next_steps(client, &pending, view, wait_args).await?;
+            // Units that should already run come last: they may be down because of a file that this round repairs.
+            let (revived, changed): (Vec<&ApplyStep>, Vec<&ApplyStep>) = round
+                .into_iter()
+                .partition(|step| step.action == ApplyAction::Start && should_be_running(view, &step.unit));
+            let round = if changed.is_empty() { revived } else { changed };
             pending.retain(|step| !round.contains(step));
             apply_steps(client, &round, wait_args).await?;
         }
