@@ -354,7 +354,7 @@ impl<'a> QuorumCheck<'a> {
         if unavailable <= ((voter_machines.len().saturating_sub(1)) / 2).max(1) {
             return Ok(());
         }
-        Err(format!("the store would lose its quorum without {machine}"))
+        Err(format!("{machine} waits for another store member that is busy or down, to keep the quorum"))
     }
 }
 

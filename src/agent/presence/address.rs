@@ -73,10 +73,9 @@ impl AddressAnnouncer {
     pub fn update_info(&mut self, info: &mut MachineInfo) {
         let network = self.read_network();
         let mut address = network.choose_address(self.selector.as_ref());
-        if let (None, Some(selector)) = (address, &self.selector) {
+        if address.is_none() && self.selector.is_some() {
             if self.mismatch_log.should_log_now() {
                 tracing::warn!(
-                    ?selector,
                     "no address matches agent.address; announcing the default address until one does"
                 );
             }
