@@ -119,6 +119,16 @@ fn store_outage_restarts_no_unit(lab: &Lab) {
 }
 
 fn units_start_once_despite_agent_crashes(lab: &Lab, one: Machine<'_>) {
+    // On a busy computer an agent's restart can outlast the default TTL, and its units would rightly move.
+    for machine in lab.machines() {
+        machine.write("/etc/muster/muster.toml.d/presence.toml", "[agent]\npresence_ttl = '45s'");
+        machine.ok(&["systemctl", "restart", "muster-agent"]);
+        wait_for("the longer TTL", TIMEOUT, || {
+            let script = "muster -o json kv ls /muster/machines/$(cat /etc/machine-id) | grep -E '\"ttl\": ?[2-4][0-9]'";
+            machine.succeeds(&["sh", "-c", script])
+        });
+    }
+    wait_for("one copy of each unit", TIMEOUT, || each_runs_once(&unit_locations(lab, "u@"), 6));
     let before = unit_locations(lab, "u@");
     one.write("/root/k@.service", "[Service]\nExecStart=/bin/sleep infinity");
     one.write(
