@@ -28,7 +28,7 @@ pub fn wall_nanos() -> i64 {
 
 /// Returns the local wall time. Do not use it for timeouts or expiry.
 pub fn wall_time() -> Timestamp {
-    Timestamp::now()
+    crate::process::simulated().map_or_else(Timestamp::now, |process| process.wall_time())
 }
 
 /// Maximum amount by which the cluster clock advances in one update. This limit keeps keys from expiring because the

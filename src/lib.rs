@@ -46,6 +46,7 @@
 //! | [`proto`] | the messages and errors of the v3 API, as protobuf and JSON | |
 //! | [`format`](mod@format) | versioned encoding of files, records and messages | all |
 //! | [`clock`] | the cluster clock and the wall clock | |
+//! | [`process`] | tasks, blocking calls and jitter of the helpers; the hooks of the simulation | |
 //! | [`trust`] | TLS, the cluster's certificate authority, join tokens | |
 //! | [`config`] | settings from files, environment and flags | |
 //! | [`chain`](mod@chain) | formatting an error with its causes | |
@@ -69,6 +70,7 @@
 //!   node without data finds its cluster as a client.
 //! - Files have no dependency cycles.
 //! - Only `clock` reads the wall clock.
+//! - Simulated code starts tasks and threads only through `process`, and reaches systemd only through its traits.
 //! - Lock poisoning is never ignored.
 //!
 //! That test does not cover these:
@@ -125,6 +127,7 @@ pub mod ids;
 pub mod keyspace;
 pub mod model;
 pub mod overview;
+pub mod process;
 pub mod proto;
 pub mod raft;
 pub mod random;

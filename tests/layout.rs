@@ -67,6 +67,50 @@ const IMPURE_NAMES: [&str; 13] = [
     "std::net",
 ];
 
+/// Path prefixes below `src` of the code that `tests/simulation` runs.
+const SIMULATED_MODULES: &[&str] = &[
+    "agent/",
+    "claim",
+    "client/",
+    "heartbeat/probe",
+    "heartbeat/rounds",
+    "reboot/",
+    "registry/",
+    "schedule/",
+];
+
+/// The parts of those modules whose real I/O the simulation replaces or never reaches.
+const UNSIMULATED_PARTS: &[&str] = &[
+    "agent/api/",
+    "agent/certificates",
+    "client/api/ensure",
+    "client/backend/v3/",
+    "client/scripted_server",
+    "client/v3/",
+    "reboot/coordinator/fleetlock",
+    "reboot/coordinator/triggers",
+    "reboot/host",
+    "schedule/thread",
+];
+
+/// Names that would let simulated code escape its process, or make two runs of one seed differ.
+const SEAM_BYPASSES: [&str; 14] = [
+    "tokio::spawn",
+    "task::spawn",
+    "spawn_local",
+    "spawn_blocking",
+    "thread::spawn",
+    "thread::Builder",
+    "tokio::fs",
+    "process::id",
+    "crate::random",
+    "RandomState",
+    "HashMap",
+    "HashSet",
+    "wall_nanos",
+    "Bus",
+];
+
 /// APIs of the standard library and of dependencies that read the wall clock.
 const WALL_CLOCK_APIS: [&str; 7] = [
     "SystemTime::now",
@@ -240,6 +284,24 @@ fn pure_modules_use_no_io_clock_or_randomness() {
 }
 
 #[test]
+fn simulated_code_bypasses_no_seam() {
+    for source in sources() {
+        let is_in = |prefixes: &[&str]| prefixes.iter().any(|prefix| source.path.starts_with(prefix));
+        if !is_in(SIMULATED_MODULES) || is_in(UNSIMULATED_PARTS) {
+            continue;
+        }
+        let (path, code) = (&source.path, &source.code);
+        for name in SEAM_BYPASSES {
+            assert!(!contains_word(code, name), "src/{path} must not name {name}: see src/process.rs");
+        }
+        let [spawns, inherits] = [".spawn(", "process::inherit("].map(|call| code.matches(call).count());
+        assert_eq!(spawns, inherits, "src/{path} must pass each new task through process::inherit");
+        let mut std_imports = code.split("std::time::").skip(1).filter_map(|rest| rest.split(';').next());
+        assert!(!std_imports.any(|names| names.contains("Instant")), "src/{path} must use tokio's Instant");
+    }
+}
+
+#[test]
 fn external_crates_are_confined_to_one_module() {
     for source in sources() {
         for (name, prefix) in CONFINED_CRATES {
@@ -325,7 +387,7 @@ fn all_output_passes_the_control_character_filter() {
 fn modules_depend_downwards_only() {
     for source in sources() {
         let module = source.path.split(['/', '.']).next().unwrap_or_default();
-        if ["main", "lib", "ids", "random"].contains(&module) {
+        if ["main", "lib", "ids", "process", "random"].contains(&module) {
             assert!(!source.code.contains("crate::"), "src/{} must use no module", source.path);
             continue;
         }
@@ -337,7 +399,7 @@ fn modules_depend_downwards_only() {
             let rest = &source.code[position + start.len()..];
             let used = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
             assert!(
-                used == module || used == "random" || allowed.contains(&used),
+                used == module || ["process", "random"].contains(&used) || allowed.contains(&used),
                 "src/{}: {module} must not use {used}",
                 source.path
             );

@@ -22,8 +22,9 @@ use crate::model::run::{
     ExecutionOutcome, ExecutionRecord, RunAssignment, RunId, RunProgress, RunRecord,
     parse_failure_notice_key, parse_run_assignment_key,
 };
+use crate::process;
 use crate::systemd::transient::{self, TransientCommand};
-use crate::systemd::{Bus, BusError, journal, persistent_run, systemctl};
+use crate::systemd::{BusError, Systemd};
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const STORE_BACKOFF: Backoff = Backoff::new(RETRY_DELAY, Duration::from_secs(2));
@@ -42,6 +43,7 @@ const MAX_LOGGED_COMMAND_CHARS: usize = 200;
 
 pub(super) struct RunExecutor {
     client: Client,
+    systemd: Systemd,
     me: MachineId,
     boot_id: String,
     /// Local copy of the store directory that lists the units and `muster run` commands assigned to this machine.
@@ -60,6 +62,7 @@ impl RunExecutor {
     pub fn new(context: &DriverContext, boot_id: &str) -> Self {
         Self {
             client: context.client.clone(),
+            systemd: context.systemd.clone(),
             me: context.machine_id.clone(),
             boot_id: boot_id.into(),
             assignments: context.assignments.clone(),
@@ -115,19 +118,21 @@ impl RunExecutor {
         let (stop, stopping) = watch::channel(false);
         let execution = RunExecution {
             client: self.client.clone(),
+            systemd: self.systemd.clone(),
             me: self.me.clone(),
             // Unique per task, so that a task can recognize its own claim.
-            claimant_id: format!("{}-{}", std::process::id(), systemctl::monotonic_us()),
+            claimant_id: format!("{:016x}", process::random_u64()),
             boot_id: self.boot_id.clone(),
             run,
         };
-        ExecutionHandle { stop, task: tasks.spawn(execution.execute(stopping)).id() }
+        ExecutionHandle { stop, task: tasks.spawn(process::inherit(execution.execute(stopping))).id() }
     }
 }
 
 /// Execution of one `muster run` command on this machine.
 struct RunExecution {
     client: Client,
+    systemd: Systemd,
     me: MachineId,
     claimant_id: String,
     boot_id: String,
@@ -194,10 +199,10 @@ impl RunExecution {
         if is_new_claim && !self.read_progress().await.is_some_and(|progress| progress.may_start(&self.me)) {
             return self.withdraw_claim(index).await;
         }
-        let (bus, since) = (Bus::system(), Instant::now());
+        let since = Instant::now();
         let command_line: String = run.command.join(" ").chars().take(MAX_LOGGED_COMMAND_CHARS).collect();
         tracing::info!(run = %self.run, command = %command_line, "executing a `muster run` command on this machine");
-        let started = if is_new_claim { self.start_command(&bus, &run).await } else { Ok(()) };
+        let started = if is_new_claim { self.start_command(&run).await } else { Ok(()) };
         let has_started = started.is_ok();
         let outcome = match started {
             Err(reason) => ExecutionOutcome::Refused(reason),
@@ -205,18 +210,18 @@ impl RunExecution {
                 ExecutionOutcome::Unknown("the machine rebooted while the command was running".into())
             }
             Ok(()) => tokio::select! {
-                outcome = self.wait_for_exit(&bus) => outcome,
+                outcome = self.wait_for_exit() => outcome,
                 // Record the command as stopped without waiting for its exit status.
                 Ok(_) = stop.wait_for(|stop| *stop) => ExecutionOutcome::Stopped,
             },
         };
         if outcome == ExecutionOutcome::Stopped {
-            self.unload_unit(&bus).await;
-            self.wait_for_exit(&bus).await;
+            self.unload_unit().await;
+            self.wait_for_exit().await;
         }
         // If the command did not start, the journal only has output of earlier attempts.
         let last_words =
-            if has_started { journal::last_process_output(&self.run.unit_name()).await } else { Vec::new() };
+            if has_started { self.systemd.command_output(&self.run.unit_name()).await } else { Vec::new() };
         let took = match is_new_claim {
             true => u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX),
             // An earlier task started the command, so use the stored start time.
@@ -233,7 +238,7 @@ impl RunExecution {
         )
         .await;
         if has_started {
-            self.unload_unit(&bus).await;
+            self.unload_unit().await;
         }
     }
 
@@ -343,7 +348,7 @@ impl RunExecution {
     ///
     /// # Errors
     /// Fails only if it is certain that the command did not start.
-    async fn start_command(&self, bus: &Bus, run: &RunRecord) -> Result<(), String> {
+    async fn start_command(&self, run: &RunRecord) -> Result<(), String> {
         let mut argv = run.command.clone();
         let program = argv.first_mut().ok_or("the command is empty")?;
         *program = find_program(program).ok_or_else(|| format!("program {program} not found"))?;
@@ -363,13 +368,13 @@ impl RunExecution {
             timeout: run.timeout_seconds.map_or(Duration::MAX, Duration::from_secs),
         };
         let unit = self.run.unit_name();
-        let mut started = persistent_run::start(bus, &unit, &command).await;
+        let mut started = self.systemd.start_command(&unit, &command).await;
         if started.as_ref().is_err_and(BusError::is_refusal)
-            && matches!(persistent_run::wait_for_exit(bus, &unit).await, Ok(Some(_)))
+            && matches!(self.systemd.wait_for_command(&unit).await, Ok(Some(_)))
         {
             // The unit of an earlier, finished execution is still loaded.
-            self.unload_unit(bus).await;
-            started = persistent_run::start(bus, &unit, &command).await;
+            self.unload_unit().await;
+            started = self.systemd.start_command(&unit, &command).await;
         }
         match started {
             Ok(()) => Ok(()),
@@ -382,9 +387,9 @@ impl RunExecution {
         }
     }
 
-    async fn wait_for_exit(&self, bus: &Bus) -> ExecutionOutcome {
+    async fn wait_for_exit(&self) -> ExecutionOutcome {
         loop {
-            match persistent_run::wait_for_exit(bus, &self.run.unit_name()).await {
+            match self.systemd.wait_for_command(&self.run.unit_name()).await {
                 Ok(Some(outcome)) => return to_execution_outcome(outcome),
                 Ok(None) => {
                     return ExecutionOutcome::Unknown("the command's transient unit no longer exists".into());
@@ -418,8 +423,8 @@ impl RunExecution {
         }
     }
 
-    async fn unload_unit(&self, bus: &Bus) {
-        if let Err(error) = persistent_run::stop_and_unload(bus, &self.run.unit_name()).await {
+    async fn unload_unit(&self) {
+        if let Err(error) = self.systemd.unload_command(&self.run.unit_name()).await {
             tracing::warn!(run = %self.run, error = %format_error_chain(&error), "cannot unload the transient unit of a `muster run` command");
         }
     }

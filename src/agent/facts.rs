@@ -13,6 +13,7 @@ use crate::config::{AgentSettings, is_routable};
 use crate::ids::MachineId;
 use crate::model::machine::{self, MachineInfo, MachineResources};
 use crate::model::resources::ResourceAmounts;
+use crate::process;
 use crate::systemd::{self, BOOT_ID_PATH};
 
 const MACHINE_ID_PATH: &str = "/etc/machine-id";
@@ -148,6 +149,9 @@ impl PodmanProbe {
     /// Returns podman's version. Returns `None` if the Quadlet generator is not installed, and `unknown` if it does not
     /// print a version in time.
     pub async fn version(&mut self) -> Option<String> {
+        if process::simulated().is_some() {
+            return None;
+        }
         self.version_from_generator_dirs(&GENERATOR_DIRECTORIES).await
     }
 
@@ -192,6 +196,9 @@ pub fn routable_addresses() -> Vec<String> {
 
 /// Returns the routable addresses with the names of their interfaces, in the kernel's order.
 pub(super) fn interface_addresses() -> Vec<(String, IpAddr)> {
+    if let Some(process) = process::simulated() {
+        return vec![("eth0".into(), process.address())];
+    }
     let entries = nix::ifaddrs::getifaddrs().into_iter().flatten();
     let entries = entries.filter_map(|entry| Some((entry.interface_name, to_ip_address(&entry.address?)?)));
     entries.filter(|(_, address)| is_routable(address)).collect()

@@ -17,6 +17,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::options::UnitOptions;
 use crate::model::unit::FailedMoves;
 use crate::model::{self, HEARTBEATS_DIR};
+use crate::process;
 use crate::schedule::updates::ReplicaReport;
 
 use super::assignments::UnitMove;
@@ -87,7 +88,7 @@ impl PendingMoves {
                 options: UnitOptions::default(),
             });
         let ((sender, verdict), failure_count) = (watch::channel(None), earlier_failures.len());
-        let observer = tokio::spawn(async move {
+        let observer = process::spawn(async move {
             let observe = || AssertUnwindSafe(observe_move(old.clone(), new.clone(), failure_count, &sender));
             while observe().catch_unwind().await.is_err() {
                 tracing::error!(unit = %new.unit, "panic while waiting for a moved unit to start on its new machine; waiting again");

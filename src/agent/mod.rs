@@ -37,7 +37,7 @@ mod unit_text;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{LocalBoxFuture, OptionFuture};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -48,6 +48,7 @@ use crate::client::{Client, Mirror};
 use crate::config::AgentSettings;
 use crate::model;
 use crate::model::machine::MachineInfo;
+use crate::process;
 use crate::schedule::{Scheduler, StoreReachability};
 use crate::systemd::{Systemd, notify};
 
@@ -77,7 +78,20 @@ pub enum AgentError {
 /// # Errors
 /// Another machine has this machine's id, or the agent's directories are unusable. Running units are not affected by
 /// either error.
-pub async fn run(
+#[inline(never)]
+pub fn run(
+    settings: &AgentSettings,
+    client: Client,
+    systemd: Systemd,
+    info: MachineInfo,
+    metrics: Arc<AgentMetrics>,
+    stop: CancellationToken,
+) -> LocalBoxFuture<'_, Result<(), AgentError>> {
+    // Every test program that awaits an unboxed future would compile the whole agent again.
+    Box::pin(run_services(settings, client, systemd, info, metrics, stop))
+}
+
+async fn run_services(
     settings: &AgentSettings,
     client: Client,
     systemd: Systemd,
@@ -157,7 +171,7 @@ fn open_saved_units(
         saved_units::load(&settings.state_directory, &saved_units::hardware_identity(info.id.as_str()));
     let (sender, updates) = watch::channel(saved.clone());
     let saving = saved_units::save_changes(settings.state_directory.clone(), updates);
-    (saved, sender, AbortOnDropHandle::new(tokio::spawn(saving)))
+    (saved, sender, AbortOnDropHandle::new(process::spawn(saving)))
 }
 
 fn report_registered() {

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use crate::ids::UnitName;
 use crate::model::unit::AssignmentRecord;
+use crate::process;
 
 /// File with the UUID of the hardware or VM. Unlike the machine id, this UUID is not copied with a disk.
 const PRODUCT_UUID_PATH: &str = "/sys/class/dmi/id/product_uuid";
@@ -70,8 +71,8 @@ pub fn load(directory: &Path, identity: &str) -> SavedUnits {
 pub async fn save_changes(state_dir: PathBuf, mut updates: watch::Receiver<SavedUnits>) {
     while updates.changed().await.is_ok() {
         let (saved, target_dir) = (updates.borrow_and_update().clone(), state_dir.clone());
-        let written = tokio::task::spawn_blocking(move || write_saved_units(&target_dir, &saved)).await;
-        if let Err(error) = written.unwrap_or_else(|panic| Err(panic.into())) {
+        let written = process::run_blocking(move || write_saved_units(&target_dir, &saved)).await;
+        if let Err(error) = written {
             tracing::warn!(
                 directory = %state_dir.display(), %error,
                 "cannot save the list of running units; they may not start at boot if the store is unreachable"

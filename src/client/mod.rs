@@ -19,6 +19,7 @@ mod request;
 mod response;
 #[cfg(test)]
 mod scripted_server;
+mod simulated;
 #[cfg(test)]
 mod tests;
 pub mod v3;

@@ -60,6 +60,15 @@ impl EndpointRequest {
         url.set_path(&format!("{}{}", endpoint.path().trim_end_matches('/'), self.path));
         url.set_query(Some(self.query.as_str()).filter(|query| !query.is_empty()));
         self.log_as_curl(&url);
+        if let Some(process) = crate::process::simulated() {
+            let body = self.form_body.clone().or_else(|| self.json_body.clone()).unwrap_or_default();
+            let response = process.send(self.method.clone(), url, body.into_bytes()).await;
+            return response.map(super::simulated::to_http_response).map_err(|error| RequestFailure {
+                text: error.to_string(),
+                may_be_applied: error.kind() != io::ErrorKind::NotConnected,
+                connection_failed: true,
+            });
+        }
         let mut builder = http.request(self.method.clone(), url);
         if let Some(form) = &self.form_body {
             builder = builder.header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form.clone());

@@ -12,8 +12,9 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::client::probe;
 use crate::ids::UnitName;
 use crate::model::heartbeat_options::HealthCheck;
+use crate::process;
 use crate::systemd::transient::{self, TransientUnitOutcome};
-use crate::systemd::{Bus, Systemd, systemctl};
+use crate::systemd::{Systemd, systemctl};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial interval between health checks of a service that has not passed one yet. It grows to the regular interval.
@@ -64,8 +65,8 @@ impl HealthHysteresis {
 pub struct HealthChecker {
     /// Connection to systemd, and the unit whose watchdog is checked.
     pub systemd: Option<(Systemd, UnitName)>,
-    /// System bus on which check commands are run as transient units. Without it, they run as child processes.
-    pub bus: Option<Bus>,
+    /// Whether `systemd` runs the check commands. Otherwise they are child processes.
+    pub uses_transient_units: bool,
     /// The checks, all of which must pass.
     pub checks: Vec<HealthCheck>,
     pub interval: Duration,
@@ -88,7 +89,7 @@ pub struct HealthMonitor {
 impl HealthMonitor {
     pub fn spawn(checker: HealthChecker) -> Self {
         let (sender, state) = watch::channel(HealthCheckState::default());
-        let task = tokio::spawn(async move {
+        let task = process::spawn(async move {
             let mut history = HealthHysteresis::default();
             let (mut is_first, spawned) = (true, Instant::now());
             let mut ticks = tokio::time::interval(checker.interval);
@@ -186,7 +187,7 @@ impl HealthChecker {
         let Some((program, arguments)) = argv.split_first() else {
             return Err("the command is empty".into());
         };
-        let Some(bus) = &self.bus else {
+        let Some((systemd, _)) = self.systemd.as_ref().filter(|_| self.uses_transient_units) else {
             let mut command = tokio::process::Command::new(program);
             let status = command.args(arguments).kill_on_drop(true).status().await;
             let status = status.map_err(|error| error.to_string())?;
@@ -200,7 +201,7 @@ impl HealthChecker {
             working_dir: None,
             timeout: self.interval.min(CHECK_TIMEOUT),
         };
-        match transient::run(bus, &command).await {
+        match systemd.run_command(&command).await {
             Ok(TransientUnitOutcome::Exited(0)) => Ok(()),
             Ok(ended) => Err(format!("command {ended}")),
             Err(error) => Err(error.to_string()),
@@ -227,7 +228,7 @@ mod tests {
         fake.panic_once("read_notify_state");
         let checker = HealthChecker {
             systemd: Some((Systemd::new(fake), "a.service".parse().unwrap())),
-            bus: None,
+            uses_transient_units: false,
             checks: vec![HealthCheck::Watchdog],
             interval: CHECK_TIMEOUT,
             thresholds: HealthThresholds::default(),

@@ -39,6 +39,10 @@ pub(super) async fn run_on_own_thread(
     client: &Client,
     work: impl AsyncFnOnce(Client) + Send + 'static,
 ) -> Result<(), ThreadError> {
+    if crate::process::simulated().is_some() {
+        Box::pin(work(client.clone())).await;
+        return Ok(());
+    }
     run_with_hang_detection(client, STALL_CHECK_INTERVAL, work).await
 }
 

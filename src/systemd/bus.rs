@@ -166,3 +166,20 @@ fn classify_error(what: &str, cause: zbus::Error) -> BusError {
         cause => BusError::Call { what: what.into(), cause },
     }
 }
+
+/// One row of `ListUnitsByNames`: name, description, load, active and sub state, the unit it follows, path, job id,
+/// job type, job path.
+pub(super) type SystemdUnitRow = (
+    String,
+    String,
+    String,
+    String,
+    String,
+    String,
+    zbus::OwnedObjectPath,
+    u32,
+    String,
+    zbus::OwnedObjectPath,
+);
+
+pub(super) const UNIT_INTERFACE: &str = "org.freedesktop.systemd1.Unit";

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 
 use super::BusError;
-use super::bus::{BusObject, SYSTEMD_BUS_NAME};
-use super::systemd1::{DbusServiceManager, UNIT_INTERFACE};
+use super::bus::{BusObject, SYSTEMD_BUS_NAME, UNIT_INTERFACE};
+use super::systemd1::DbusServiceManager;
 use crate::ids::UnitName;
 
 /// The reverse dependencies of `Requires=`, `Requisite=`, `BindsTo=`, `PartOf=` and `StopPropagatedFrom=`

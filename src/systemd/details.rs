@@ -1,7 +1,7 @@
 //! Builds unit statuses from `ListUnitsByNames` and per-unit properties.
 
-use super::bus::{BusObject, SYSTEMD_BUS_NAME};
-use super::systemd1::{DbusServiceManager, SystemdUnitRow, UNIT_INTERFACE, unit_names};
+use super::bus::{BusObject, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE};
+use super::systemd1::{DbusServiceManager, unit_names};
 use super::{BusError, UnitStatus};
 use crate::ids::UnitName;
 

@@ -9,11 +9,14 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, broadcast};
 
+use super::transient::{TransientCommand, TransientUnitOutcome};
 use super::{
     BusError, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, UNIT_CHANGE_CHANNEL_CAPACITY,
     UnitChange, UnitLookupResult, UnitStatus,
 };
 use crate::ids::UnitName;
+
+const NO_COMMANDS_MESSAGE: &str = "a simulated machine runs no commands";
 
 /// An in-memory service manager. Clones share their state, so a test can inspect the manager that it gave to an agent.
 #[derive(Clone)]
@@ -257,6 +260,40 @@ impl ServiceManager for FakeSystemd {
     /// The fake keeps no journal.
     fn last_start_times(&self, _since_us: i64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, i64>>> {
         async { Ok(BTreeMap::new()) }.boxed()
+    }
+
+    fn run_command<'a>(
+        &'a self,
+        _: &'a TransientCommand,
+    ) -> BoxFuture<'a, Result<TransientUnitOutcome, BusError>> {
+        async { Err(refusal_error("StartTransientUnit", NO_COMMANDS_MESSAGE.into())) }.boxed()
+    }
+
+    fn start_command<'a>(
+        &'a self,
+        _: &'a UnitName,
+        _: &'a TransientCommand,
+    ) -> BoxFuture<'a, Result<(), BusError>> {
+        async { Err(refusal_error("StartTransientUnit", NO_COMMANDS_MESSAGE.into())) }.boxed()
+    }
+
+    fn wait_for_command<'a>(
+        &'a self,
+        _: &'a UnitName,
+    ) -> BoxFuture<'a, Result<Option<TransientUnitOutcome>, BusError>> {
+        async { Ok(None) }.boxed()
+    }
+
+    fn unload_command<'a>(&'a self, _: &'a UnitName) -> BoxFuture<'a, Result<(), BusError>> {
+        async { Ok(()) }.boxed()
+    }
+
+    fn command_output<'a>(&'a self, _: &'a UnitName) -> BoxFuture<'a, Vec<String>> {
+        async { Vec::new() }.boxed()
+    }
+
+    fn output_since<'a>(&'a self, _: &'a UnitName, _: i64, _: bool) -> BoxFuture<'a, Vec<String>> {
+        async { Vec::new() }.boxed()
     }
 
     fn enable<'a>(&'a self, files: &'a [PathBuf]) -> BoxFuture<'a, Result<(), BusError>> {

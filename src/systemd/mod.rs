@@ -2,7 +2,7 @@
 //!
 //! - [`Systemd`] starts, stops, links and watches units. It wraps the real manager ([`systemd1`]) or, in tests and
 //!   `muster demo`, [`fake`].
-//! - [`transient`] and [`persistent_run`] run commands as transient units.
+//! - [`transient`] and `persistent_run` run commands as transient units.
 //! - [`quadlet_generator`] converts podman's Quadlet files to services.
 //! - [`systemctl`] inspects and kills units without the bus.
 //!
@@ -11,6 +11,7 @@
 mod aliases;
 mod boot;
 mod bus;
+mod command;
 mod dependents;
 mod details;
 pub mod fake;
@@ -21,7 +22,7 @@ mod links;
 pub mod login1;
 pub mod notify;
 mod path;
-pub mod persistent_run;
+mod persistent_run;
 pub mod quadlet_generator;
 mod signals;
 pub mod sockets;
@@ -41,6 +42,7 @@ use tokio::sync::broadcast;
 use crate::ids::UnitName;
 pub use boot::{BOOT_ID_PATH, boot_id};
 pub use bus::Bus;
+use command::{TransientCommand, TransientUnitOutcome};
 
 /// Capacity of the channel for unit changes. A receiver that falls further behind misses changes and must read all units
 /// again.
@@ -270,6 +272,39 @@ pub trait ServiceManager: Send + Sync {
     /// Returns the time of the last start of each unit that has started since `since_us`, according to the journal.
     /// Times are Unix microseconds.
     fn last_start_times(&self, since_us: i64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, i64>>>;
+
+    /// Runs a command as a transient unit and waits for it; see [`transient::run`].
+    fn run_command<'a>(
+        &'a self,
+        command: &'a TransientCommand,
+    ) -> BoxFuture<'a, Result<TransientUnitOutcome, BusError>>;
+
+    /// Starts a command as the service `unit`, which keeps its result until [`Self::unload_command`].
+    fn start_command<'a>(
+        &'a self,
+        unit: &'a UnitName,
+        command: &'a TransientCommand,
+    ) -> BoxFuture<'a, Result<(), BusError>>;
+
+    /// Waits for the command of [`Self::start_command`] to exit. Returns `None` if the unit is not loaded.
+    fn wait_for_command<'a>(
+        &'a self,
+        unit: &'a UnitName,
+    ) -> BoxFuture<'a, Result<Option<TransientUnitOutcome>, BusError>>;
+
+    /// Stops the command of [`Self::start_command`] and discards its result.
+    fn unload_command<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<(), BusError>>;
+
+    /// Returns the last lines that the command of [`Self::start_command`] has printed.
+    fn command_output<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Vec<String>>;
+
+    /// Returns the last lines that a unit's processes have logged since `since_us`, in Unix microseconds.
+    fn output_since<'a>(
+        &'a self,
+        unit: &'a UnitName,
+        since_us: i64,
+        stdout_only: bool,
+    ) -> BoxFuture<'a, Vec<String>>;
 
     /// Enables unit files until the next reboot. [`Self::unlink`] disables them again. `Also=` is ignored, so that
     /// enabling a cluster unit never enables another unit.

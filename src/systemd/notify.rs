@@ -41,6 +41,9 @@ pub fn watchdog_period() -> Option<Duration> {
 
 /// Sends an sd_notify(3) message. Failures are only logged.
 fn send(assignment: &str) {
+    if let Some(process) = crate::process::simulated() {
+        return process.notify(assignment);
+    }
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let address = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name),

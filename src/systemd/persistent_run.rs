@@ -7,8 +7,7 @@ use tokio::time::sleep;
 use zbus::OwnedObjectPath;
 use zbus::wire::Variant;
 
-use super::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, call_on_connection};
-use super::systemd1::UNIT_INTERFACE;
+use super::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, UNIT_INTERFACE, call_on_connection};
 use super::transient::{self, TransientCommand, TransientUnitOutcome};
 use super::{Bus, BusError};
 use crate::ids::UnitName;

@@ -11,22 +11,19 @@ use tokio_util::task::AbortOnDropHandle;
 use zbus::{Connection, DynamicType, OwnedObjectPath, wire::DynamicDeserialize};
 
 use super::aliases::UnitAliases;
-use super::bus::{BusObject, CALL_TIMEOUT, MANAGER, SYSTEMD_BUS_NAME, call_on_connection};
+use super::bus::{
+    BusObject, CALL_TIMEOUT, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE, call_on_connection,
+};
 use super::jobs::JobTracker;
 use super::links::{self, RUNTIME_UNIT_DIR};
+use super::persistent_run;
 use super::signals::{SystemdSignals, listen_for_signals};
+use super::transient::{self, TransientCommand, TransientUnitOutcome};
 use super::{
     Bus, BusError, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, Systemd,
     UNIT_CHANGE_CHANNEL_CAPACITY, UnitChange, UnitLookupResult, UnitStatus,
 };
 use crate::ids::UnitName;
-
-/// One row of `ListUnitsByNames`: name, description, load, active and sub state, the unit it follows, path, job id,
-/// job type, job path.
-pub(super) type SystemdUnitRow =
-    (String, String, String, String, String, String, OwnedObjectPath, u32, String, OwnedObjectPath);
-
-pub(super) const UNIT_INTERFACE: &str = "org.freedesktop.systemd1.Unit";
 
 pub(super) struct DbusServiceManager {
     pub(super) bus: Bus,
@@ -234,6 +231,45 @@ impl ServiceManager for DbusServiceManager {
 
     fn last_start_times(&self, since_us: i64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, i64>>> {
         super::journal::last_start_times(since_us).boxed()
+    }
+
+    fn run_command<'a>(
+        &'a self,
+        command: &'a TransientCommand,
+    ) -> BoxFuture<'a, Result<TransientUnitOutcome, BusError>> {
+        transient::run(&self.bus, command).boxed()
+    }
+
+    fn start_command<'a>(
+        &'a self,
+        unit: &'a UnitName,
+        command: &'a TransientCommand,
+    ) -> BoxFuture<'a, Result<(), BusError>> {
+        persistent_run::start(&self.bus, unit, command).boxed()
+    }
+
+    fn wait_for_command<'a>(
+        &'a self,
+        unit: &'a UnitName,
+    ) -> BoxFuture<'a, Result<Option<TransientUnitOutcome>, BusError>> {
+        persistent_run::wait_for_exit(&self.bus, unit).boxed()
+    }
+
+    fn unload_command<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<(), BusError>> {
+        persistent_run::stop_and_unload(&self.bus, unit).boxed()
+    }
+
+    fn command_output<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Vec<String>> {
+        super::journal::last_process_output(unit).boxed()
+    }
+
+    fn output_since<'a>(
+        &'a self,
+        unit: &'a UnitName,
+        since_us: i64,
+        stdout_only: bool,
+    ) -> BoxFuture<'a, Vec<String>> {
+        super::journal::process_output_since(unit, since_us, stdout_only).boxed()
     }
 
     fn enable<'a>(&'a self, files: &'a [PathBuf]) -> BoxFuture<'a, Result<(), BusError>> {

@@ -1,6 +1,6 @@
 //! Reads the time at which user space started. This detects a soft-reboot, which does not change the boot id.
 
-use super::bus::{BusObject, MANAGER};
+use super::bus::{BusObject, MANAGER, UNIT_INTERFACE};
 use super::{Bus, BusError, systemd1};
 
 /// Returns when user space last started, in microseconds of the monotonic clock. A soft-reboot changes the value.
@@ -17,7 +17,7 @@ pub async fn userspace_start_time_us(bus: &Bus) -> Result<u64, BusError> {
 /// instead.
 fn userspace_start_property(version: u32) -> (BusObject<'static>, &'static str) {
     let path = "/org/freedesktop/systemd1/unit/sysinit_2etarget";
-    let sysinit = BusObject { path, interface: systemd1::UNIT_INTERFACE, ..MANAGER };
+    let sysinit = BusObject { path, interface: UNIT_INTERFACE, ..MANAGER };
     match version {
         254 | 255 => (sysinit, "ActiveEnterTimestampMonotonic"),
         _ => (MANAGER, "UserspaceTimestampMonotonic"),

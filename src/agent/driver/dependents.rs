@@ -13,6 +13,7 @@ use crate::agent::steps::{UnitAssignment, UnitStep};
 use crate::chain::format_error_chain;
 use crate::ids::UnitName;
 use crate::model::unit::UnitJobType;
+use crate::process;
 use crate::systemd::{BusError, JobResult, Systemd, UnitStatus};
 
 impl UnitDriver {
@@ -161,7 +162,7 @@ impl UnitDriver {
             let is_urgent =
                 |it: &UnitStatus| it.active == "active" || it.is_running() && unit.suffix() == "socket";
             if start_request.is_none() || self.statuses.get(&unit).is_some_and(is_urgent) {
-                tokio::spawn(start_without_request(self.context.systemd.clone(), unit.clone()));
+                process::spawn(start_without_request(self.context.systemd.clone(), unit.clone()));
             } else {
                 self.forget_start(unit.clone());
             }

@@ -18,6 +18,7 @@ use crate::ids::UnitName;
 use crate::model::quadlet::ContainerService;
 use crate::model::trigger::missing_target_message;
 use crate::model::unit::UnitJobType;
+use crate::process;
 use crate::systemd::quadlet_generator::GeneratorError;
 use crate::systemd::{BusError, JobQueuedCallback, JobResult, Systemd};
 
@@ -97,7 +98,7 @@ impl UnitDriver {
         on_panic: impl FnOnce(UnitName) -> DriverTaskResult + Send + 'static,
         job: impl Future<Output = DriverTaskResult> + Send + 'static,
     ) -> AbortHandle {
-        self.jobs.spawn(AssertUnwindSafe(job).catch_unwind().map(move |outcome| {
+        self.jobs.spawn(AssertUnwindSafe(process::inherit(job)).catch_unwind().map(move |outcome| {
             outcome.unwrap_or_else(|_| {
                 tracing::error!(%unit, "unit job task panicked");
                 on_panic(unit)

@@ -36,6 +36,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::options::UnitOptions;
 use crate::model::partition;
 use crate::model::tree::DirectoryTree;
+use crate::process;
 use crate::repeats::LogThrottle;
 use crate::systemd::{Systemd, UnitChange, UnitStatus};
 
@@ -183,7 +184,7 @@ impl UnitDriver {
             files.clone(),
             id_claim.clone(),
         );
-        let _cleanup = AbortOnDropHandle::new(tokio::spawn(cleanup));
+        let _cleanup = AbortOnDropHandle::new(process::spawn(cleanup));
         loop {
             let wake = self.reconcile_once().await;
             if stop.run_until_cancelled(self.wait_for_changes(wake)).await.is_none() {

@@ -7,8 +7,7 @@ use crate::agent::steps::UnitRequest;
 use crate::chain::format_error_chain;
 use crate::ids::UnitName;
 use crate::model::failure::OnHeartbeatLost;
-use crate::systemd::Bus;
-use crate::systemd::transient::{self, TransientCommand, TransientUnitOutcome as Ended};
+use crate::systemd::transient::{TransientCommand, TransientUnitOutcome as Ended};
 
 use super::UnitDriver;
 use super::jobs::{DriverTaskResult, TASK_PANIC_MESSAGE};
@@ -45,8 +44,9 @@ impl UnitDriver {
         self.recovering.insert(unit.clone());
         let on_panic =
             move |unit| DriverTaskResult::RecoveryEnded { unit, request, problem: TASK_PANIC_MESSAGE.into() };
+        let systemd = self.context.systemd.clone();
         self.spawn_task(unit.clone(), on_panic, async move {
-            let problem = match transient::run(&Bus::system(), &command).await {
+            let problem = match systemd.run_command(&command).await {
                 Ok(Ended::Exited(0)) => String::new(),
                 Ok(ended) => format!("recovery program {ended}: {}", command.argv.join(" ")),
                 Err(error) => format!("cannot run the recovery program: {}", format_error_chain(&error)),

@@ -6,7 +6,6 @@ use std::os::unix::fs::MetadataExt;
 use super::UnitDriver;
 use crate::ids::UnitName;
 use crate::model::{job, unitfile};
-use crate::systemd::journal::process_output_since;
 
 impl UnitDriver {
     /// Returns an id for the latest exit of `unit`, used to read the output of each exit only once. For a failed unit,
@@ -36,7 +35,7 @@ impl UnitDriver {
         let since_us = file.mtime() * 1_000_000 + file.mtime_nsec() / 1000;
         // A container's journal needs filtering, because podman adds its own events and duplicates each output line.
         let is_container = entries.iter().any(|entry| &*entry.section == "X-Container");
-        let unit = unit.clone();
-        Some(async move { process_output_since(&unit, since_us, is_container).await })
+        let (unit, systemd) = (unit.clone(), self.context.systemd.clone());
+        Some(async move { systemd.output_since(&unit, since_us, is_container).await })
     }
 }

@@ -167,7 +167,7 @@ impl AdoptedUnitObserver {
         };
         let checker = (!options.checks.is_empty()).then(|| HealthChecker {
             systemd: Some((self.systemd.clone(), unit.clone())),
-            bus: None,
+            uses_transient_units: false,
             checks: options.checks,
             interval: self.presence_ttl / 3,
             thresholds: HealthThresholds::default(),

@@ -33,7 +33,7 @@ use crate::model::unit::UnitState;
 use crate::model::{self, RecordTime};
 use crate::repeats::LogThrottle;
 use crate::schedule::first_seen::FirstSeenTracker;
-use crate::systemd::{Bus, Systemd};
+use crate::systemd::Systemd;
 
 use super::driver::{DriverContext, LostHeartbeat, LostHeartbeats};
 use super::files::AgentFiles;
@@ -207,7 +207,7 @@ impl UnitHeartbeatSender {
         access: impl FnOnce(&AgentFiles, &UnitName) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let (files, unit) = (self.files.clone(), unit.clone());
-        tokio::task::spawn_blocking(move || access(&files, &unit)).await?
+        crate::process::run_blocking(move || access(&files, &unit)).await
     }
 
     /// Reads the heartbeat options from new or changed unit files. Returns false if a file could not be read.
@@ -257,7 +257,7 @@ impl UnitHeartbeatSender {
         let ttl = config.ttl.map_or(self.presence_ttl, Duration::from_secs);
         let checker = (!config.checks.is_empty()).then(|| HealthChecker {
             systemd: Some((self.systemd.clone(), unit.clone())),
-            bus: Some(Bus::system()),
+            uses_transient_units: true,
             checks: config.checks.clone(),
             interval: ttl / 3,
             thresholds: HealthThresholds::default(),

@@ -1,7 +1,7 @@
 //! Chooses the address at which this machine and its services are announced.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -12,6 +12,7 @@ use crate::agent::facts;
 use crate::client::Client;
 use crate::config::{AddressSelector, AgentSettings, is_routable};
 use crate::model::machine::MachineInfo;
+use crate::process::source_address_for;
 use crate::repeats::LogThrottle;
 
 /// Timeout for listing the store's members, and for resolving their host names.
@@ -205,14 +206,6 @@ async fn resolve(urls: Vec<Url>) -> Vec<SocketAddr> {
         timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(target))
     });
     join_all(lookups).await.into_iter().filter_map(|found| found.ok()?.ok()).flatten().collect()
-}
-
-/// Returns the source address that the kernel would use to reach `destination`. Sends no packet.
-fn source_address_for(destination: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr =
-        if destination.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(destination).and_then(|()| socket.local_addr()).ok().map(|source| source.ip())
 }
 
 #[cfg(test)]

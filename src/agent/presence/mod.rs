@@ -28,6 +28,7 @@ use crate::model::duplicate_id::MachineIdOwner;
 use crate::model::machine::{MachineInfo, RefusedMachineRecord};
 use crate::model::unit::UnitState;
 use crate::model::{self, RecordTime};
+use crate::process;
 use crate::repeats::LogThrottle;
 use crate::schedule::StoreReachability;
 
@@ -118,7 +119,7 @@ impl MachinePresence {
                 registration.info_index,
             );
             // Refresh in a separate task, so that publishing unit states cannot delay a refresh.
-            let mut refresh_task = AbortOnDropHandle::new(tokio::spawn(refresher.run()));
+            let mut refresh_task = AbortOnDropHandle::new(process::spawn(refresher.run()));
             let cause = tokio::select! {
                 () = stop.cancelled() => {
                     self.info.agent_stopped = true;

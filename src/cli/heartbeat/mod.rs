@@ -122,7 +122,8 @@ impl HealthCheckArgs {
         interval: Duration,
     ) -> Option<HealthMonitor> {
         let thresholds = HealthThresholds { rise: self.rise, fall: self.fall };
-        let checker = HealthChecker { systemd, bus: None, checks: self.checks, interval, thresholds };
+        let checker =
+            HealthChecker { systemd, uses_transient_units: false, checks: self.checks, interval, thresholds };
         (!checker.checks.is_empty()).then(|| HealthMonitor::spawn(checker))
     }
 }

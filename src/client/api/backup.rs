@@ -1,6 +1,5 @@
 //! Backup download and restore upload. Muster extension.
 
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::time::Duration;
 
 use reqwest::{Method, Response};
@@ -88,7 +87,7 @@ impl Client {
     /// Prepares a restore; nothing is sent yet.
     pub fn prepare_restore(&self) -> RestoreUpload {
         // The hasher's random seed gives each restore a unique id.
-        let id = RandomState::new().build_hasher().finish();
+        let id = crate::process::random_u64();
         RestoreUpload { client: self.clone(), id, chunks_sent: 0 }
     }
 }

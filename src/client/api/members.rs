@@ -14,6 +14,7 @@ use crate::client::Client;
 use crate::client::error::ClientError;
 use crate::client::request::{EndpointRequest, HttpReply};
 use crate::client::response::{MemberInfo, MemberStatuses, ReportedMemberRole};
+use crate::process;
 
 const ENDPOINT_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -73,7 +74,7 @@ impl Client {
     pub fn spawn_endpoint_refresh(&self) -> AbortOnDropHandle<()> {
         self.choose_preferred_endpoint();
         let client = self.clone();
-        AbortOnDropHandle::new(tokio::spawn(async move {
+        AbortOnDropHandle::new(process::spawn(async move {
             loop {
                 // A failed refresh is retried in the next round.
                 let _ = client.refresh_endpoints().await;

@@ -1,7 +1,5 @@
 //! Exponential backoff with jitter, and retries that use it.
 
-use std::collections::hash_map::RandomState;
-use std::hash::BuildHasher;
 use std::time::Duration;
 
 const INITIAL_DELAY: Duration = Duration::from_millis(100);
@@ -77,8 +75,7 @@ pub fn jitter(full: Duration) -> Duration {
 }
 
 pub(super) fn random_below(limit: usize) -> usize {
-    // A hash map seed is random enough for spreading load.
-    RandomState::new().hash_one(0_u8) as usize % limit
+    crate::process::random_u64() as usize % limit
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! Spreads the daemons' connections over the store's members. Each daemon picks a *home* endpoint and returns to it
 //! after a failover. Otherwise a rolling restart of the members could leave all connections on one member.
 
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 
 use url::{Host, Url};
 
 use super::backoff::random_below;
 use crate::client::Client;
 use crate::client::response::MemberInfo;
+use crate::process::source_address_for;
 
 impl Client {
     /// Chooses the endpoint that this client and its clones try first. The choice is an endpoint on this machine if
@@ -46,18 +47,14 @@ fn choose_endpoint_index(urls: &[Url], is_local: impl Fn(&Url) -> bool) -> usize
 /// Returns whether `url` points to this machine. The check avoids DNS, because a lookup may block. It also avoids
 /// netlink, because some Muster services are not allowed to open netlink sockets.
 fn is_on_this_machine(url: &Url) -> bool {
-    // An address is local if the kernel also chooses it as the source address for reaching it. Connecting a UDP socket
-    // reveals that choice without sending a packet.
-    let is_own = |any: IpAddr, address: IpAddr| {
-        let source = UdpSocket::bind((any, 0)).and_then(|socket| {
-            socket.connect((address, url.port_or_known_default().unwrap_or_default()))?;
-            socket.local_addr()
-        });
-        address.is_loopback() || source.is_ok_and(|source| source.ip() == address)
+    // An address is local if the kernel also chooses it as the source address for reaching it.
+    let port = url.port_or_known_default().unwrap_or_default();
+    let is_own = |address: IpAddr| {
+        address.is_loopback() || source_address_for((address, port).into()) == Some(address)
     };
     match url.host() {
-        Some(Host::Ipv4(address)) => is_own([0_u8; 4].into(), address.into()),
-        Some(Host::Ipv6(address)) => is_own([0_u8; 16].into(), address.into()),
+        Some(Host::Ipv4(address)) => is_own(address.into()),
+        Some(Host::Ipv6(address)) => is_own(address.into()),
         Some(Host::Domain(name)) => {
             let hostname = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().to_lowercase();
             name == "localhost" || name.split('.').next() == hostname.split('.').next()

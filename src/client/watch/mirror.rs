@@ -15,6 +15,7 @@ use crate::client::backend::TtlRequirement;
 use crate::client::endpoints::backoff::Backoff;
 use crate::client::{Client, ClientError, GetOptions, KeyNode, KeyResponse, WatchEvent};
 use crate::model::tree::{DirectoryTree, KeyChange, KeyState, VersionedValue};
+use crate::process;
 
 /// Time for which a watch without events must stay open before the retry backoff is reset. Without this delay, a server
 /// that rejects every watch would be retried in a busy loop.
@@ -129,7 +130,7 @@ impl Mirror {
             change_counter: changes,
             feeds: Mutex::default(),
         });
-        let task = tokio::spawn(mirror_directory(client.clone(), Arc::clone(&shared)));
+        let task = process::spawn(mirror_directory(client.clone(), Arc::clone(&shared)));
         Self { shared, change_receiver: seen, _sync_task: Arc::new(AbortOnDropHandle::new(task)) }
     }
 

@@ -36,6 +36,11 @@ use tokio_util::task::TaskTracker;
 
 pub use handlers::info::{ETCD_CAPABILITY_VERSION, ETCD_SERVER_VERSION as ETCD_VERSION};
 pub use metrics::HttpMetrics;
+// The simulated store parses requests and words errors as the real one does.
+pub use {
+    go_compat::form::RequestForm, handlers::keys::build_command, handlers::params::KeyRequestParams,
+    response::KeysApiError,
+};
 
 use super::Store;
 use super::limits::{ClientConnectionPermit, ResourcePermit};

@@ -250,7 +250,7 @@ async fn write_key(
 }
 
 /// Maps a PUT, POST or DELETE to a command, with etcd's precedence of parameters.
-pub(in crate::store::http) fn build_command(method: &Method, key: Key, params: KeyRequestParams) -> Command {
+pub fn build_command(method: &Method, key: Key, params: KeyRequestParams) -> Command {
     let KeyRequestParams { value, dir, ttl, prev_exist, prev_value, prev_index, refresh, recursive, .. } =
         params;
     let compare =
