@@ -39,7 +39,7 @@ pub struct DuplicateMachineId {
 #[derive(Clone, Debug)]
 pub struct StoredRegistration {
     pub owner: MachineIdOwner,
-    /// The machine's directory in the store. It includes the unit states only if it was read recursively.
+    /// The machine's directory in the store, without its subdirectories.
     pub dir: KeyNode,
     /// Store index at which the machine's `info` key was last written, or `None` if the key is missing.
     pub info_index: Option<u64>,
@@ -101,10 +101,8 @@ pub async fn read_registration(
     client: &Client,
     id: &MachineId,
     boot_id: &str,
-    with_units: bool,
 ) -> Result<Option<StoredRegistration>, ClientError> {
-    let options = GetOptions { recursive: with_units, ..GetOptions::linearizable() };
-    match client.get(&model::machine_dir(id), &options).await {
+    match client.get(&model::machine_dir(id), &GetOptions::linearizable()).await {
         Ok(answer) => Ok(Some(StoredRegistration::new(answer.node, answer.raft_term, boot_id))),
         Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(error),
@@ -122,7 +120,6 @@ pub async fn wait_until_id_available(
     client: &Client,
     id: &MachineId,
     boot_id: &str,
-    with_units: bool,
 ) -> Result<Option<StoredRegistration>, DuplicateMachineId> {
     let epoch = Instant::now();
     let mut detector = DuplicateIdDetector::default();
@@ -131,7 +128,7 @@ pub async fn wait_until_id_available(
     let mut last_term = 0;
     loop {
         let began = epoch.elapsed();
-        match read_registration(client, id, boot_id, with_units).await {
+        match read_registration(client, id, boot_id).await {
             Ok(Some(found)) => match &found.owner {
                 MachineIdOwner::Unowned | MachineIdOwner::ThisBoot => return Ok(Some(found)),
                 MachineIdOwner::OtherBoot(other) => {

@@ -121,7 +121,9 @@ async fn run_services(
         metrics: metrics.clone(),
     };
     let executor = RunExecutor::new(&context, &info.boot_id);
-    let heartbeats = UnitHeartbeatSender::new(&context, settings, published.clone(), losses);
+    let directory = Mirror::open(&client, &model::machine_dir(&info.id));
+    let heartbeats =
+        UnitHeartbeatSender::new(&context, settings, directory.clone(), published.clone(), losses);
     let adopted = AdoptedUnitObserver::new(&context, info.since.clone(), ttl);
     let mut driver = UnitDriver::new(context).await?;
     let (me, store_status) = (info.id.clone(), Arc::clone(&reachability));
@@ -151,7 +153,7 @@ async fn run_services(
         tokio::join!(units, Box::pin(executor.run(shutdown.clone())), scheduling);
     };
     let keep_presence = async {
-        let outcome = presence.run(shutdown.clone()).await;
+        let outcome = presence.run(directory, shutdown.clone()).await;
         notify::stopping();
         shutdown.cancel();
         outcome

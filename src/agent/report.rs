@@ -64,6 +64,15 @@ pub fn unknown_state(hash: &str) -> UnitState {
     UnitState { load, active, sub, hash: hash.into(), ..not_installed_state("") }
 }
 
+/// Returns the state that the start check writes if the agent has not published one for the unit.
+pub fn placeholder_state() -> UnitState {
+    UnitState { active: "activating".into(), ..not_installed_state("") }
+}
+
+pub fn is_placeholder(stored: &str) -> bool {
+    serde_json::from_str::<UnitState>(stored).is_ok_and(|state| state == placeholder_state())
+}
+
 /// Formats Unix microseconds as RFC 3339 with millisecond precision. Returns an empty string for 0.
 fn format_timestamp(microseconds: u64) -> String {
     let milliseconds = i64::try_from(microseconds / 1000).unwrap_or_default();

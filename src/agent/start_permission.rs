@@ -10,7 +10,7 @@ use crate::client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, Mir
 use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::model::partition::WATCHDOG_TIMEOUT;
-use crate::model::unit::{AssignmentRecord, DesiredUnitState, UnitState};
+use crate::model::unit::{AssignmentRecord, DesiredUnitState};
 
 use super::files::AgentFiles;
 use super::report;
@@ -124,7 +124,7 @@ async fn request_start_permission(
     // check, which follows the write.
     check_assignment(client, me, unit, generation, may_start).await?;
     let put = PutOptions {
-        value: serde_json::to_string(&placeholder_state()).ok(),
+        value: serde_json::to_string(&report::placeholder_state()).ok(),
         prev_exist: Some(false),
         ..PutOptions::default()
     };
@@ -135,11 +135,6 @@ async fn request_start_permission(
         _ => {}
     }
     check_assignment(client, me, unit, generation, may_start).await
-}
-
-/// Returns the placeholder state that [`request_start_permission`] writes if the agent has not published a state for the unit.
-fn placeholder_state() -> UnitState {
-    UnitState { active: "activating".into(), ..report::not_installed_state("") }
 }
 
 /// Periodically deletes stale unit states from the store, for units that were removed from this machine.
@@ -186,9 +181,8 @@ async fn delete_placeholder(
     is_removed: impl Fn() -> bool,
 ) -> Result<(), ClientError> {
     let node = client.get(key, &GetOptions::linearizable()).await?.node;
-    let state = node.value.and_then(|text| serde_json::from_str::<UnitState>(&text).ok());
     // The unit may have been installed again during the read.
-    if state == Some(placeholder_state()) && is_removed() {
+    if node.value.is_some_and(|text| report::is_placeholder(&text)) && is_removed() {
         let if_unchanged =
             DeleteOptions { prev_index: Some(node.modified_index), ..DeleteOptions::default() };
         client.delete(key, &if_unchanged).await?;

@@ -80,12 +80,31 @@ impl RebootRecords {
 
     /// Writes a machine's reboot record and returns its index. Safe to repeat.
     pub async fn put_reboot_record(&self, id: &MachineId, record: &RebootRecord) -> Result<u64, RebootError> {
-        let response = self.put_json(&self.group.record_key(id), record, "write the reboot record").await?;
-        Ok(response.node.modified_index)
+        let (key, operation) = (self.group.record_key(id), "write the reboot record");
+        // The condition keeps a write that has timed out from replacing a later phase.
+        let prev_index = self.modified_index(&key, operation).await?;
+        let value =
+            serde_json::to_string(record).map_err(|cause| RebootError::Record { key: key.clone(), cause })?;
+        let put = PutOptions {
+            value: Some(value),
+            prev_index,
+            prev_exist: prev_index.is_none().then_some(false),
+            ..PutOptions::default()
+        };
+        Ok(self.client.put(&key, &put).await.map_err(RebootError::store(operation))?.node.modified_index)
     }
 
     pub async fn remove_reboot_record(&self, id: &MachineId) -> Result<(), RebootError> {
-        self.remove_key(&self.group.record_key(id), None, "remove the reboot record").await
+        let (key, operation) = (self.group.record_key(id), "remove the reboot record");
+        // The condition keeps a deletion that has timed out from removing the record of the next reboot.
+        while let Some(index) = self.modified_index(&key, operation).await? {
+            self.remove_key(&key, Some(index), operation).await?;
+        }
+        Ok(())
+    }
+
+    async fn modified_index(&self, key: &str, operation: &'static str) -> Result<Option<u64>, RebootError> {
+        Ok(self.read_key(key, operation).await?.0.map(|response| response.node.modified_index))
     }
 
     /// Deletes a machine's reboot record unless it was modified after store index `index`. Returns whether the record no

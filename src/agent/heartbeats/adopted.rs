@@ -180,8 +180,17 @@ impl AdoptedUnitObserver {
     }
 
     /// Writes the reports of the last observation to the store. Returns whether all writes succeeded.
-    pub(super) async fn publish(&mut self) -> bool {
-        let stored = self.stored_reports.take();
+    pub(super) async fn publish(&mut self, machine_dir: &Mirror) -> bool {
+        // Read the reports again if the mirror disagrees, because an abandoned write may have taken effect.
+        let directory = adoption::reports_dir(&self.me);
+        let agrees = |tree: &DirectoryTree, stored: &BTreeMap<String, String>| {
+            let reports = tree.files.iter().filter(|(key, _)| key.starts_with(&directory));
+            !tree.exists || reports.map(|(key, file)| (key, &file.value)).eq(stored)
+        };
+        let stored = self
+            .stored_reports
+            .take()
+            .filter(|stored| machine_dir.read(|tree| agrees(tree, stored)) != Some(false));
         match self.write_reports(stored, &self.reports).await {
             Ok(is_written) => self.stored_reports = is_written.then(|| self.reports.clone()),
             Err(error) => tracing::debug!(%error, "cannot report the state of adopted units; retrying"),

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use crate::client::{DeleteOptions, PutOptions, WriteOp};
 use crate::heartbeat::supervise::UnitHealth;
+use crate::model::heartbeat_record::parse_heartbeat_key;
+use crate::model::tree::DirectoryTree;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredHeartbeat {
@@ -44,6 +46,8 @@ struct StoredHeartbeat {
 #[derive(Debug, Default)]
 pub struct HeartbeatKeyCache {
     known: BTreeMap<String, StoredHeartbeat>,
+    /// Store index of the last known change in the machine's directory.
+    pub index: u64,
 }
 
 impl HeartbeatKeyCache {
@@ -138,6 +142,24 @@ impl HeartbeatKeyCache {
     pub fn record_missing_key(&mut self, write: &WriteOp) {
         let (WriteOp::Put(key, _) | WriteOp::Delete(key, _)) = write;
         self.known.remove(key);
+    }
+
+    /// Takes over the unexpected changes in `tree`, a copy of the machine's `directory` that is no older than the cache.
+    pub fn correct(&mut self, directory: &str, tree: &DirectoryTree) {
+        // Writing to an expired directory would create it without a TTL.
+        if !tree.exists {
+            return;
+        }
+        self.known.retain(|key, known| {
+            !key.starts_with(directory) || known.value.is_none() || tree.files.contains_key(key)
+        });
+        for (key, file) in tree.files.iter().filter(|(key, _)| parse_heartbeat_key(key).is_some()) {
+            let known = self.known.entry(key.clone()).or_default();
+            if file.modified_index > self.index || known.value.as_ref() != Some(&file.value) {
+                *known = StoredHeartbeat::default();
+            }
+        }
+        self.index = tree.index;
     }
 
     /// Replaces the cached heartbeat keys with key-value pairs read from the store. The pairs carry no TTL, so each key

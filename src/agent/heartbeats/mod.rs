@@ -3,6 +3,7 @@
 mod adopted;
 mod health_history;
 mod key_sync;
+mod stored_keys;
 mod withdrawn;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,15 +23,14 @@ use crate::heartbeat::rounds::{HeartbeatLoop, run_heartbeat_loop, wait_for_any_h
 use crate::heartbeat::statistics::HeartbeatStatistics;
 use crate::heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, UnitHealth, unit_health};
 use crate::ids::{MachineId, UnitName};
+use crate::model::RecordTime;
 use crate::model::failure::OnHeartbeatLost;
 use crate::model::heartbeat_options::{self, HeartbeatOptions};
 use crate::model::heartbeat_record::{
     HeartbeatName, HeartbeatRecord, HeartbeatSource, ServiceInfo, heartbeat_key, machine_heartbeat_key,
-    parse_heartbeat_key,
 };
 use crate::model::options::UnitOptions;
 use crate::model::unit::UnitState;
-use crate::model::{self, RecordTime};
 use crate::repeats::LogThrottle;
 use crate::schedule::first_seen::FirstSeenTracker;
 use crate::systemd::Systemd;
@@ -58,6 +58,8 @@ pub struct UnitHeartbeatSender {
     /// Local copy of this machine's assignment records, read to find the units that an update has hidden from service
     /// discovery.
     assignments: Mirror,
+    /// Local copy of this machine's directory, which reveals writes that took effect late.
+    directory: Mirror,
     files: AgentFiles,
     /// Local, non-cluster units for which the agent also sends heartbeats.
     host_units: Vec<UnitName>,
@@ -116,6 +118,7 @@ impl UnitHeartbeatSender {
     pub fn new(
         context: &DriverContext,
         settings: &AgentSettings,
+        directory: Mirror,
         published: watch::Receiver<UnitStates>,
         lost_heartbeats: watch::Sender<LostHeartbeats>,
     ) -> Self {
@@ -127,6 +130,7 @@ impl UnitHeartbeatSender {
             id_claim: context.id_claim.clone(),
             states: published,
             assignments: context.assignments.clone(),
+            directory,
             files: context.files.clone(),
             host_units: settings.heartbeat_units.clone(),
             query_log_throttle: LogThrottle::log_once_until_reset(),
@@ -378,51 +382,6 @@ impl UnitHeartbeatSender {
             );
         }
     }
-
-    /// Reads this machine's existing heartbeat keys from the store into `keys`. Returns false if the read fails.
-    async fn load_keys(&self, keys: &mut HeartbeatKeyCache) -> bool {
-        match self.client.read_tree(&model::machine_dir(&self.me)).await {
-            Ok(tree) => {
-                let own = tree.files.into_iter().filter(|(key, _)| parse_heartbeat_key(key).is_some());
-                keys.load(own.map(|(key, file)| (key, file.value)));
-                true
-            }
-            Err(error) => {
-                tracing::debug!(%error, "cannot list existing heartbeat keys; retrying");
-                false
-            }
-        }
-    }
-
-    /// Updates the heartbeat keys. Returns whether all writes succeeded.
-    async fn write_keys(
-        &self,
-        keys: &mut HeartbeatKeyCache,
-        wanted: &BTreeMap<String, DesiredHeartbeat>,
-    ) -> bool {
-        // Read the clock before the writes, so that their latency is not added to the refresh interval.
-        let now = self.epoch.elapsed();
-        let writes = keys.plan_writes(wanted, now);
-        if writes.is_empty() {
-            return true;
-        }
-        let mut all_written = true;
-        for (write, outcome) in writes.iter().zip(self.client.write_all(&writes).await) {
-            match outcome {
-                Ok(_) => keys.record_write(write, now),
-                Err(error) if error.is_not_found() => {
-                    keys.record_missing_key(write);
-                    all_written = false;
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "cannot write a unit heartbeat; retrying");
-                    keys.record_failure(write);
-                    all_written = false;
-                }
-            }
-        }
-        all_written
-    }
 }
 
 /// State of the loop that periodically writes the heartbeats of this machine's units.
@@ -472,7 +431,11 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
         // ownership.
         let is_valid = has_adoptions_loaded && sender.id_claim.is_valid();
         *keys_loaded = *keys_loaded || is_valid && sender.load_keys(keys).await;
-        if is_valid && *keys_loaded && sender.write_keys(keys, &wanted).await && adopted.publish().await {
+        if is_valid
+            && *keys_loaded
+            && sender.write_keys(keys, &wanted).await
+            && adopted.publish(&sender.directory).await
+        {
             backoff.reset();
             return keys.next_refresh(&wanted).map_or(next, |due| next.min(sender.epoch + due));
         }
@@ -492,6 +455,7 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
             () = self.adopted.changed() => {}
             () = self.sender.id_claim.changed() => self.keys_loaded = false,
             () = self.sender.assignments.changed() => {}
+            () = self.sender.directory.changed() => {}
             // An error means that the agent is shutting down.
             Ok(()) = self.sender.states.changed() => {}
         }

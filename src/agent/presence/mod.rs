@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::claim::{self, DuplicateMachineId, StoredRegistration};
-use crate::client::{Backoff, Client, ClientError, KeyNode, PutOptions};
+use crate::client::{Backoff, Client, ClientError, Mirror, PutOptions};
 use crate::clock::wall_time;
 use crate::config::AgentSettings;
 use crate::ids::UnitName;
@@ -61,8 +61,6 @@ struct MachineRegistration {
     created_index: u64,
     /// Store index at which this machine's `info` key was last written.
     info_index: u64,
-    /// Keys and values that already existed in this machine's store directory when the agent registered.
-    states: BTreeMap<String, String>,
     valid_until: Instant,
 }
 
@@ -83,12 +81,12 @@ impl MachinePresence {
     }
 
     /// Keeps this machine registered in the store until `stop` is cancelled. Then records that the agent has stopped,
-    /// and lets the registration expire.
+    /// and lets the registration expire. `directory` mirrors the machine's directory.
     ///
     /// # Errors
     /// Fails if another machine has the same id, after recording the conflict in the store. All other errors are
     /// retried.
-    pub async fn run(mut self, stop: CancellationToken) -> Result<(), DuplicateMachineId> {
+    pub async fn run(mut self, directory: Mirror, stop: CancellationToken) -> Result<(), DuplicateMachineId> {
         loop {
             let registration = tokio::select! {
                 () = stop.cancelled() => return Ok(()),
@@ -115,7 +113,7 @@ impl MachinePresence {
             let mut publisher = StatePublisher::new(
                 self.store.client.clone(),
                 expiry.clone(),
-                registration.states,
+                directory.clone(),
                 registration.info_index,
             );
             // Refresh in a separate task, so that publishing unit states cannot delay a refresh.
@@ -128,7 +126,7 @@ impl MachinePresence {
                     return Ok(());
                 }
                 ended = &mut refresh_task => ended.unwrap_or("refresh task failed"),
-                () = self.publish_while_registered(&mut publisher, expiry) => "overwritten by another process",
+                () = self.publish_while_registered(&mut publisher, expiry, directory.clone()) => "deleted or overwritten",
             };
             // Suspend all work, because another machine may hold the id now.
             self.registered.send_replace(None);
@@ -142,22 +140,13 @@ impl MachinePresence {
         &mut self,
         publisher: &mut StatePublisher,
         mut expiry: watch::Receiver<Instant>,
+        mut directory: Mirror,
     ) {
         self.refresh_addresses().await;
         let mut states = self.states.clone();
         let until = expiry.clone();
-        // This watch detects that the store was restored from a backup. A restore ends all watches, and may revert
-        // published keys without sending events.
-        let info_key = model::machine_info_key(&self.info.id);
-        let mut info_watch = Some(self.store.client.watch(&info_key, false, None));
-        let mut is_restored = false;
         let mut backoff = Backoff::for_ttl_refresh(self.ttl);
         loop {
-            if is_restored && let Ok(seen) = publisher.resync_after_restore(&self.info).await {
-                is_restored = false;
-                // Watch again from the index just read, because another restore may follow.
-                info_watch = Some(self.store.client.watch(&info_key, false, seen));
-            }
             let current = states.borrow_and_update().clone();
             let outcome = publisher.publish(&current, &self.info).await;
             if matches!(outcome, Err(PublishError::IdTaken)) {
@@ -168,29 +157,18 @@ impl MachinePresence {
                 registered.get_or_insert_with(|| until.clone());
                 is_new
             });
-            if outcome.is_ok() && !is_restored {
+            if outcome.is_ok() {
                 backoff.reset();
             }
             let retry_at = Instant::now() + backoff.next_delay();
-            let watched = async {
-                match &mut info_watch {
-                    Some(watch) => watch.next().await,
-                    None => std::future::pending().await,
-                }
-            };
             tokio::select! {
                 () = wait_for_change(&mut states) => {}
                 () = wait_for_change(&mut expiry) => {
                     self.refresh_addresses().await;
                     self.info.podman = self.podman.version().await;
-                    info_watch.get_or_insert_with(|| self.store.client.watch(&info_key, false, None));
                 }
-                event = watched => if let Err(error) = event {
-                    is_restored |= matches!(error, ClientError::HistoryCleared { .. });
-                    // Drop the failed watch. A new one is started after the next refresh of the registration.
-                    info_watch = None;
-                },
-                () = sleep_until(retry_at), if outcome.is_err() || is_restored => {}
+                () = directory.changed() => {}
+                () = sleep_until(retry_at), if outcome.is_err() => {}
             }
         }
     }
@@ -244,8 +222,7 @@ impl MachinePresence {
                 Err(error) => return Ok(Err(error)),
             }
             let found =
-                claim::wait_until_id_available(&self.store.client, &self.info.id, &self.info.boot_id, true)
-                    .await?;
+                claim::wait_until_id_available(&self.store.client, &self.info.id, &self.info.boot_id).await?;
             if let Some(found) = found {
                 return Ok(self.take_over_registration(found).await);
             }
@@ -259,7 +236,7 @@ impl MachinePresence {
         valid_until: Instant,
     ) -> Result<MachineRegistration, ClientError> {
         let info_index = self.claim_id(None).await?;
-        Ok(MachineRegistration { created_index, info_index, states: BTreeMap::new(), valid_until })
+        Ok(MachineRegistration { created_index, info_index, valid_until })
     }
 
     /// Takes over the machine's registration directory in the store, which an earlier agent process on this machine
@@ -277,13 +254,9 @@ impl MachinePresence {
             .store
             .track_request(self.store.client.put(&found.dir.key, &refresh::refresh_options(self.ttl)))
             .await?;
-        let mut states = BTreeMap::new();
-        collect_values(&found.dir, &mut states);
-        states.remove(&model::machine_info_key(&self.info.id));
         Ok(MachineRegistration {
             created_index: refreshed.node.created_index,
             info_index,
-            states,
             valid_until: sent_at + self.ttl,
         })
     }
@@ -307,15 +280,5 @@ impl MachinePresence {
 async fn wait_for_change<T>(receiver: &mut watch::Receiver<T>) {
     if receiver.changed().await.is_err() {
         std::future::pending::<()>().await;
-    }
-}
-
-/// Collects all keys and values under `node`.
-fn collect_values(node: &KeyNode, into: &mut BTreeMap<String, String>) {
-    for child in &node.nodes {
-        collect_values(child, into);
-    }
-    if !node.dir {
-        into.insert(node.key.clone(), node.value.clone().unwrap_or_default());
     }
 }

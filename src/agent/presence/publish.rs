@@ -1,12 +1,13 @@
 //! Writes the unit states and then the machine info to the machine's directory.
 
-use std::collections::BTreeMap;
-
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions, WriteOp};
+use crate::agent::report;
+use crate::client::{Client, DeleteOptions, GetOptions, Mirror, PutOptions, WriteOp};
+use crate::ids::MachineId;
 use crate::model::machine::MachineInfo;
+use crate::model::tree::{DirectoryTree, VersionedValue};
 use crate::model::{self, MachineKey};
 
 use super::UnitStates;
@@ -23,8 +24,11 @@ pub(super) enum PublishError {
 pub(super) struct StatePublisher {
     client: Client,
     valid_until: watch::Receiver<Instant>,
-    /// Unit states known to be in the store, by key.
-    stored_states: BTreeMap<String, String>,
+    /// Local copy of the machine's directory. It reveals restores, and writes that took effect after their sender had
+    /// given up or died.
+    mirror: Mirror,
+    /// The machine's directory as of its `index`; `None` if it must be read again.
+    stored: Option<DirectoryTree>,
     /// The machine info that was last written.
     published_info: Option<String>,
     /// Store index at which this machine's `info` key was last written. The next write is a compare-and-swap on this
@@ -33,70 +37,57 @@ pub(super) struct StatePublisher {
 }
 
 impl StatePublisher {
-    /// Creates a publisher. `stored_states` holds the unit states that are already in the store. `info_index` is the store index
-    /// at which this machine's `info` key was last written.
+    /// `info_index` is the store index at which this machine's `info` key was last written.
     pub fn new(
         client: Client,
         valid_until: watch::Receiver<Instant>,
-        stored_states: BTreeMap<String, String>,
+        mirror: Mirror,
         info_index: u64,
     ) -> Self {
-        Self { client, valid_until, stored_states, published_info: None, info_index }
-    }
-
-    /// Reloads this machine's published unit states after the store was restored from a backup. A restore can change
-    /// keys without sending watch events. Returns the current store index, or `None` if the machine is no longer
-    /// registered.
-    pub async fn resync_after_restore(&mut self, info: &MachineInfo) -> Result<Option<u64>, ClientError> {
-        let dir = model::machine_dir(&info.id);
-        let found = self.client.read_tree(&dir).await?;
-        self.stored_states = found.files.into_iter().map(|(key, file)| (key, file.value)).collect();
-        self.stored_states.remove(&model::machine_info_key(&info.id));
-        self.published_info = None;
-        Ok(found.exists.then_some(found.index))
+        Self { client, valid_until, mirror, stored: None, published_info: None, info_index }
     }
 
     /// Writes the changed unit states, then the machine info.
     pub async fn publish(&mut self, states: &UnitStates, info: &MachineInfo) -> Result<(), PublishError> {
-        self.publish_states(states, info).await?;
+        let mut stored = match self.stored.take() {
+            Some(stored) => self.mirror.read_since(stored.index, DirectoryTree::clone).unwrap_or(stored),
+            None => self.client.read_tree(&model::machine_dir(&info.id)).await.map_err(|error| {
+                tracing::debug!(%error, "cannot read this machine's unit states; retrying");
+                PublishError::Retry
+            })?,
+        };
+        let stored_info =
+            stored.files.get(&model::machine_info_key(&info.id)).ok_or(PublishError::IdTaken)?;
+        if stored_info.modified_index != self.info_index && stored.index >= self.info_index {
+            self.published_info = None;
+        }
+        self.write_states(plan_state_writes(&info.id, states, &stored), &mut stored).await?;
+        self.stored = Some(stored);
         self.publish_info(info).await
     }
 
-    async fn publish_states(&mut self, states: &UnitStates, info: &MachineInfo) -> Result<(), PublishError> {
-        let mut changes: Vec<(String, Option<String>)> = Vec::new();
-        for (unit, state) in states {
-            let (key, value) =
-                (model::unit_state_key(&info.id, unit), serde_json::to_string(state).unwrap_or_default());
-            if self.stored_states.get(&key) != Some(&value) {
-                changes.push((key, Some(value)));
-            }
-        }
-        let is_stale = |key: &&String| matches!(model::parse_machine_key(key), Some((_, MachineKey::Unit(unit))) if !states.contains_key(&unit));
-        changes.extend(self.stored_states.keys().filter(is_stale).map(|key| (key.clone(), None)));
-        if !changes.is_empty() && !is_registration_valid(&self.valid_until) {
+    async fn write_states(
+        &self,
+        writes: Vec<WriteOp>,
+        stored: &mut DirectoryTree,
+    ) -> Result<(), PublishError> {
+        if !writes.is_empty() && !is_registration_valid(&self.valid_until) {
             return Err(PublishError::Retry);
         }
-        let write = |(key, value): &(String, Option<String>)| match value {
-            Some(_) => WriteOp::Put(key.clone(), PutOptions { value: value.clone(), ..Default::default() }),
-            None => WriteOp::Delete(key.clone(), DeleteOptions::default()),
-        };
-        let writes: Vec<WriteOp> = changes.iter().map(write).collect();
-        let mut result = Ok(());
-        for ((key, value), outcome) in changes.into_iter().zip(self.client.write_all(&writes).await) {
-            match (outcome, value) {
-                (Ok(_), Some(value)) => drop(self.stored_states.insert(key, value)),
-                (Ok(_), None) => drop(self.stored_states.remove(&key)),
-                (Err(error), None) if error.is_not_found() => drop(self.stored_states.remove(&key)),
-                (Err(error), _) => {
-                    tracing::debug!(key, %error, "cannot publish a unit state; retrying");
-                    // The write may have been applied. An empty value matches no real state, so the next attempt writes
-                    // or deletes the key again.
-                    self.stored_states.insert(key, String::new());
-                    result = Err(PublishError::Retry);
-                }
-            }
+        for (outcome, write) in self.client.write_all(&writes).await.into_iter().zip(writes) {
+            let modified_index = outcome.map(|response| response.node.modified_index).map_err(|error| {
+                tracing::debug!(%error, "cannot publish a unit state; retrying");
+                PublishError::Retry
+            })?;
+            stored.index = stored.index.max(modified_index);
+            match write {
+                WriteOp::Put(key, put) => stored
+                    .files
+                    .insert(key, VersionedValue { value: put.value.unwrap_or_default(), modified_index }),
+                WriteOp::Delete(key, _) => stored.files.remove(&key),
+            };
         }
-        result
+        Ok(())
     }
 
     /// Writes the machine info if it has changed.
@@ -152,4 +143,29 @@ impl StatePublisher {
 /// machine id.
 fn is_registration_valid(until: &watch::Receiver<Instant>) -> bool {
     *until.borrow() > Instant::now()
+}
+
+/// Returns the writes that make the store show `states`. They are conditional, because a member may apply a write long
+/// after it has timed out here, and it must not replace a newer state then.
+fn plan_state_writes(id: &MachineId, states: &UnitStates, stored: &DirectoryTree) -> Vec<WriteOp> {
+    let puts = states.iter().filter_map(|(unit, state)| {
+        let (key, value) = (model::unit_state_key(id, unit), serde_json::to_string(state).ok());
+        let old = stored.files.get(&key);
+        let prev_index = old.map(|old| old.modified_index);
+        let put = PutOptions {
+            value,
+            prev_index,
+            prev_exist: old.is_none().then_some(false),
+            ..Default::default()
+        };
+        (old.map(|old| &old.value) != put.value.as_ref()).then_some(WriteOp::Put(key, put))
+    });
+    let deletes = stored.files.iter().filter_map(|(key, old)| {
+        let (_, MachineKey::Unit(unit)) = model::parse_machine_key(key)? else { return None };
+        let delete = DeleteOptions { prev_index: Some(old.modified_index), ..Default::default() };
+        // A start check may have written its placeholder after `states` was taken.
+        let is_stale = !states.contains_key(&unit) && !report::is_placeholder(&old.value);
+        is_stale.then(|| WriteOp::Delete(key.clone(), delete))
+    });
+    puts.chain(deletes).collect()
 }

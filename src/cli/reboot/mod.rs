@@ -145,7 +145,7 @@ impl SelectedMachines {
         let machines: BTreeSet<MachineId> = if names.is_empty() {
             let id = this_machine::machine_id_or_local(None)?;
             let boot_id = facts::boot_id()?;
-            let found = claim::read_registration(client, &id, &boot_id, false).await?;
+            let found = claim::read_registration(client, &id, &boot_id).await?;
             BTreeSet::from([validate_local_machine_id(&lookup, id, found.map(|found| found.owner))?])
         } else {
             names.iter().map(|name| lookup.find(name)).collect::<Result<_, _>>()?

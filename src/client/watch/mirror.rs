@@ -148,6 +148,11 @@ impl Mirror {
         self.shared.tree().as_ref().map(reader)
     }
 
+    /// Like [`Self::read`], but also returns `None` until the copy has all changes up to the store index `index`.
+    pub fn read_since<T>(&self, index: u64, reader: impl FnOnce(&DirectoryTree) -> T) -> Option<T> {
+        self.shared.tree().as_ref().filter(|tree| tree.index >= index).map(reader)
+    }
+
     /// Locks the local copy of the directory. Hold the guard only briefly, because it blocks updates to the copy.
     pub fn lock(&self) -> MirrorLockGuard<'_> {
         MirrorLockGuard(self.shared.tree())

@@ -169,7 +169,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     async fn run_phase_loop(&self, is_current_group: bool) -> Result<(), RebootError> {
         let boot_id = self.host.boot_id()?;
         // Wait while another machine uses this id, or until the registration from the previous boot has expired.
-        claim::wait_until_id_available(&self.client, &self.id, &boot_id, false).await?;
+        claim::wait_until_id_available(&self.client, &self.id, &boot_id).await?;
         let mut retry_delay = self.settings.check_interval;
         let mut is_initialized = false;
         let mut reboot = None;
@@ -210,10 +210,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Checks that no other machine has claimed this machine's id. Call before any write under that id.
     async fn wait_until_machine_id_available(&self) -> Result<(), RebootError> {
         let boot_id = self.host.boot_id()?;
-        let found = claim::read_registration(&self.client, &self.id, &boot_id, false).await;
+        let found = claim::read_registration(&self.client, &self.id, &boot_id).await;
         let found = found.map_err(RebootError::store("read the owner of this machine id"))?;
         if found.is_some_and(|found| matches!(found.owner, MachineIdOwner::OtherBoot(_))) {
-            claim::wait_until_id_available(&self.client, &self.id, &boot_id, false).await?;
+            claim::wait_until_id_available(&self.client, &self.id, &boot_id).await?;
         }
         Ok(())
     }
