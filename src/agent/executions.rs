@@ -84,7 +84,8 @@ impl RunExecutor {
                 });
                 assigned.collect::<BTreeMap<_, _>>()
             });
-            if let Some(assigned) = assigned.filter(|_| self.id_claim.is_valid()) {
+            let holds_id = self.id_claim.is_valid();
+            if let Some(assigned) = assigned.filter(|_| holds_id) {
                 for (run, assignment) in assigned {
                     let execution = executions
                         .entry(run.clone())
@@ -98,6 +99,8 @@ impl RunExecutor {
                 () = stop.cancelled() => return,
                 () = self.assignments.changed() => {}
                 () = self.id_claim.changed() => {}
+                // A late refresh makes the claim valid again without an event.
+                () = sleep(RETRY_DELAY), if !holds_id => {}
                 Some(ended) = tasks.join_next_with_id() => {
                     let task = match ended {
                         Ok((task, ())) => task,

@@ -45,7 +45,7 @@ impl DbusServiceManager {
 
     /// Builds a full unit status from one row of `ListUnitsByNames`, by reading the remaining properties from systemd.
     pub(super) async fn full_status(&self, row: SystemdUnitRow) -> Result<Option<UnitStatus>, BusError> {
-        let (name, _, load, active, sub, _, path, ..) = row;
+        let (name, _, load, active, sub, _, path, _, job_type, _) = row;
         let Ok(name) = name.parse::<UnitName>() else { return Ok(None) };
         let object = |interface| BusObject { service: SYSTEMD_BUS_NAME, path: path.as_str(), interface };
         let unit = object(UNIT_INTERFACE);
@@ -56,7 +56,8 @@ impl DbusServiceManager {
         )?;
         let defaults = UnitStatus::not_found(name);
         let mut status =
-            UnitStatus { load, active, sub, since_us, fragment_path: fragment, drop_ins, ..defaults };
+            UnitStatus { load, active, sub, since_us, fragment_path: fragment, drop_ins, ..defaults }
+                .with_queued_job(&job_type);
         if status.load != "loaded" {
             return Ok(Some(status));
         }

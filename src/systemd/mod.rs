@@ -140,6 +140,16 @@ impl UnitStatus {
         }
     }
 
+    /// Counts a unit as starting or stopping while its job waits for other units. `job_type` is empty without a job.
+    pub fn with_queued_job(self, job_type: &str) -> Self {
+        let active = match (job_type, self.is_running()) {
+            ("start" | "restart", false) => "activating",
+            ("stop", true) => "deactivating",
+            _ => return self,
+        };
+        Self { active: active.into(), ..self }
+    }
+
     /// Returns whether the unit is running, starting or stopping.
     pub fn is_running(&self) -> bool {
         !matches!(self.active.as_str(), "inactive" | "failed")

@@ -355,8 +355,11 @@ impl ServiceManager for DbusServiceManager {
     fn brief_status<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<Vec<UnitStatus>, BusError>> {
         async move {
             let (mut all, rows) = self.list_units(units).await?;
-            all.extend(rows.into_iter().filter_map(|(name, _, load, active, sub, ..)| {
-                Some(UnitStatus { load, active, sub, ..UnitStatus::not_found(name.parse().ok()?) })
+            all.extend(rows.into_iter().filter_map(|(name, _, load, active, sub, .., job_type, _)| {
+                Some(
+                    UnitStatus { load, active, sub, ..UnitStatus::not_found(name.parse().ok()?) }
+                        .with_queued_job(&job_type),
+                )
             }));
             Ok(all)
         }

@@ -71,6 +71,11 @@ impl UnitDriver {
                     if deferred.contains(&unit)
                         || self.is_dependency_changing(&unit, desired)
                         || self.must_wait_for_dependency(&unit, desired) => {}
+                UnitStep::Stop { unit, request } if !desired.contains_key(&unit) => {
+                    // The same request can return during the stop, and must then start the unit again.
+                    self.forget_start(unit.clone());
+                    self.spawn_job(unit, request, false);
+                }
                 step => self.apply_step(step).await,
             }
         }

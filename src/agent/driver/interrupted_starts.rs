@@ -1,4 +1,4 @@
-//! Resolves the starts that an earlier agent process requested from systemd just before it died.
+//! Resolves the starts whose reply was lost, because the agent died or lost its connection to systemd.
 
 use crate::agent::files::ManagedUnit;
 use crate::chain::format_error_chain;
@@ -19,22 +19,24 @@ impl UnitDriver {
                 .is_some_and(|completed| start.is_superseded_by(&completed.request));
             (!is_superseded && !self.running_jobs.contains_key(unit)).then(|| (unit.clone(), start))
         };
-        let pending: Vec<_> = self.managed.iter().filter_map(interrupted).collect();
+        let due = self.interrupted_starts.iter().filter(|unit| !self.retry_times.contains_key(*unit));
+        let pending: Vec<_> = due.filter_map(|unit| interrupted(self.managed.get_key_value(unit)?)).collect();
         let Some(earliest_us) = pending.iter().map(|(_, start)| start.requested_at_us).min() else { return };
         let start_times = match self.context.systemd.last_start_times(earliest_us).await {
             Ok(start_times) => start_times,
             Err(error) => {
                 tracing::warn!(
                     error = %format_error_chain(&error),
-                    "cannot check which units the previous agent started last; they may start again"
+                    "cannot check which unconfirmed starts have happened; they may start again"
                 );
                 return;
             }
         };
         for (unit, start) in pending {
             if start_times.get(&unit).is_some_and(|started_us| *started_us >= start.requested_at_us) {
-                tracing::info!(%unit, "the previous agent started the unit but did not record it");
+                tracing::info!(%unit, "the unit has started, although the reply of systemd was lost");
                 self.mark_completed(&unit, start.request.into());
+                self.stale_statuses.insert(unit);
             }
         }
     }

@@ -325,6 +325,8 @@ impl UnitDriver {
         };
         match request {
             Some(request) if settled => {
+                // The error of an earlier attempt would count as the result of this one.
+                self.problems.remove(&unit);
                 if !problem.is_empty() {
                     tracing::warn!(%unit, job = verb, error = %problem, "unit job failed");
                 }
@@ -338,7 +340,10 @@ impl UnitDriver {
             }
             None if problem.is_empty() => {}
             _ if ended.reload_failed => self.retry_later(unit, ProblemKind::MachineFault, problem),
-            _ => self.retry_after_transient_error(unit, problem),
+            _ => {
+                self.interrupted_starts.insert(unit.clone());
+                self.retry_after_transient_error(unit, problem);
+            }
         }
     }
 }

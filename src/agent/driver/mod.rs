@@ -121,7 +121,8 @@ pub struct UnitDriver {
     lease_guard_unit: UnitName,
     /// The saved list, while the driver starts units from it because the store is unreachable.
     offline_units: Option<SavedUnits>,
-    has_checked_interrupted_starts: bool,
+    /// Units whose start may have reached systemd although no reply is recorded.
+    interrupted_starts: BTreeSet<UnitName>,
 }
 
 impl UnitDriver {
@@ -134,6 +135,7 @@ impl UnitDriver {
         let mut driver = Self {
             changes: context.systemd.subscribe_to_changes(),
             stale_statuses: managed.keys().cloned().collect(),
+            interrupted_starts: managed.keys().cloned().collect(),
             managed,
             statuses: BTreeMap::new(),
             drifts: BTreeMap::new(),
@@ -155,7 +157,7 @@ impl UnitDriver {
             jobs: JoinSet::new(),
             lease_guard_unit: partition::LEASE_GUARD_SERVICE.parse().expect("constant is a valid unit name"),
             offline_units: None,
-            has_checked_interrupted_starts: false,
+
             context,
         };
         driver.refresh_statuses(None).await;
@@ -255,9 +257,9 @@ impl UnitDriver {
                 is_relevant(unit) && !self.problems.has_assignment_changed(unit, desired.get(unit))
             });
             // Check as late as possible, because a start job that is queued in systemd may still run.
-            if !std::mem::replace(&mut self.has_checked_interrupted_starts, true) {
-                self.resolve_interrupted_starts().await;
-            }
+            self.resolve_interrupted_starts().await;
+            self.interrupted_starts
+                .retain(|unit| self.retry_times.contains_key(unit) || self.stale_statuses.contains(unit));
             self.apply_assignments(&desired).await;
             self.save_running_units();
             let of_interest = |unit: &UnitName| {
