@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, broadcast};
 
+use super::journal::LoggedEvent;
 use super::transient::{TransientCommand, TransientUnitOutcome};
 use super::{
     BusError, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, UNIT_CHANGE_CHANNEL_CAPACITY,
@@ -260,6 +261,10 @@ impl ServiceManager for FakeSystemd {
     /// The fake keeps no journal.
     fn last_start_times(&self, _since_us: i64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, i64>>> {
         async { Ok(BTreeMap::new()) }.boxed()
+    }
+
+    fn logged_events<'a>(&'a self, _: &'a UnitName) -> BoxFuture<'a, std::io::Result<Vec<LoggedEvent>>> {
+        async { Ok(Vec::new()) }.boxed()
     }
 
     fn run_command<'a>(

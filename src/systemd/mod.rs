@@ -43,6 +43,7 @@ use crate::ids::UnitName;
 pub use boot::{BOOT_ID_PATH, boot_id};
 pub use bus::Bus;
 use command::{TransientCommand, TransientUnitOutcome};
+use journal::LoggedEvent;
 
 /// Capacity of the channel for unit changes. A receiver that falls further behind misses changes and must read all units
 /// again.
@@ -282,6 +283,9 @@ pub trait ServiceManager: Send + Sync {
     /// Returns the time of the last start of each unit that has started since `since_us`, according to the journal.
     /// Times are Unix microseconds.
     fn last_start_times(&self, since_us: i64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, i64>>>;
+
+    /// Returns the latest events of a unit in this boot according to the journal, newest first.
+    fn logged_events<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, std::io::Result<Vec<LoggedEvent>>>;
 
     /// Runs a command as a transient unit and waits for it; see [`transient::run`].
     fn run_command<'a>(

@@ -15,6 +15,7 @@ use super::bus::{
     BusObject, CALL_TIMEOUT, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE, call_on_connection,
 };
 use super::jobs::JobTracker;
+use super::journal::LoggedEvent;
 use super::links::{self, RUNTIME_UNIT_DIR};
 use super::persistent_run;
 use super::signals::{SystemdSignals, listen_for_signals};
@@ -231,6 +232,10 @@ impl ServiceManager for DbusServiceManager {
 
     fn last_start_times(&self, since_us: i64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, i64>>> {
         super::journal::last_start_times(since_us).boxed()
+    }
+
+    fn logged_events<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, std::io::Result<Vec<LoggedEvent>>> {
+        super::journal::logged_events(unit).boxed()
     }
 
     fn run_command<'a>(

@@ -335,6 +335,8 @@ impl UnitDriver {
                 let refused = matches!(verb, "start" | "restart")
                     && ended.result.as_ref().is_err_and(is_refusal)
                     && !self.statuses.get(&unit).is_some_and(|status| status.is_running());
+                let done = matches!(ended.result, Ok(JobResult::Done)).then_some(request);
+                self.examined_ends.entry(unit.clone()).or_default().done = done;
                 let failed = matches!(ended.result, Ok(JobResult::Failed));
                 self.mark_completed(&unit, CompletedRequest { problem, failed, refused, ..request.into() });
             }

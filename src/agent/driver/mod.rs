@@ -119,6 +119,7 @@ pub struct UnitDriver {
     /// Name of the systemd service that holds this machine's lease. `OnPartition=stop` units stop when that service
     /// exits.
     lease_guard_unit: UnitName,
+    examined_ends: BTreeMap<UnitName, lease_loss::ExaminedEnds>,
     /// The saved list, while the driver starts units from it because the store is unreachable.
     offline_units: Option<SavedUnits>,
     /// Units whose start may have reached systemd although no reply is recorded.
@@ -156,11 +157,13 @@ impl UnitDriver {
             journal_permits: Arc::new(Semaphore::new(MAX_JOURNAL_READERS)),
             jobs: JoinSet::new(),
             lease_guard_unit: partition::LEASE_GUARD_SERVICE.parse().expect("constant is a valid unit name"),
+            examined_ends: BTreeMap::new(),
             offline_units: None,
 
             context,
         };
         driver.refresh_statuses(None).await;
+        driver.restart_after_guard_failure().await;
         // A previous agent may have exited between writing a file and the daemon-reload.
         let units: Vec<UnitName> = driver.managed.keys().cloned().collect();
         match driver.context.systemd.units_needing_reload(&units).await {
@@ -227,11 +230,6 @@ impl UnitDriver {
         let now = Instant::now();
         self.retry_times.retain(|_, until| *until > now);
         let desired = self.current_assignments();
-        if !self.statuses.contains_key(&self.lease_guard_unit)
-            && self.managed.values().any(|installed| installed.stop_within.is_some())
-        {
-            self.stale_statuses.insert(self.lease_guard_unit.clone());
-        }
         for unit in desired.iter().flat_map(BTreeMap::keys) {
             if !self.statuses.contains_key(unit) && !self.managed.contains_key(unit) {
                 self.stale_statuses.insert(unit.clone());
@@ -328,6 +326,11 @@ impl UnitDriver {
         &mut self,
         desired: Option<&BTreeMap<UnitName, UnitAssignment>>,
     ) -> Option<Instant> {
+        if !self.statuses.contains_key(&self.lease_guard_unit)
+            && self.managed.values().any(|installed| installed.stop_within.is_some())
+        {
+            self.stale_statuses.insert(self.lease_guard_unit.clone());
+        }
         if self.stale_statuses.is_empty() {
             return None;
         }

@@ -6,5 +6,5 @@ mod tail;
 mod wakeup;
 
 pub use query::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode};
-pub use starts::last_start_times;
+pub use starts::{LoggedEvent, LoggedEventKind, last_start_times, logged_events};
 pub use tail::{last_lines, last_process_output, process_output_since};

@@ -1,4 +1,4 @@
-//! Reads from the journal when systemd started units. The journal knows this even after systemd has unloaded a unit.
+//! Reads when systemd started and stopped units. The journal knows this even after systemd has unloaded a unit.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,8 +18,43 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 const START_MESSAGES: [&str; 3] =
     ["_PID=1", "MESSAGE_ID=7d4958e842da4a758f6c1cdc7b36dcc5", "MESSAGE_ID=39f53479d3a045ac8e11786248231fbf"];
 
+/// Message ids of `sd-messages.h`.
+const EVENT_MESSAGES: [(&str, LoggedEventKind); 5] = [
+    ("7d4958e842da4a758f6c1cdc7b36dcc5", LoggedEventKind::Starting),
+    ("9d1aaa27d60140bd96365438aad20286", LoggedEventKind::Stopped),
+    ("d9b373ed55a64feb8242e02dbe79a49c", LoggedEventKind::Failed),
+    ("0e4284a0caca4bfc81c0bb6786972673", LoggedEventKind::Skipped),
+    ("be02cf6855d2428ba40df7e9d022f03d", LoggedEventKind::DependencyFailed),
+];
+const MAX_EVENTS: usize = 200;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LoggedEvent {
+    pub kind: LoggedEventKind,
+    pub monotonic_us: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoggedEventKind {
+    /// A start has begun. systemd omits this for a unit that is active at once.
+    Starting,
+    /// A stop job has ended the unit.
+    Stopped,
+    Failed,
+    /// `ExecCondition=` has refused the start.
+    Skipped,
+    /// The start job has failed because of a required unit.
+    DependencyFailed,
+}
+
 #[derive(Deserialize)]
-struct StartEntry {
+struct ManagerEntry {
+    #[serde(rename = "MESSAGE_ID")]
+    message_id: String,
+    #[serde(rename = "JOB_RESULT", default)]
+    job_result: String,
+    #[serde(rename = "__MONOTONIC_TIMESTAMP")]
+    monotonic_us: String,
     #[serde(rename = "UNIT")]
     unit: String,
     #[serde(rename = "_SOURCE_REALTIME_TIMESTAMP")]
@@ -31,19 +66,38 @@ struct StartEntry {
 /// # Errors
 /// journalctl cannot be run, fails or times out.
 pub async fn last_start_times(since_us: i64) -> io::Result<BTreeMap<UnitName, i64>> {
+    let parse = |line| {
+        let entry: ManagerEntry = serde_json::from_str(line).ok()?;
+        Some((entry.unit.parse().ok()?, entry.time_us.parse().ok()?))
+    };
+    let arguments = START_MESSAGES.map(String::from).into_iter().chain([since_option(since_us)]);
+    Ok(query(arguments.collect()).await?.lines().filter_map(parse).collect())
+}
+
+/// Returns the latest events of `unit` in this boot, newest first.
+pub async fn logged_events(unit: &UnitName) -> io::Result<Vec<LoggedEvent>> {
+    let parse = |line| {
+        let entry: ManagerEntry = serde_json::from_str(line).ok()?;
+        let (_, kind) = EVENT_MESSAGES.into_iter().find(|(id, _)| *id == entry.message_id)?;
+        let is_wanted = kind != LoggedEventKind::DependencyFailed || entry.job_result == "dependency";
+        is_wanted.then_some(LoggedEvent { kind, monotonic_us: entry.monotonic_us.parse().ok()? })
+    };
+    let mut arguments =
+        vec!["--reverse".into(), format!("--lines={MAX_EVENTS}"), "_PID=1".into(), format!("UNIT={unit}")];
+    arguments.extend(EVENT_MESSAGES.map(|(id, _)| format!("MESSAGE_ID={id}")));
+    Ok(query(arguments).await?.lines().filter_map(parse).collect())
+}
+
+/// Returns the matching entries of this boot as JSON lines.
+async fn query(arguments: Vec<String>) -> io::Result<String> {
     sync_journal().await;
     let mut journal = Command::new("journalctl");
-    journal.args([current_boot_option(), since_option(since_us)]).args(START_MESSAGES);
-    journal.args(["--quiet", "--no-pager", "--output=json"]);
+    journal.arg(current_boot_option()).args(["--quiet", "--no-pager", "--output=json"]).args(arguments);
     let read = journal.stdin(Stdio::null()).kill_on_drop(true).output();
     let output = tokio::time::timeout(QUERY_TIMEOUT, read).await??;
     if !output.status.success() {
         let message = String::from_utf8_lossy(&output.stderr);
         return Err(io::Error::other(format!("journalctl failed: {}", message.trim())));
     }
-    let parse = |line| {
-        let entry: StartEntry = serde_json::from_str(line).ok()?;
-        Some((entry.unit.parse().ok()?, entry.time_us.parse().ok()?))
-    };
-    Ok(String::from_utf8_lossy(&output.stdout).lines().filter_map(parse).collect())
+    Ok(String::from_utf8_lossy(&output.stdout).into())
 }
