@@ -10,7 +10,7 @@ use crate::client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, Mir
 use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::model::partition::WATCHDOG_TIMEOUT;
-use crate::model::unit::{AssignmentRecord, DesiredUnitState};
+use crate::model::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
 
 use super::files::AgentFiles;
 use super::report;
@@ -63,16 +63,20 @@ async fn check_assignment(
     generation: u64,
     may_start: fn(&AssignmentRecord) -> bool,
 ) -> Result<(), StartPermissionError> {
-    let stored = client.get(&model::unit_assignment_key(me, unit), &GetOptions::linearizable()).await;
-    let stored = match stored {
-        Ok(response) => response.node.value.unwrap_or_default(),
-        Err(error) if error.is_not_found() => String::new(),
-        Err(error) => return Err(StartPermissionError::ReadAssignment(error)),
-    };
+    let stored = read_value(client, &model::unit_assignment_key(me, unit)).await?;
     let is_allowed = serde_json::from_str::<AssignmentRecord>(&stored).is_ok_and(|stored| {
         may_start(&stored) && stored.moved_to.is_none() && stored.generation == generation
     });
     if is_allowed { Ok(()) } else { Err(StartPermissionError::NotAssigned) }
+}
+
+/// Returns the value of a key, or an empty string if it is missing.
+async fn read_value(client: &Client, key: &str) -> Result<String, StartPermissionError> {
+    match client.get(key, &GetOptions::linearizable()).await {
+        Ok(response) => Ok(response.node.value.unwrap_or_default()),
+        Err(error) if error.is_not_found() => Ok(String::new()),
+        Err(error) => Err(StartPermissionError::ReadAssignment(error)),
+    }
 }
 
 /// Asks the store whether an `OnPartition=stop` unit may start on this machine. systemd runs this check before every
@@ -133,6 +137,12 @@ async fn request_start_permission(
             return Err(StartPermissionError::RecordStart(error));
         }
         _ => {}
+    }
+    // No condition fences the creation of an assignment, so it may come from a deposed scheduler.
+    let placement =
+        serde_json::from_str::<PlacementRecord>(&read_value(client, &model::placement_key(unit)).await?);
+    if placement.is_ok_and(|it| it.machine.is_some_and(|machine| machine != *me)) {
+        return Err(StartPermissionError::NotAssigned);
     }
     check_assignment(client, me, unit, generation, may_start).await
 }

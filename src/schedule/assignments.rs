@@ -203,7 +203,7 @@ fn stop_status(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> StopS
     let limit = assigned.as_ref().and_then(|assigned| {
         Some(Duration::from_secs(assigned.max_stop_seconds()?) + partition::STOP_GRACE_PERIOD)
     });
-    match (limit, cluster.lease_missing_for.get(id)) {
+    match (limit, cluster.lease_missing_for.get(&(id.clone(), unit.clone()))) {
         (Some(limit), Some(since)) if since >= &limit && is_revoked => {
             StopStatus::StoppedIf(StopEvidence::NoLeaseGuard(id.clone()))
         }

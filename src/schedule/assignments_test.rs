@@ -245,11 +245,11 @@ fn guarded_unit_is_reassigned_only_after_its_stop_deadline() {
         AssignmentRecord { stop_seconds: Some(20), ..assignment_record(DesiredUnitState::Inactive, None) };
     assert_eq!(apply(&mut cluster), [("m1".into(), Some(inactive))]);
     for (seconds, left) in [(0, 25), (24, 1)] {
-        cluster.lease_missing_for.insert(id("m1"), Duration::from_secs(seconds));
+        cluster.lease_missing_for.insert((id("m1"), unit("a.service")), Duration::from_secs(seconds));
         assert_eq!(max_stop_wait(&cluster), Some(left));
         assert_eq!(plan_assignments(&cluster).to_write, []);
     }
-    cluster.lease_missing_for.insert(id("m1"), Duration::from_secs(25));
+    cluster.lease_missing_for.insert((id("m1"), unit("a.service")), Duration::from_secs(25));
     let start = plan_assignments(&cluster).to_write.remove(0);
     assert_eq!((start.machine, start.stop_evidence), (id("m2"), vec![StopEvidence::NoLeaseGuard(id("m1"))]));
 }
@@ -289,7 +289,7 @@ fn update_during_a_partition_does_not_change_the_wait() {
     assert_eq!(apply(&mut cluster), []);
     cluster.placements.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
     apply(&mut cluster);
-    cluster.lease_missing_for.insert(id("m1"), Duration::from_secs(1000));
+    cluster.lease_missing_for.insert((id("m1"), unit("a.service")), Duration::from_secs(1000));
     assert_eq!(max_stop_wait(&cluster), None, "it has no guard, and runs on");
 }
 
@@ -319,7 +319,7 @@ fn unacknowledged_update_does_not_shorten_the_wait() {
         cluster.machines.remove(&id("m1"));
         cluster.placements.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
         apply(&mut cluster);
-        cluster.lease_missing_for.insert(id("m1"), Duration::ZERO);
+        cluster.lease_missing_for.insert((id("m1"), unit("a.service")), Duration::ZERO);
         assert_eq!(max_stop_wait(&cluster), bound, "{partition:?}");
     }
 }

@@ -53,9 +53,8 @@ pub struct ClusterState {
     pub failed_moves: BTreeMap<UnitName, FailedMoves>,
     /// For each unit, the machines that report a state for it.
     pub reported_by: BTreeMap<UnitName, BTreeSet<MachineId>>,
-    /// Machines whose lease for running `OnPartition=stop` units is missing from the store. Each value is the time since
-    /// the scheduler first noticed this.
-    pub lease_missing_for: BTreeMap<MachineId, Duration>,
+    /// For each revoked assignment of an `OnPartition=stop` unit, the time for which its machine has had no lease.
+    pub lease_missing_for: BTreeMap<(MachineId, UnitName), Duration>,
     /// Machines whose reboot has reached the draining phase or a later one.
     pub rebooting: BTreeSet<MachineId>,
     /// Machines that hold a reboot lock; `None` until the locks and reboot records have loaded.

@@ -3,16 +3,65 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, stream};
+use tokio::time::Instant;
 
 use super::assignments::{AssignmentChange, StopEvidence};
+use super::cluster::ClusterState;
+use super::writer::ModifiedIndexByKey;
 use crate::client::Client;
-use crate::ids::UnitName;
+use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::model::machine::MachineInfo;
 use crate::model::tree::DirectoryTree;
+use crate::model::unit::{AssignmentRecord, DesiredUnitState};
 use crate::repeats::LogThrottle;
 
 const MAX_CONCURRENT_READS: usize = 16;
+
+/// Measures how long the `OnPartition=stop` units with a revoked assignment have been without a lease.
+///
+/// The time counts from a read that follows the revocation and finds no lease key. Every guard under which the unit
+/// can have started has ended by then. The mirror alone could have missed a whole lease.
+#[derive(Default)]
+pub(super) struct MissingLeases(BTreeMap<(MachineId, UnitName, Option<u64>), Instant>);
+
+impl MissingLeases {
+    /// Sets `cluster.lease_missing_for`. `leased` has the machines with a lease according to the mirror. Returns false if
+    /// a read has failed or contradicts the mirror, so that the call must be repeated.
+    pub async fn update(
+        &mut self,
+        client: &Client,
+        cluster: &mut ClusterState,
+        leased: &BTreeSet<MachineId>,
+        indexes: &ModifiedIndexByKey,
+    ) -> bool {
+        let mut revoked = BTreeSet::new();
+        for (id, units) in cluster.assignments.iter().filter(|(id, _)| !leased.contains(*id)) {
+            let is_revoked =
+                |it: &AssignmentRecord| it.stop_seconds.is_some() && it.desired == DesiredUnitState::Inactive;
+            for (unit, _) in units.iter().filter(|(_, it)| it.as_ref().is_some_and(is_revoked)) {
+                revoked.insert((
+                    id.clone(),
+                    unit.clone(),
+                    indexes.get(&model::unit_assignment_key(id, unit)).copied(),
+                ));
+            }
+        }
+        self.0.retain(|known, _| revoked.remove(known));
+        let trees =
+            read_trees(client, revoked.iter().map(|(id, ..)| model::lease_guard_key(id)).collect()).await;
+        let is_missing = |tree: &Option<DirectoryTree>| tree.as_ref().is_some_and(|it| it.files.is_empty());
+        let confirmed =
+            revoked.into_iter().filter(|(id, ..)| is_missing(&trees[&model::lease_guard_key(id)]));
+        self.0.extend(confirmed.map(|key| (key, Instant::now())));
+        cluster.lease_missing_for = self
+            .0
+            .iter()
+            .map(|((id, unit, _), since)| ((id.clone(), unit.clone()), since.elapsed()))
+            .collect();
+        trees.values().all(is_missing)
+    }
+}
 
 /// Returns the assignment changes that are safe to write. If a change requires that a unit has stopped on some machine,
 /// a linearizable read must confirm the stop. The change is dropped if that read fails.
@@ -22,8 +71,7 @@ pub(super) async fn filter_by_confirmed_stops(
 ) -> Vec<AssignmentChange> {
     let keys: BTreeSet<String> =
         changes.iter().flat_map(|change| &change.stop_evidence).map(stop_evidence_key).collect();
-    let reads: Vec<_> = keys.into_iter().map(|key| read_tree(client, key)).collect();
-    let trees: BTreeMap<_, _> = stream::iter(reads).buffer_unordered(MAX_CONCURRENT_READS).collect().await;
+    let trees = read_trees(client, keys).await;
     changes.retain(|change| {
         change.stop_evidence.iter().all(|evidence| {
             trees[&stop_evidence_key(evidence)]
@@ -39,6 +87,11 @@ fn stop_evidence_key(evidence: &StopEvidence) -> String {
         StopEvidence::NoUnitState(machine) => model::machine_dir(machine),
         StopEvidence::NoLeaseGuard(machine) => model::lease_guard_key(machine),
     }
+}
+
+async fn read_trees(client: &Client, keys: BTreeSet<String>) -> BTreeMap<String, Option<DirectoryTree>> {
+    let reads: Vec<_> = keys.into_iter().map(|key| read_tree(client, key)).collect();
+    stream::iter(reads).buffer_unordered(MAX_CONCURRENT_READS).collect().await
 }
 
 async fn read_tree(client: &Client, key: String) -> (String, Option<DirectoryTree>) {

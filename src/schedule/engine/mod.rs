@@ -125,8 +125,7 @@ struct ActiveScheduler<'a> {
     next_full_parse_at: Instant,
     /// Units whose invalid records have already been logged.
     logged_unreadable_units: BTreeSet<UnitName>,
-    /// Tracks how long each machine's lease key has been missing.
-    missing_lease_ages: FirstSeenTracker<MachineId>,
+    missing_leases: stop_evidence::MissingLeases,
     /// Tracks how long ago each unit failure was first seen. A failure is identified by the unit and the generation
     /// number of its placement.
     failure_ages: FirstSeenTracker<(UnitName, u64)>,
@@ -164,7 +163,7 @@ impl<'a> ActiveScheduler<'a> {
             next_full_plan_at: None,
             next_full_parse_at: Instant::now() + FULL_PLAN_INTERVAL,
             logged_unreadable_units: BTreeSet::new(),
-            missing_lease_ages: FirstSeenTracker::default(),
+            missing_leases: Default::default(),
             failure_ages: FirstSeenTracker::default(),
             budget_slot_ages: FirstSeenTracker::default(),
             last_rebalance: None,
@@ -265,10 +264,11 @@ impl<'a> ActiveScheduler<'a> {
         index: u64,
         recheck_at: Option<Instant>,
     ) -> Option<Instant> {
+        let Some(leased) = self.mirrors.machines_with_lease() else { return recheck_at };
+        let (client, indexes) = (&self.scheduler.client, &self.cache.modified_indexes);
+        let are_leases_known = self.missing_leases.update(client, cluster, &leased, indexes).await;
         let (began, metrics) = (Instant::now(), &self.scheduler.metrics);
-        if !self.add_timers_locks_and_budgets(cluster) {
-            return recheck_at;
-        }
+        self.add_timers_locks_and_budgets(cluster);
         metrics.update_gauges(cluster);
         let mut actions = plan(cluster);
         let (rebalance_move, rebalance_at) =
@@ -292,7 +292,8 @@ impl<'a> ActiveScheduler<'a> {
             && !self.mirrors.has_reserved_slots();
         let (assigned, next) = self.write_assignments(changes).await;
         let steps_written = self.write_run_steps(steps, &mut snapshot.indexes).await;
-        let retry = (!placed || !assigned || !steps_written).then(|| Instant::now() + RETRY_DELAY);
+        let retry = (!placed || !assigned || !steps_written || !are_leases_known)
+            .then(|| Instant::now() + RETRY_DELAY);
         if retry.is_some() {
             // A write has failed, so parse everything again. A cached `modifiedIndex` may be stale, because the cache
             // is not notified when a key is rewritten with the same value.
@@ -426,19 +427,15 @@ impl<'a> ActiveScheduler<'a> {
         }
     }
 
-    /// Adds to `cluster` how long each machine's lease key has been missing, how old each unit failure is, which machines
-    /// hold reboot locks, and the budgets. Returns false if the lease keys have not loaded yet.
-    fn add_timers_locks_and_budgets(&mut self, cluster: &mut ClusterState) -> bool {
+    /// Adds to `cluster` how old each unit failure is, which machines hold reboot locks, and the budgets.
+    fn add_timers_locks_and_budgets(&mut self, cluster: &mut ClusterState) {
         for (unit, message) in &self.cache.record_errors {
             if !self.logged_unreadable_units.contains(unit) {
                 tracing::error!(%unit, error = %message, "invalid unit record or placement; the unit is left unchanged");
             }
         }
         self.logged_unreadable_units = self.cache.record_errors.keys().cloned().collect();
-        let Some(guarded) = self.mirrors.machines_with_lease() else { return false };
         let now = self.scheduler.epoch.elapsed();
-        let unguarded = cluster.assignments.keys().filter(|id| !guarded.contains(*id));
-        cluster.lease_missing_for = self.missing_lease_ages.update(unguarded.cloned().collect(), now);
         let failed = cluster.failed.iter().map(|(unit, failure)| (unit.clone(), failure.generation));
         let failed = self.failure_ages.update(failed.collect(), now);
         for ((unit, _), age) in failed {
@@ -446,7 +443,6 @@ impl<'a> ActiveScheduler<'a> {
         }
         cluster.reboot_lock_holders = self.mirrors.reboot_lock_holders();
         cluster.budgets = self.mirrors.budgets.read(super::budget::parse_budgets).flatten();
-        true
     }
 }
 
