@@ -220,7 +220,7 @@ pub fn simulate_drain(cluster: &mut ClusterState, reboot: &PlannedReboot) -> Vec
         }
     }
     if let Some(machine) = cluster.machines.get_mut(&reboot.id) {
-        machine.will_reboot = false;
+        (machine.will_reboot, machine.will_shut_down) = (false, false);
     }
     moves
 }

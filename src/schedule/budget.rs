@@ -114,6 +114,24 @@ pub(super) fn moved_units_needing_heartbeat(cluster: &ClusterState) -> Vec<(Unit
     slots.filter(|slot| slot.cause == DisruptionCause::Move).filter_map(needs_heartbeat).collect()
 }
 
+/// Returns whether a budget in which `unit` holds a slot has a member that may be healthy. Otherwise the slot protects
+/// nothing, and would only block drains. `beats` tells whether a unit has a heartbeat on a machine.
+pub(super) fn has_healthy_peer(
+    cluster: &ClusterState,
+    unit: &UnitName,
+    beats: impl Fn(&UnitName, &MachineId) -> bool,
+) -> bool {
+    let is_unhealthy = |member: &String| {
+        let unit =
+            member.parse().ok().filter(|it| cluster.units.get(it).is_some_and(|it| it.options.has_heartbeat));
+        unit.is_some_and(|unit| !cluster.running.get(&unit).into_iter().flatten().any(|id| beats(&unit, id)))
+    };
+    cluster.budgets.iter().flatten().any(|(name, budget)| {
+        budget.reserved_slots.iter().any(|slot| slot.unit_or_machine == unit.as_str())
+            && !budget_members(cluster, name, budget).members.iter().all(is_unhealthy)
+    })
+}
+
 /// Returns the services that have the desired state `loaded` and a running timer. Disruption budgets count such a
 /// service as available even while it is idle.
 fn services_with_running_timer(cluster: &ClusterState) -> BTreeSet<&UnitName> {

@@ -70,8 +70,18 @@ pub fn update_budget_slots(
             (_, Some(error)) => Err(RunBlocker::Temporary(error.into())),
             _ => working.reserve_for_run(&slots(run, machine)),
         });
-    updates.budgets =
-        working.budgets.into_iter().filter(|(name, budget)| budgets.get(name) != Some(budget)).collect();
+    // A slot that is released and reserved again can leave its budget unchanged, but its action still awaits a write.
+    let awaited: BTreeSet<&String> = updates
+        .actions
+        .iter()
+        .flat_map(|it| &it.1)
+        .chain(updates.run_steps.iter().flat_map(|it| &it.1))
+        .collect();
+    updates.budgets = working
+        .budgets
+        .into_iter()
+        .filter(|(name, budget)| budgets.get(name) != Some(budget) || awaited.contains(name))
+        .collect();
     updates
 }
 

@@ -102,6 +102,8 @@ pub struct MachineState {
     pub drained: bool,
     /// The machine is about to reboot, so its units must move.
     pub will_reboot: bool,
+    /// The machine is about to reboot, with or without a drain, so it accepts no new units.
+    pub will_shut_down: bool,
 }
 
 impl ClusterState {
@@ -212,11 +214,14 @@ impl ClusterState {
             }
         }
         for (key, file) in entries.reboots {
-            let Some(RebootingMachine { id, evicts_units }) = RebootingMachine::parse(key, file) else {
+            let Some(RebootingMachine { id, evicts_units, will_shut_down }) =
+                RebootingMachine::parse(key, file)
+            else {
                 continue;
             };
             if let Some(machine) = self.machines.get_mut(&id) {
                 machine.will_reboot |= evicts_units;
+                machine.will_shut_down |= will_shut_down;
             }
             self.rebooting.insert(id);
         }
@@ -361,8 +366,9 @@ fn clear_previous_stop_time(
 /// The part of a reboot record that affects scheduling.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct RebootingMachine {
-    id: MachineId,
+    pub id: MachineId,
     evicts_units: bool,
+    will_shut_down: bool,
 }
 
 impl RebootingMachine {
@@ -372,13 +378,20 @@ impl RebootingMachine {
         let id = reboot::parse_reboot_record_key(key)?;
         let record = serde_json::from_str::<RebootRecord>(&file.value).ok();
         let evicts_units = record.as_ref().is_some_and(RebootRecord::evicts_units);
-        record.is_none_or(|record| record.phase >= RebootPhase::Draining).then_some(Self { id, evicts_units })
+        let will_shut_down = record
+            .as_ref()
+            .is_some_and(|it| matches!(it.phase, RebootPhase::Draining | RebootPhase::Leaving));
+        record.is_none_or(|record| record.phase >= RebootPhase::Draining).then_some(Self {
+            id,
+            evicts_units,
+            will_shut_down,
+        })
     }
 }
 
 impl MachineState {
     /// Parses a machine's info record and settings. Returns `None` if the info record is missing or invalid. The caller
-    /// must set `will_reboot`.
+    /// must set `will_reboot` and `will_shut_down`.
     pub(super) fn read(entries: &RawClusterEntries<'_>, id: &MachineId) -> Option<Self> {
         let info = serde_json::from_str(&entries.machines.get(&model::machine_info_key(id))?.value).ok()?;
         let settings = entries.settings.get(&model::machine_settings_key(id));
@@ -401,6 +414,7 @@ impl MachineState {
             leaving: info.leaving,
             drained: settings.drain,
             will_reboot: false,
+            will_shut_down: false,
         }
     }
 }

@@ -148,7 +148,7 @@ impl ClusterCache {
 
     fn has_machine_changed(&self, entries: &RawClusterEntries<'_>, id: &MachineId) -> bool {
         let cached = self.cluster.machines.get(id);
-        cached.map(|machine| MachineState { will_reboot: false, ..machine.clone() })
+        cached.map(|machine| MachineState { will_reboot: false, will_shut_down: false, ..machine.clone() })
             != MachineState::read(entries, id)
     }
 }

@@ -87,6 +87,7 @@ pub fn eviction_reason(machine: &MachineState) -> Option<UnmetConstraint> {
 /// Returns why a machine accepts no new units, or `None` if it accepts them.
 pub fn unschedulable_reason(machine: &MachineState) -> Option<UnmetConstraint> {
     eviction_reason(machine)
+        .or(machine.will_shut_down.then_some(UnmetConstraint::Rebooting))
         .or(machine.cordon.then_some(UnmetConstraint::Cordoned))
         .or(machine.agent_stopped.then_some(UnmetConstraint::AgentStopped))
 }

@@ -62,6 +62,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
             tracing::warn!(error = %failure, "pre-reboot.d failed; the reboot is aborted and will be retried");
             return self.postpone_reboot(reboot, failure, super::BLOCKED_RETRY_DELAY).await;
         }
+        // A scheduler that had not seen this reboot yet may have assigned more units.
+        if let Some(event) = self.reserve_budget(reboot, self.units_still_assigned().await?).await? {
+            return Ok(event);
+        }
         match self.check_for_abort(reboot, StuckMachineSearchScope::Holders).await? {
             Some(event) => Ok(event),
             None => {

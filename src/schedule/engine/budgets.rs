@@ -1,6 +1,6 @@
 //! Writes the budget slots that a scheduling round reserves or releases, and the steps of `muster run` that they allow.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
 
@@ -8,8 +8,10 @@ use super::{ActiveScheduler, RETRY_DELAY};
 use crate::clock::wall_time;
 use crate::model::RecordTime;
 use crate::model::budget::{self, Budget, DisruptionCause};
+use crate::model::{LOCKSMITH_DIR, REBOOT_DIR, reboot};
 use crate::schedule::budget_updates;
 use crate::schedule::cluster::ClusterState;
+use crate::schedule::cluster::RebootingMachine;
 use crate::schedule::mirrors::{BudgetSnapshot, StoreMirrors};
 use crate::schedule::plan::PlacementAction;
 use crate::schedule::runs::{RunStep, RunWrite, RunWriteTarget};
@@ -49,18 +51,47 @@ impl ActiveScheduler<'_> {
         written.into_iter().all(|written| written)
     }
 
+    /// Reads the locks and reboot records before a reboot loses its slots, because their mirrors can lag behind that of
+    /// the budgets. Adds the machines that are still rebooting to the lock holders. Returns false if a read fails.
+    async fn confirm_ended_reboots(
+        &self,
+        cluster: &mut ClusterState,
+        budgets: &BTreeMap<String, Budget>,
+    ) -> bool {
+        let Some(holders) = &mut cluster.reboot_lock_holders else { return true };
+        let slots = budgets.values().flat_map(|budget| &budget.reserved_slots);
+        let mut machines =
+            slots.filter(|slot| slot.cause == DisruptionCause::Reboot).flat_map(|slot| &slot.machine);
+        if machines.all(|id| holders.contains(id) || cluster.rebooting.contains(id)) {
+            return true;
+        }
+        let client = &self.scheduler.client;
+        let Ok((locks, records)) =
+            tokio::try_join!(client.read_tree(LOCKSMITH_DIR), client.read_tree(REBOOT_DIR))
+        else {
+            cluster.reboot_lock_holders = None;
+            return false;
+        };
+        holders.extend(locks.files.values().flat_map(|file| reboot::lock_holders(&file.value)));
+        holders.extend(
+            records.files.iter().filter_map(|(key, file)| Some(RebootingMachine::parse(key, file)?.id)),
+        );
+        true
+    }
+
     /// Reserves and releases budget slots.
     pub(super) async fn update_budget_slots(
         &mut self,
         actions: Vec<PlacementAction>,
         snapshot: &mut BudgetSnapshot,
-        cluster: &ClusterState,
+        cluster: &mut ClusterState,
     ) -> BudgetApprovedActions {
         let BudgetSnapshot { budgets, runs, error, indexes } = snapshot;
         self.budget_error.take_if(|logged| error.as_ref() != Some(&*logged));
         if error.is_none() && budgets.is_empty() && runs.is_empty() {
             return BudgetApprovedActions { actions, steps: Vec::new(), recheck_at: None };
         }
+        let are_reboots_known = self.confirm_ended_reboots(cluster, budgets).await;
         let named = |(name, budget): (&String, &Budget)| {
             budget.reserved_slots.iter().map(|slot| (name.clone(), slot.clone())).collect::<Vec<_>>()
         };
@@ -92,7 +123,7 @@ impl ActiveScheduler<'_> {
             .writer
             .write_if_unchanged(&self.mirrors.budgets, indexes, updates.budgets.iter().map(write).collect())
             .await;
-        let retry = written.contains(&false).then(|| Instant::now() + RETRY_DELAY);
+        let retry = (written.contains(&false) || !are_reboots_known).then(|| Instant::now() + RETRY_DELAY);
         let names = updates.budgets.keys().zip(written).filter(|(_, written)| *written);
         let names: BTreeSet<&String> = names.map(|(name, _)| name).collect();
         let is_reserved = |needed: &BTreeSet<String>| needed.iter().all(|name| names.contains(name));

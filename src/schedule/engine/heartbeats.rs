@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::ActiveScheduler;
 use crate::client::Mirror;
 use crate::model::HEARTBEATS_DIR;
-use crate::schedule::budget::moved_units_needing_heartbeat;
+use crate::schedule::budget::{has_healthy_peer, moved_units_needing_heartbeat};
 use crate::schedule::cluster::ClusterState;
 use crate::schedule::updates::ReplicaReport;
 
@@ -30,7 +30,11 @@ impl ActiveScheduler<'_> {
         let heartbeats = self.slot_heartbeats.get_or_insert_with(open);
         let (machines, heartbeats) = (self.mirrors.units.machines.lock(), heartbeats.lock());
         if let Some((machines, heartbeats)) = machines.tree().zip(heartbeats.tree()) {
-            waiting.retain(|(unit, id)| !ReplicaReport::read(machines, heartbeats, unit, id).has_heartbeat);
+            let beats = |unit: &_, id: &_| ReplicaReport::read(machines, heartbeats, unit, id).has_heartbeat;
+            // After a store outage, healthy replicas may lack their heartbeats too.
+            waiting.retain(|(unit, id)| {
+                !beats(unit, id) && (!cluster.may_declare_dead || has_healthy_peer(cluster, unit, beats))
+            });
         }
         if waiting.is_empty() {
             return None;
