@@ -86,11 +86,13 @@ pub(super) fn is_preempted_on(cluster: &ClusterState, unit: &UnitName, id: &Mach
     preemption.is_some_and(|preemption| preemption.machine == *id)
 }
 
-/// Returns the machines on which a preempted unit has not been removed yet, according to their state reports.
+/// Returns the machines on which a preempted unit is still assigned or reported.
 pub(super) fn machines_with_preempted_unit(cluster: &ClusterState) -> BTreeSet<&MachineId> {
     let machines = cluster.placements.iter().filter_map(|(unit, placement)| {
         let id = &placement.preempted.as_ref()?.machine;
-        cluster.reported_by.get(unit)?.contains(id).then_some(id)
+        let assigned = cluster.assignments.get(id).and_then(|units| units.get(unit)?.as_ref());
+        let may_start = assigned.is_some_and(|it| it.desired > DesiredUnitState::Inactive);
+        (may_start || cluster.reported_by.get(unit)?.contains(id)).then_some(id)
     });
     machines.collect()
 }

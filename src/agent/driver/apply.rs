@@ -70,6 +70,7 @@ impl UnitDriver {
                 UnitStep::Start { unit, .. }
                     if deferred.contains(&unit)
                         || self.is_dependency_changing(&unit, desired)
+                        || self.must_wait_for_victim(&unit, desired)
                         || self.must_wait_for_dependency(&unit, desired) => {}
                 UnitStep::Stop { unit, request } if !desired.contains_key(&unit) => {
                     // The same request can return during the stop, and must then start the unit again.

@@ -52,6 +52,26 @@ impl UnitDriver {
         unit.suffix() == "service" && options.machine_of.iter().any(must_wait)
     }
 
+    /// Returns whether a unit with `Preempt=yes` must wait for a unit that it may have preempted. The scheduler waits too,
+    /// but cannot see a unit that has started and is not reported yet.
+    pub(super) fn must_wait_for_victim(
+        &self,
+        unit: &UnitName,
+        desired: &BTreeMap<UnitName, UnitAssignment>,
+    ) -> bool {
+        let resources = |unit: &UnitName| {
+            Some(UnitOptions::parse(unit, &self.context.files.read_unit_source(unit).ok()?).ok()?.resources)
+        };
+        let Some(own) = resources(unit).filter(|it| it.preempt) else { return false };
+        self.managed.keys().any(|other| {
+            let observed = self.observe_unit(other);
+            !matches!(desired.get(other), Some(UnitAssignment::Assigned { .. }))
+                && (observed.has_job || observed.is_running != Some(false))
+                && self.pending_moves.incomplete().all(|moving| moving != other)
+                && resources(other).is_some_and(|it| it.priority < own.priority && !it.claim.is_zero())
+        })
+    }
+
     fn is_start_pending(&self, unit: &UnitName, desired: &BTreeMap<UnitName, UnitAssignment>) -> bool {
         let Some(UnitAssignment::Assigned { request, .. }) = desired.get(unit) else { return false };
         let completed = self.managed.get(unit).and_then(|installed| installed.completed.as_ref());
