@@ -17,6 +17,7 @@ mod budgets;
 mod cloudinit;
 mod commands;
 mod containers;
+mod contract;
 mod dashboard;
 mod data_directories;
 mod discovery;

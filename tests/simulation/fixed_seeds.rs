@@ -1,0 +1,48 @@
+//! The random runs and sweep cases of every test run.
+
+use std::ops::RangeInclusive;
+use std::process::Command;
+
+use crate::random::run_seed;
+use crate::world::EventKind;
+
+fn check_seeds(seeds: RangeInclusive<u64>) {
+    seeds.for_each(|seed| run_seed(seed).assert_no_finding(format!("contrib/simulate --seed {seed}")));
+}
+
+#[test]
+fn the_first_seeds_find_nothing() {
+    check_seeds(1..=200);
+}
+
+#[test]
+fn the_next_seeds_find_nothing() {
+    check_seeds(201..=400);
+}
+
+#[test]
+fn the_sweeps_find_nothing() {
+    for (case, number) in crate::sweeps::cases().iter().zip(1..) {
+        case.run().assert_no_finding(format!("contrib/simulate --sweep --seed {number}"));
+    }
+}
+
+#[test]
+fn a_seed_gives_the_same_events_again() {
+    let events = |seed| run_seed(seed).events.into_iter().filter(|event| event.kind != EventKind::Log);
+    for seed in 1..=20 {
+        assert!(events(seed).eq(events(seed)), "seed {seed} gives different events");
+    }
+    assert!(events(1).ne(events(2)));
+}
+
+#[test]
+fn a_seed_gives_the_same_trace_in_two_processes() {
+    let trace = || {
+        let mut command = Command::new(std::env::current_exe().expect("this program"));
+        command.envs([("SIMULATE_FIRST", "7"), ("SIMULATE_COUNT", "1"), ("SIMULATE_TRACE", "1")]);
+        command.args(["--ignored", "--nocapture", "command_line::"]).output().expect("run a seed").stderr
+    };
+    let first = trace();
+    assert!(first.len() > 10_000 && first == trace());
+}

@@ -1,0 +1,39 @@
+//! A deterministic simulation: the real agent, scheduler, lease guard, start check, reboot coordinator and client of
+//! several machines, on one thread and in virtual time. See `contrib/doc/simulation.md`.
+
+// A release build lacks the hooks of `muster::process`.
+#![cfg(debug_assertions)]
+
+/// Ends the run with a finding unless the condition holds.
+macro_rules! require {
+    ($condition:expr, $($message:tt)+) => {
+        if !$condition {
+            crate::world::fail(format!($($message)+));
+        }
+    };
+}
+
+mod command_line;
+mod contracts;
+mod faults;
+mod fixed_seeds;
+mod liveness;
+mod machine;
+mod network;
+mod operations;
+mod process;
+mod random;
+mod safety;
+mod scenarios;
+mod script;
+#[path = "../common/seeded_rng.rs"]
+mod seeded_rng;
+mod services;
+mod store;
+mod sweeps;
+mod systemd;
+mod workloads;
+mod world;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

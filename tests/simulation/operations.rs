@@ -1,0 +1,188 @@
+//! What an operator does to the cluster, through the same functions as the commands.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+
+use muster::client::{Client, DeleteOptions, PutOptions};
+use muster::ids::UnitName;
+use muster::model::machine::MachineSettings;
+use muster::model::reboot::{RebootGroup, RebootRequest};
+use muster::model::run::RunId;
+use muster::model::unit::{DesiredUnitState, UnitJobType, UnitRecord};
+use muster::model::{self, RecordTime, adoption, budget};
+use muster::reboot::lock::RebootLock;
+use muster::reboot::records::RebootRecords;
+use muster::registry;
+use serde_json::{Value, json};
+
+use crate::machine::id;
+use crate::process::{Process, Role};
+use crate::services::client;
+use crate::systemd::{LOCAL_UNIT, name};
+use crate::world::{EventKind, World, record, true_time, with};
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum UnitOperation {
+    /// Submits the unit if necessary.
+    Start,
+    /// Submits the unit if necessary, and leaves it loaded.
+    Stop,
+    Restart,
+    Destroy,
+    RunNow,
+    Scale(u32),
+    Update,
+    /// An update to a version that never passes its health check.
+    BrokenUpdate,
+}
+
+#[derive(Clone, Debug)]
+pub enum Operation {
+    Unit(UnitName, UnitOperation),
+    Drain(usize, bool),
+    Cordon(usize, bool),
+    /// Gives or takes the metadata `role=edge`, which every machine has at first.
+    SetEdge(usize, bool),
+    Adopt(usize, bool),
+    Reboot(usize),
+    SetRebootSlots(i64),
+    /// Limits how many replicas of a template may be unavailable.
+    SetBudget(UnitName, u32),
+    Rebalance,
+    /// `muster run` on all machines.
+    RunCommand,
+}
+
+#[derive(Default)]
+pub struct Operator {
+    pub files: BTreeMap<UnitName, String>,
+    /// The latest command for each unit. An operator waits for it before giving the next one.
+    unit_commands: BTreeMap<UnitName, Process>,
+    command_count: u32,
+}
+
+impl World {
+    /// Starts a command and returns its process. A command may fail, as it does for a person.
+    pub fn begin(&mut self, operation: Operation) -> Process {
+        let process = Process::new(None, Role::Operator);
+        if let Operation::Unit(unit, _) = &operation {
+            if let Some(earlier) = self.operator.unit_commands.get(unit).filter(|it| it.is_alive()) {
+                return earlier.clone();
+            }
+            self.operator.unit_commands.insert(unit.clone(), process.clone());
+            self.history.note_request(unit);
+        }
+        record(EventKind::Change, format!("OPERATION {operation:?}"));
+        self.operator.command_count += 1;
+        let serial = self.operator.command_count;
+        process.start(Box::pin(async move {
+            if let Err(error) = execute(&client(None), &operation, serial).await {
+                record(EventKind::Change, format!("OPERATION {operation:?} failed: {error}"));
+            }
+        }));
+        process
+    }
+}
+
+async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<(), Box<dyn Error>> {
+    let since = RecordTime::new(true_time());
+    let put = async |key: &str, value: Value| {
+        client.put(key, &PutOptions { value: Some(value.to_string()), ..Default::default() }).await.map(drop)
+    };
+    let set = async |number: usize, change: &dyn Fn(&mut MachineSettings)| {
+        let update = |settings: &mut MachineSettings| {
+            change(settings);
+            true
+        };
+        registry::update_machine_settings(client, &id(number), update).await.map(drop)
+    };
+    let adoption_key = |number| adoption::record_key(&id(number), &name(LOCAL_UNIT));
+    match *operation {
+        Operation::Unit(ref unit, operation) => change_unit(client, unit, operation, serial).await?,
+        Operation::Drain(number, is_on) => set(number, &|it| it.drain = is_on).await?,
+        Operation::Cordon(number, is_on) => set(number, &|it| it.cordon = is_on).await?,
+        Operation::SetEdge(number, is_on) => {
+            set(number, &|it| it.metadata = [("role".into(), if is_on { "edge" } else { "" }.into())].into())
+                .await?
+        }
+        Operation::Adopt(number, true) => put(&adoption_key(number), json!({ "since": since })).await?,
+        Operation::Adopt(number, false) => {
+            drop(client.delete(&adoption_key(number), &DeleteOptions::default()).await?)
+        }
+        Operation::Reboot(number) => {
+            let request =
+                RebootRequest { since: Some(since), reason: "simulated".into(), ..Default::default() };
+            RebootRecords::new(client.clone(), RebootGroup::default())
+                .put_request(&id(number), &request)
+                .await?;
+        }
+        Operation::SetRebootSlots(count) => {
+            drop(RebootLock::new(client.clone(), &RebootGroup::default()).set_max(count).await?)
+        }
+        Operation::SetBudget(ref template, limit) => {
+            put(
+                &budget_key(template),
+                json!({ "units": [format!("{}*", template.stem())], "max_unavailable": limit }),
+            )
+            .await?;
+        }
+        Operation::Rebalance => put(model::REBALANCE_REQUEST_KEY, json!({ "since": since })).await?,
+        Operation::RunCommand => {
+            let machines: Vec<_> = (0..with(|world| world.machines.len())).map(id).collect();
+            put(
+                &RunId::new(serial).key(),
+                json!({ "command": ["/root/work", "0-5"], "machines": machines, "since": since }),
+            )
+            .await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the key of the budget for a template or one of its replicas.
+pub fn budget_key(unit: &UnitName) -> String {
+    budget::record_key(unit.as_str().split('@').next().unwrap_or_default())
+}
+
+async fn change_unit(
+    client: &Client,
+    unit: &UnitName,
+    operation: UnitOperation,
+    serial: u32,
+) -> Result<(), registry::RegistryError> {
+    use UnitOperation::*;
+    let units = std::slice::from_ref(unit);
+    let records = client.read_tree(model::UNITS_DIR).await?;
+    let file = |extra: &str| {
+        let text = with(|world| {
+            format!("{}[Service]\nEnvironment=VERSION={serial}\n{extra}", world.operator.files[unit])
+        });
+        registry::parse_unit(unit, text).expect("a valid unit file")
+    };
+    let request = |record: &mut UnitRecord| match operation {
+        Stop => record.desired = DesiredUnitState::Loaded,
+        Restart => (record.desired, record.job_type) = (DesiredUnitState::Launched, UnitJobType::Restart),
+        RunNow => record.run_now = Some(record.generation + 1),
+        _ => record.desired = DesiredUnitState::Launched,
+    };
+    match operation {
+        Start | Stop if registry::find_record(&records, unit).is_none() => {
+            let mut parsed = file("");
+            request(&mut parsed.record);
+            registry::create_unit(client, unit, parsed).await.map(drop)
+        }
+        // Commands change one unit or a list of them, by separate paths.
+        Start | Stop | Restart | RunNow if serial.is_multiple_of(2) => {
+            registry::update_unit_record(client, unit, request).await.map(drop)
+        }
+        Start | Stop | Restart | RunNow => {
+            registry::update_unit_records(client, units, &records, request).await.remove(0).1.map(drop)
+        }
+        Destroy => registry::delete_unit_records(client, units, &records).await.remove(0).1.map(drop),
+        Scale(count) => registry::set_replica_count(client, unit, count).await.map(drop),
+        Update | BrokenUpdate => {
+            let parsed = file(if operation == Update { "" } else { "Environment=WARM_UP=never\n" });
+            registry::replace_unit_file_with_author(client, unit, &parsed, "operator", |_| {}).await.map(drop)
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! Random runs. Each seed uses only a few kinds of units, operations and faults, so that these meet often.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::faults::{CallFault, Fault, Trigger};
+use crate::liveness::settle;
+use crate::operations::Operation;
+use crate::process::Role;
+use crate::script::{boot, inject, run, submit, submit_on};
+use crate::seeded_rng::SeededRng;
+use crate::store::MemberState;
+use crate::systemd::{LOCAL_UNIT, name};
+use crate::workloads::{GROUPS, PLAIN, QUICK, Workload};
+use crate::world::{Outcome, Setup, millis, now, seconds, simulate, with};
+
+const ACTIVE_TIME: Duration = seconds(180);
+
+/// Calls at which a trigger can strike.
+const CALLS: &[&str] = &[
+    "write /muster/schedule",
+    "write /muster/assignments",
+    "write /muster/machines",
+    "write /muster/budgets",
+    "write /muster/units",
+    "write /muster/reboot",
+    "write /muster/guards",
+    "write /muster/runs",
+    "write /coreos.com",
+    "read /muster/assignments",
+    "read /muster/machines",
+    "/units/",
+    "/heartbeats/",
+    "refresh /",
+    "StartCheck ",
+    "Rebootd ",
+    "Agent ",
+    "systemd ",
+    "systemd Start",
+    "systemd RestartUnit",
+    "systemd StopUnit",
+    "systemd Reload",
+];
+
+/// Events on a machine that a fault can follow.
+const MACHINE_EVENTS: &[&str] = &[
+    " is Stopping",
+    " is Start",
+    " is Condition",
+    " is AutoRestart",
+    " is Failed",
+    " is Dead",
+    " boots",
+    " runs its hook",
+    " shuts down",
+];
+
+const WATCHED_PREFIXES: &[&str] = &[
+    "/",
+    "/muster/assignments",
+    "/muster/machines",
+    "/muster/guards",
+    "/muster/schedule",
+    "/muster/units",
+    "/muster/reboot",
+    "/muster/budgets",
+    "/coreos.com",
+];
+
+type Draw<T> = fn(&mut Generator) -> T;
+
+const FAULTS: &[Draw<Fault>] = &[
+    |it| Fault::Kill(Role::Agent, it.duration()),
+    |_| Fault::Kill(Role::Agent, seconds(1)),
+    |it| Fault::Kill(it.role(), it.duration()),
+    |it| Fault::Restart(it.role()),
+    // `WatchdogSec=` ends a longer freeze.
+    |it| Fault::Freeze(it.role(), it.duration().min(seconds(30))),
+    |it| Fault::PowerCut(it.duration()),
+    |it| Fault::Partition(it.duration()),
+    |it| {
+        Fault::Member(
+            *it.rng.pick(&[MemberState::Down, MemberState::Hung, MemberState::CutOff]),
+            it.duration(),
+        )
+    },
+    |it| Fault::Outage(it.duration()),
+    |it| Fault::Outage(it.rng.between(seconds(5), seconds(15))),
+    |it| Fault::LagWatches(it.rng.pick::<&str>(WATCHED_PREFIXES), it.duration()),
+    |_| Fault::ClearHistory,
+    |it| Fault::SetClockError(it.rng.below(121) as i64 - 60),
+    |_| Fault::LoseBus,
+    |it| Fault::DelaySignals(it.duration() / 4),
+    |it| Fault::DelayNextShutdown(*it.rng.pick(&[seconds(5), seconds(30), seconds(620)])),
+    |it| Fault::Crash(it.running_unit()),
+    |it| Fault::Crash(it.running_unit()),
+    |it| Fault::FailHealthCheck(it.running_unit(), it.duration()),
+    |it| Fault::StopByHand(name(it.rng.pick(&[PLAIN, QUICK]).unit)),
+];
+
+/// Operations on the cluster, besides those on units.
+const OPERATIONS: &[Draw<Vec<Operation>>] = &[
+    |it| {
+        let next = it.machine();
+        let previous = it.drained.replace(next).filter(|previous| *previous != next);
+        previous
+            .map(|number| Operation::Drain(number, false))
+            .into_iter()
+            .chain([Operation::Drain(next, it.rng.percent(80))])
+            .collect()
+    },
+    |it| vec![Operation::SetEdge(it.machine(), it.rng.percent(60))],
+    |it| vec![Operation::Adopt(it.machine(), it.rng.percent(60))],
+    |it| vec![Operation::Reboot(it.machine())],
+    |it| (0..it.machines).map(Operation::Reboot).collect(),
+    |_| vec![Operation::Rebalance],
+    |_| vec![Operation::RunCommand],
+];
+
+struct Generator {
+    rng: SeededRng,
+    machines: usize,
+    workloads: Vec<Workload>,
+    faults: Vec<Draw<Fault>>,
+    operations: Vec<Draw<Vec<Operation>>>,
+    calls: Vec<&'static str>,
+    drained: Option<usize>,
+}
+
+pub fn run_seed(seed: u64) -> Outcome {
+    let mut rng = SeededRng::new(seed, 1);
+    let (machines, voters, read_replicas) =
+        *rng.pick(&[(3, 3, 0), (3, 3, 0), (3, 3, 0), (4, 3, 0), (5, 3, 2), (5, 5, 0)]);
+    let setup = Setup {
+        machines,
+        voters,
+        read_replicas,
+        schedulers: Vec::new(),
+        drains_before_reboot: rng.percent(70),
+        soft_reboots: rng.percent(25),
+        hook_time: *rng.pick(&[millis(10), seconds(1), seconds(10)]),
+        latency: millis(*rng.pick(&[2, 2, 10, 40])),
+    };
+    let workloads = subset(&mut rng, GROUPS, 1, 3).concat();
+    let (faults, operations, calls) =
+        (subset(&mut rng, FAULTS, 0, 5), subset(&mut rng, OPERATIONS, 0, 3), subset(&mut rng, CALLS, 0, 4));
+    let generator = Generator { rng, machines, workloads, faults, operations, calls, drained: None };
+    simulate(seed, setup, async || generator.run().await)
+}
+
+fn subset<T: Clone>(rng: &mut SeededRng, all: &[T], min: usize, max: usize) -> Vec<T> {
+    let mut chosen = all.to_vec();
+    rng.shuffle(&mut chosen);
+    chosen.truncate(min + rng.below(max - min + 1));
+    chosen
+}
+
+impl Generator {
+    async fn run(mut self) {
+        boot().await;
+        run(Operation::SetRebootSlots(1 + self.rng.below(3) as i64)).await;
+        let templates = self.workloads.iter().map(|it| name(it.unit)).filter(|it| it.is_template());
+        let budgeted: Vec<_> = templates.filter(|_| self.rng.percent(70)).collect();
+        for template in &budgeted {
+            run(Operation::SetBudget(template.clone(), 1)).await;
+        }
+        if self.rng.percent(40) {
+            submit_on(1, &self.workloads).await;
+        } else {
+            for workload in &self.workloads {
+                submit(*workload).await;
+            }
+        }
+        // Later operations often repair what a fault has left behind, so many runs end early.
+        let end = now()
+            + if self.rng.percent(50) { ACTIVE_TIME } else { self.rng.between(seconds(10), ACTIVE_TIME / 2) };
+        let (pause, unit_share) = (*self.rng.pick(&[4, 10, 25]), *self.rng.pick(&[0, 15, 40]));
+        while now() < end {
+            self.step(unit_share);
+            let limit = *self.rng.pick(&[millis(100), seconds(2), seconds(pause), seconds(pause)]);
+            sleep(self.rng.between(Duration::ZERO, limit)).await;
+        }
+        if !with(|world| world.setup.drains_before_reboot) {
+            // Without a drain, a machine that has two replicas rightly waits for a higher limit.
+            with(|world| world.faults.triggers.clear());
+            sleep(with(|world| world.faults.end.saturating_sub(now())) + seconds(30)).await;
+            for template in budgeted {
+                while with(|world| {
+                    world
+                        .store
+                        .text(&crate::operations::budget_key(&template))
+                        .is_none_or(|it| !it.contains("\"max_unavailable\":9"))
+                }) {
+                    run(Operation::SetBudget(template.clone(), 9)).await;
+                }
+            }
+        }
+        settle().await;
+    }
+
+    fn step(&mut self, unit_share: usize) {
+        if self.rng.percent(unit_share) {
+            let workload = self.rng.pick(&self.workloads);
+            with(|world| {
+                world.begin(Operation::Unit(name(workload.unit), *self.rng.pick(workload.operations)))
+            });
+            return;
+        }
+        match self.rng.below(6) {
+            0 if !self.operations.is_empty() => {
+                for operation in self.rng.pick(&self.operations.clone())(self) {
+                    with(|world| world.begin(operation));
+                }
+            }
+            1 | 2 if !self.faults.is_empty() => inject(self.machine(), self.fault()),
+            3 if !self.faults.is_empty() => {
+                let (pattern, fault) = (*self.rng.pick(MACHINE_EVENTS), CallFault::Then(self.fault()));
+                self.add_trigger(pattern, fault);
+            }
+            4 | 5 if !self.calls.is_empty() => {
+                let (pattern, fault) = (*self.rng.pick(&self.calls), self.call_fault());
+                self.add_trigger(pattern, fault);
+            }
+            _ => {}
+        }
+    }
+
+    fn add_trigger(&mut self, pattern: &str, fault: CallFault) {
+        let skip = *self.rng.pick(&[0, 0, 1, 2, 3, 7]);
+        with(|world| world.faults.triggers.push(Trigger { pattern: pattern.into(), skip, fault }));
+    }
+
+    fn fault(&mut self) -> Fault {
+        self.rng.pick(&self.faults.clone())(self)
+    }
+
+    fn call_fault(&mut self) -> CallFault {
+        match self.rng.below(7) {
+            0 => CallFault::LoseRequest,
+            1 => CallFault::LoseReply,
+            2 => CallFault::DelayReply(self.rng.between(millis(100), seconds(8))),
+            3 => CallFault::KillCaller(self.duration()),
+            4 if !self.faults.is_empty() => CallFault::Then(self.fault()),
+            _ => CallFault::DelayRequest(self.rng.between(millis(100), seconds(7))),
+        }
+    }
+
+    fn duration(&mut self) -> Duration {
+        let limit = *self.rng.pick(&[3, 12, 25, 60]);
+        self.rng.between(seconds(1), seconds(limit))
+    }
+
+    fn role(&mut self) -> Role {
+        *self.rng.pick(&[Role::Agent, Role::Agent, Role::Rebootd, Role::Guard])
+    }
+
+    /// Prefers the scheduler and the machines with many units.
+    fn machine(&mut self) -> usize {
+        let candidates: Vec<usize> = with(|world| {
+            let weighted =
+                (0..self.machines).flat_map(|it| vec![it; 1 + 2 * world.machines[it].manager.links.len()]);
+            weighted.chain(world.scheduler()).chain(world.scheduler()).collect()
+        });
+        *self.rng.pick(&candidates)
+    }
+
+    fn running_unit(&mut self) -> muster::ids::UnitName {
+        let units: Vec<_> = with(|world| {
+            world
+                .machines
+                .iter()
+                .flat_map(|it| it.manager.links.keys().cloned())
+                .chain([name(LOCAL_UNIT)])
+                .collect()
+        });
+        self.rng.pick(&units).clone()
+    }
+}

@@ -1,0 +1,195 @@
+//! Scripted runs. Each one keeps a bug from coming back; the properties are its assertions.
+
+use crate::faults::CallFault::*;
+use crate::faults::Fault::*;
+use crate::operations::Operation::*;
+use crate::operations::UnitOperation;
+use crate::process::Role::*;
+use crate::script::*;
+use crate::store::MemberState;
+use crate::systemd::{State, name};
+use crate::workloads::*;
+use crate::world::{Setup, seconds, simulate, with};
+
+/// Runs a script under several seeds on a booted cluster, and lets the cluster settle.
+fn check_with(setup: Setup, script: impl AsyncFnOnce() + Copy + Send + 'static) {
+    for seed in 1..=4 {
+        let outcome = simulate(seed, setup.clone(), async move || {
+            boot().await;
+            script().await;
+            let unused = with(|world| world.faults.triggers.clone());
+            require!(unused.is_empty(), "the scenario's triggers {unused:?} have not fired");
+            crate::liveness::settle().await;
+        });
+        crate::command_line::print_trace(&outcome);
+        outcome.assert_no_finding(format!("the scenario with seed {seed}"));
+    }
+}
+
+/// Three machines, of which m0 is the scheduler.
+fn usual() -> Setup {
+    Setup { schedulers: vec![0], ..Setup::default() }
+}
+
+fn check(script: impl AsyncFnOnce() + Copy + Send + 'static) {
+    check_with(usual(), script);
+}
+
+/// Starts units on m1, and gives them time to run.
+async fn launch(workloads: &[Workload]) {
+    submit_on(1, workloads).await;
+    wait(8).await;
+}
+
+/// Starts one replica on each of the first three machines, under a budget of one.
+async fn launch_with_budget(template: Workload) {
+    run(SetBudget(name(template.unit), 1)).await;
+    submit(template).await;
+    wait(15).await;
+}
+
+fn job(file: &'static str) -> Workload {
+    Workload { file, ..JOB }
+}
+
+#[test]
+fn read_replicas_do_not_count_toward_the_quorum_of_a_reboot() {
+    check_with(Setup { machines: 5, read_replicas: 2, ..usual() }, async || {
+        inject(2, Member(MemberState::Down, seconds(40)));
+        run(Reboot(1)).await;
+    });
+}
+
+#[test]
+fn a_global_unit_starts_again_if_its_removal_is_undone_during_the_stop() {
+    check(async || {
+        submit(GLOBAL).await;
+        wait(5).await;
+        run(SetEdge(1, false)).await;
+        until_state(GLOBAL.unit, State::Stopping).await;
+        run(SetEdge(1, true)).await;
+    });
+}
+
+#[test]
+fn a_queued_run_is_not_taken_for_a_success() {
+    check(async || {
+        let first =
+            Workload { file: "[Service]; ExecStartPre=/root/work 40; ExecStart=/root/work hold", ..PLAIN };
+        let job = job(
+            "[Unit]; After=plain.service; [Service]; Type=oneshot; ExecStart=/root/work 1; [X-Muster]; Schedule=yearly",
+        );
+        launch(&[first, job]).await;
+        change(job, UnitOperation::RunNow).await;
+        wait(2).await;
+        inject(1, Kill(Agent, seconds(1)));
+    });
+}
+
+#[test]
+fn a_lease_loss_is_noticed_although_a_timer_has_restarted_the_guard() {
+    check_with(Setup { machines: 1, voters: 1, ..usual() }, async || {
+        submit_on(0, &[GUARDED, TIMED, TIMER]).await;
+        wait(3).await;
+        inject(0, Kill(Agent, seconds(20)));
+        inject(0, Outage(seconds(25)));
+    });
+}
+
+#[test]
+fn a_job_that_succeeds_during_an_outage_does_not_run_again() {
+    check(async || {
+        let job = job("[Service]; Type=oneshot; ExecStart=/root/work 3; [X-Muster]; Schedule=yearly");
+        launch(&[GUARDED, job]).await;
+        change(job, UnitOperation::RunNow).await;
+        until_state(job.unit, State::Start).await;
+        inject(1, Outage(seconds(20)));
+        inject(1, Kill(Agent, seconds(1)));
+    });
+}
+
+#[test]
+fn a_late_unit_state_does_not_replace_a_newer_one() {
+    check(async || {
+        launch(&[QUICK]).await;
+        at_next("write /muster/machines/m1/units/", DelayRequest(seconds(7)));
+        change(QUICK, UnitOperation::Stop).await;
+        wait(1).await;
+        change(QUICK, UnitOperation::Start).await;
+    });
+}
+
+#[test]
+fn a_drain_continues_after_a_failed_placement_write() {
+    check(async || {
+        launch_with_budget(DATABASE).await;
+        at_next("write /muster/schedule/", LoseRequest);
+        run(Drain(1, true)).await;
+        wait(1).await;
+    });
+}
+
+#[test]
+fn a_stale_mirror_of_the_leases_does_not_shorten_the_wait_for_a_stop() {
+    check(async || {
+        let job = job("[Service]; Type=oneshot; ExecStart=/root/work 100 hold; [X-Muster]; Schedule=yearly");
+        launch(&[job]).await;
+        wait(32).await;
+        inject(0, LagWatches("/muster/guards", seconds(45)));
+        change(job, UnitOperation::RunNow).await;
+        until_state(job.unit, State::Start).await;
+        inject(1, Partition(seconds(60)));
+    });
+}
+
+#[test]
+fn stale_mirrors_do_not_release_the_budget_slots_of_a_reboot() {
+    let setup =
+        Setup { machines: 5, voters: 5, drains_before_reboot: false, hook_time: seconds(5), ..usual() };
+    check_with(setup, async || {
+        launch_with_budget(DATABASE).await;
+        run(SetRebootSlots(2)).await;
+        inject(0, LagWatches("/muster/reboot", seconds(20)));
+        inject(0, LagWatches("/coreos.com", seconds(20)));
+        run(Reboot(1)).await;
+        wait(1).await;
+        run(Reboot(2)).await;
+        wait(30).await;
+        run(SetBudget(name(DATABASE.unit), 3)).await;
+    });
+}
+
+#[test]
+fn a_machine_that_reboots_without_a_drain_accepts_no_units() {
+    let setup = Setup { machines: 4, drains_before_reboot: false, hook_time: seconds(40), ..usual() };
+    check_with(setup, async || {
+        launch_with_budget(DATABASE).await;
+        for operation in [Reboot(3), Cordon(0, true), Drain(1, true), Drain(2, true)] {
+            run(operation).await;
+            wait(1).await;
+        }
+    });
+}
+
+#[test]
+fn a_late_assignment_from_a_deposed_scheduler_starts_no_second_copy() {
+    check_with(Setup { machines: 4, schedulers: vec![0, 3], ..usual() }, async || {
+        let first = with(|world| world.scheduler().expect("a scheduler"));
+        at_next("write /muster/assignments/m1/", DelayRequest(seconds(25)));
+        submit_on(1, &[GUARDED]).await;
+        inject(first, Kill(Agent, seconds(40)));
+        run(Drain(1, true)).await;
+        wait(15).await;
+        inject(3 - first, Kill(Agent, seconds(25)));
+    });
+}
+
+#[test]
+fn replicas_that_never_pass_their_check_do_not_block_a_drain() {
+    check(async || {
+        let file = "[Service]; ExecStart=/root/work hold; Environment=WARM_UP=never; \
+                    [X-Muster]; Replicas=4; Heartbeat=yes; HealthCheck=/root/check %n";
+        launch_with_budget(Workload { file, ..WEB }).await;
+        run(Drain(0, true)).await;
+    });
+}

@@ -1,0 +1,149 @@
+//! The units of random runs and sweeps, each with the operations that make sense for it.
+
+use crate::operations::UnitOperation::{self, *};
+
+#[derive(Clone, Copy, Debug)]
+pub struct Workload {
+    pub unit: &'static str,
+    /// The unit file, with `; ` for a line break.
+    pub file: &'static str,
+    /// The first operation submits the unit.
+    pub operations: &'static [UnitOperation],
+}
+
+/// Replicas that exist at every scale. Budgets are judged by them.
+pub const MIN_REPLICAS: u32 = 3;
+
+const ALL: &[UnitOperation] = &[Start, Start, Start, Stop, Restart, Restart, Update, Destroy];
+const OF_JOBS: &[UnitOperation] = &[Start, RunNow, RunNow, Stop, Update];
+
+pub const PLAIN: Workload = Workload {
+    unit: "plain.service",
+    file: "[Service]; ExecStartPre=/root/work 0-4; ExecStart=/root/work hold 0-15; \
+           [X-Muster]; Heartbeat=yes; OnFailure=restart",
+    operations: ALL,
+};
+pub const QUICK: Workload = Workload {
+    unit: "quick.service",
+    file: "[Service]; ExecStart=/root/work hold; [X-Muster]; Heartbeat=yes; OnFailure=move",
+    operations: &[Start, Stop, Restart],
+};
+pub const GLOBAL: Workload = Workload {
+    unit: "global.service",
+    file: "[Service]; ExecStartPre=/root/work 1-3; ExecStart=/root/work hold 2-6; Restart=always; RestartSec=3; \
+           [X-Fleet]; Global=true; MachineMetadata=role=edge; [X-Muster]; Heartbeat=yes",
+    operations: ALL,
+};
+pub const ONCE: Workload = Workload {
+    unit: "once.service",
+    file: "[Service]; Type=oneshot; ExecStart=/root/work 0-2",
+    operations: &[Start, Start, Update, Destroy],
+};
+pub const GUARDED: Workload = Workload {
+    unit: "guarded.service",
+    file: "[Service]; ExecStart=/root/work hold; Restart=always; RestartSec=3; TimeoutStopSec=2; \
+           [X-Muster]; OnPartition=stop",
+    operations: ALL,
+};
+pub const SLOW_GUARDED: Workload = Workload {
+    unit: "slow.service",
+    file: "[Service]; ExecStartPre=/root/work 0-2; ExecStart=/root/work hold 5-16; TimeoutStopSec=15; \
+           [X-Muster]; OnPartition=stop; OnFailure=move",
+    operations: ALL,
+};
+pub const JOB: Workload = Workload {
+    unit: "job.service",
+    file: "[Service]; Type=oneshot; ExecStart=/root/work 0-25; [X-Muster]; Schedule=2030-01-01 00:00..02:30",
+    operations: OF_JOBS,
+};
+/// Exits with 0 on SIGTERM, or ignores it until the stop deadline.
+pub const SLOW_JOB: Workload = Workload {
+    unit: "batch.service",
+    file: "[Service]; Type=oneshot; ExecStart=/root/work 5-40 0-60; [X-Muster]; Schedule=2030-01-01 00:01..02:00",
+    operations: OF_JOBS,
+};
+pub const ORDERED_JOB: Workload = Workload {
+    unit: "ordered.service",
+    file: "[Unit]; After=global.service; [Service]; Type=oneshot; ExecStart=/root/work 0-3; \
+           [X-Muster]; Schedule=2030-01-01 00:00..02:0/20; OnPartition=keep",
+    operations: OF_JOBS,
+};
+pub const TIMED: Workload = Workload {
+    unit: "tick.service",
+    file: "[Service]; Type=oneshot; ExecStart=/root/work 0-8; TimeoutStopSec=2; [X-Muster]; OnPartition=stop",
+    operations: &[Stop, Update],
+};
+pub const TIMER: Workload = Workload {
+    unit: "tick.timer",
+    file: "[Timer]; OnActiveSec=20; OnActiveSec=40; OnActiveSec=60; OnActiveSec=80",
+    operations: &[Start, Restart],
+};
+pub const BASE: Workload = Workload {
+    unit: "base.service",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3",
+    operations: &[Start, Restart, Update],
+};
+pub const DEPENDENT: Workload = Workload {
+    unit: "app.service",
+    file: "[Unit]; Requires=base.service; After=base.service; \
+           [Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; [X-Fleet]; MachineOf=base.service",
+    operations: &[Start, Stop, Restart, Update],
+};
+pub const WATCHED: Workload = Workload {
+    unit: "watched.service",
+    file: "[Service]; ExecStart=/root/work hold; Restart=always; RestartSec=3; Environment=WARM_UP=2; \
+           [X-Muster]; Heartbeat=yes; HeartbeatTTL=15; HealthCheck=/root/check %n; OnHeartbeatLost=restart",
+    operations: ALL,
+};
+pub const WEB: Workload = Workload {
+    unit: "web@.service",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; Environment=WARM_UP=4; \
+           [X-Muster]; Replicas=3; Update=rolling; UpdateHealthy=5s; UpdateDeadline=30s; UpdateDrain=2s; \
+           Heartbeat=yes; HealthCheck=/root/check %n",
+    operations: &[Start, Update, BrokenUpdate, Scale(3), Scale(4)],
+};
+pub const SURGING: Workload = Workload {
+    unit: "api@.service",
+    file: "[Service]; ExecStartPre=/root/work 0-3; ExecStart=/root/work hold; Restart=always; RestartSec=3; \
+           [X-Muster]; Replicas=3; MaxSurge=1; UpdateHealthy=5s; Heartbeat=yes",
+    operations: &[Start, Update],
+};
+pub const DATABASE: Workload = Workload {
+    unit: "db@.service",
+    file: "[Service]; ExecStartPre=/root/work 1-4; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; \
+           TimeoutStopSec=3; [X-Muster]; Replicas=3; OnPartition=stop; Update=rolling; UpdateHealthy=5s",
+    operations: &[Start, Update, Scale(3), Scale(4)],
+};
+/// Fits only while [`PREEMPTING`] does not exist.
+pub const VICTIM: Workload = Workload {
+    unit: "low.service",
+    file: "[Service]; ExecStart=/root/work hold 2-10; Restart=always; RestartSec=3; \
+           [X-Fleet]; MachineID=m1; [X-Muster]; Memory=700M",
+    operations: &[Start, Restart],
+};
+pub const PREEMPTING: Workload = Workload {
+    unit: "high.service",
+    file: "[Service]; ExecStart=/root/work hold; Restart=always; RestartSec=3; \
+           [X-Fleet]; MachineID=m1; [X-Muster]; Memory=700M; Priority=10; Preempt=yes",
+    operations: &[Start, Destroy],
+};
+
+/// Units that are submitted together.
+pub const GROUPS: &[&[Workload]] = &[
+    &[PLAIN],
+    &[QUICK],
+    &[GLOBAL],
+    &[ONCE],
+    &[GUARDED],
+    &[GUARDED, SLOW_GUARDED],
+    &[JOB],
+    &[SLOW_JOB],
+    &[GLOBAL, ORDERED_JOB],
+    &[TIMED, TIMER],
+    &[BASE, DEPENDENT],
+    &[WATCHED],
+    &[WEB],
+    &[SURGING],
+    &[DATABASE],
+    &[VICTIM, PREEMPTING],
+];
