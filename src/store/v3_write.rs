@@ -5,7 +5,7 @@ use super::{Store, StoreError};
 use crate::config::V3Settings;
 use crate::keyspace::Command;
 use crate::keyspace::v3::auth::V3Principal;
-use crate::keyspace::v3::{V3Command, V3Request, V3Result, WriteCost, validate_request};
+use crate::keyspace::v3::{V3Command, V3Request, V3Result, V3State, WriteCost, validate_request};
 use crate::proto::{AlarmAction, AlarmRequest, AlarmType, Code, V3Error};
 
 impl From<StoreError> for V3Error {
@@ -41,15 +41,21 @@ impl Store {
         if request.approx_bytes() > settings.max_request_bytes {
             return Err(V3Error::RequestTooLarge);
         }
-        // A plain put takes no view, because a view makes concurrent writes copy tree nodes.
-        if matches!(request, V3Request::Put(put) if !put.ignore_value) {
+        if matches!(request, V3Request::Put(put) if !put.ignore_value && put.lease == 0) {
             return Ok(WriteCost::default());
         }
-        let view = self.node.state().read().keyspace.v3().view();
-        let cost = view.write_cost(request);
-        cost.apply.check_apply()?;
-        cost.result.check_read()?;
-        Ok(cost)
+        let check = |state: &V3State| {
+            let cost = state.current().write_cost(request);
+            cost.apply.check_apply()?;
+            cost.result.check_read()?;
+            Ok(WriteCost { apply: cost.apply + state.check_lease_cost(request)?, ..cost })
+        };
+        // A single operation is checked under the lock, because a clone makes concurrent writes copy tree nodes.
+        if !matches!(request, V3Request::Txn(_)) {
+            return check(self.node.state().read().keyspace.v3());
+        }
+        let state = self.node.state().read().keyspace.v3().clone();
+        check(&state)
     }
 
     /// Proposes a v3 command and returns its response, which may be `V3Response::Unfinished`. A client's command must

@@ -220,7 +220,7 @@ impl V3View {
         WriteCost { result: RequestCost::of_result_keys(returned), ..WriteCost::default() }
     }
 
-    fn totals_in(&self, range: KeyRange<'_>) -> ListTotals {
+    pub(super) fn totals_in(&self, range: KeyRange<'_>) -> ListTotals {
         self.keys.totals_in(range.positions(&self.keys))
     }
 }

@@ -9,7 +9,7 @@ use super::tests::{
     all_keys, apply, apply_without_finishing_response, delete_request, finish, keyspace_with_keys, put,
     put_request, txn,
 };
-use super::work_counter_test::{COMPARED_BYTES, RESULT_KEYS, VISITED_ITEMS};
+use super::work_counter_test::{COMPARED_BYTES, REMOVALS, RESULT_KEYS, VISITED_ITEMS};
 use super::*;
 use crate::keyspace::Keyspace;
 use crate::proto::*;
@@ -159,4 +159,72 @@ fn detached_selection_pins_only_its_own_keys() {
     let all = view.select(&RangeRequest { limit: 50, ..all_keys() }, &CancelFlag::default()).unwrap();
     assert_eq!(all.detached().to_response(), all.to_response());
     assert_eq!(all.detached().pinned_bytes() / VALUE_BYTES as u64, 50);
+}
+
+/// Returns a state in which the key `k000000` has the first of `leases`, and so on.
+fn state_with_leased_keys(leases: impl IntoIterator<Item = i64>) -> V3State {
+    let mut state = V3State::default();
+    for (number, id) in leases.into_iter().enumerate() {
+        if id != 0 {
+            state.leases.set(id, Lease::starting_at(0, 60));
+        }
+        state.apply_put(&put_request(&format!("k{number:06}"), "", id)).unwrap();
+    }
+    state
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(128) })]
+
+    #[test]
+    fn deletes_and_revocations_remove_exactly_their_keys(
+        runs in vec((-1..4i64, prop_oneof![1..3usize, 1..150usize]), 1..60),
+        start in 0..1500usize,
+        length in prop_oneof![0..5usize, 0..1500usize],
+    ) {
+        let leases = runs.iter().flat_map(|(id, count)| std::iter::repeat_n(*id, *count));
+        let mut state = state_with_leased_keys(leases);
+        let mut expected: Vec<KeyEntry> = state.current.keys.iter().cloned().collect();
+        let [key, end] = [start, start + length].map(|number| format!("k{number:06}"));
+        let range = KeyRange::new(key.as_bytes(), end.as_bytes());
+        state.delete_range(range, state.revision() + 1);
+        expected.retain(|entry| !range.contains(entry.key()));
+        for id in [1, -1, 3, 2] {
+            let keys: Vec<_> = expected.extract_if(.., |entry| entry.metadata().lease == id).collect();
+            prop_assert!(state.leases.keys(id).eq(keys.iter().map(KeyEntry::key)));
+            prop_assert_eq!(state.revoke_lease(id).unwrap_or(0), keys.len());
+            prop_assert!(state.current.keys.iter().eq(&expected));
+        }
+    }
+}
+
+#[test]
+fn leased_keys_are_removed_in_ranges() {
+    let count_steps = |lease_of: fn(i64) -> i64, remove: fn(&mut V3State)| {
+        let mut state = state_with_leased_keys((0..5000).map(lease_of));
+        REMOVALS.take();
+        let ((), work) = measure(|| remove(&mut state));
+        assert_eq!(state.current.key_count(), 0);
+        work.visited_keys + REMOVALS.take()
+    };
+    let delete = |state: &mut V3State| drop(state.delete_range(KeyRange::new(b"k", b"l"), 9000));
+    assert!(count_steps(|number| number % 5, delete) < 20);
+    assert!(count_steps(|number| number / 4999, delete) < 20);
+    assert!(count_steps(|_| 1, |state| state.expire_leases(i64::MAX, 1)) < 20);
+}
+
+#[test]
+fn full_lease_refuses_new_keys_only_before_they_are_proposed() {
+    // The names of 99,322 keys count as 678 more.
+    let mut state = state_with_leased_keys(std::iter::repeat_n(1, 99_321));
+    for (key, is_accepted) in [("new0001", true), ("new0002", false), ("k000000", true)] {
+        let put = put_request(key, "", 1);
+        let nested = txn([TxnOperation::Txn(txn([TxnOperation::Put(put.clone())]))]);
+        for request in [V3Request::Put(put.clone()), V3Request::Txn(nested)] {
+            assert_eq!(state.check_lease_cost(&request).is_ok(), is_accepted, "{key}");
+        }
+        state.apply_put(&put).unwrap();
+    }
+    let cost = state.check_lease_cost(&V3Request::LeaseRevoke(LeaseRevokeRequest { id: 1 })).unwrap();
+    assert_eq!(cost.visited_keys, RequestCost::MAX_APPLY.visited_keys);
 }

@@ -6,7 +6,8 @@ use imbl::{OrdMap, OrdSet};
 
 use super::cost::RequestCost;
 use super::entry::KeyEntry;
-use super::list::SharedList;
+use super::key_range::KeyRange;
+use super::list::{ListTotals, SharedList};
 use crate::clock::NANOS_PER_SECOND;
 
 /// Minimum TTL of a lease; shorter TTLs are rounded up. etcd has the same minimum with its default election timeout.
@@ -74,10 +75,14 @@ impl LeaseTable {
 
     /// Returns the cost of listing the keys of lease `id`.
     pub fn keys_cost(&self, id: i64) -> RequestCost {
-        let totals = self.attached.totals_in(self.attached_key_positions(id));
+        let totals = self.key_totals(id);
         // The response holds a copy of each key, and its JSON encoding holds two more in Base64.
         RequestCost { visited_keys: 0, compared_bytes: totals.key_bytes, held_bytes: 4 * totals.key_bytes }
             + RequestCost::of_result_keys(totals.items)
+    }
+
+    pub(super) fn key_totals(&self, id: i64) -> ListTotals {
+        self.attached.totals_in(self.attached_key_positions(id))
     }
 
     /// Returns the first key of lease `id` that sorts at or after `start`.
@@ -105,7 +110,7 @@ impl LeaseTable {
         let lease = self.by_id.remove(&id)?;
         self.by_deadline.remove(&(lease.deadline, id));
         let positions = self.attached_key_positions(id);
-        let entries = self.attached.range(positions.clone()).cloned().collect();
+        let entries = self.attached.slice(positions.clone());
         self.attached.remove(positions);
         Some(entries)
     }
@@ -139,6 +144,24 @@ impl LeaseTable {
     pub(super) fn detach(&mut self, entry: &KeyEntry) {
         if let Some(position) = self.position_of(entry) {
             self.attached.remove(position..position + 1);
+        }
+    }
+
+    /// Removes `deleted`, which were all keys in `range`, from their leases. Takes one step for each existing lease or
+    /// for each deleted key with a lease, whichever are fewer.
+    pub(super) fn detach_range(&mut self, range: KeyRange<'_>, deleted: &SharedList<KeyEntry>) {
+        let attached = &mut self.attached;
+        let mut detach_from = |id: i64| {
+            let is_before = |entry: &KeyEntry| (entry.metadata().lease, entry.key()) < (id, range.key);
+            let is_inside = |entry: &KeyEntry| entry.metadata().lease == id && range.contains(entry.key());
+            let start = attached.partition_point(is_before);
+            let end = attached.partition_point(|entry| is_before(entry) || is_inside(entry));
+            attached.remove(start..end);
+        };
+        if self.by_id.len() < deleted.totals().leased {
+            self.by_id.keys().copied().for_each(detach_from);
+        } else {
+            deleted.for_each_leased(|entry| detach_from(entry.metadata().lease));
         }
     }
 }

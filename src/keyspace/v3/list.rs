@@ -165,6 +165,11 @@ impl<T: ListItem> SharedList<T> {
         items.take(positions.len())
     }
 
+    /// Calls `visit` for each item that has a lease. Skips subtrees without one.
+    pub fn for_each_leased(&self, mut visit: impl FnMut(&T)) {
+        self.0.iter().for_each(|root| root.for_each_leased(&mut visit));
+    }
+
     /// Finds the tree leaf that holds `position`, and returns the leaf's items from that position on.
     fn leaf_items_from(&self, mut position: usize) -> &[T] {
         let Some(mut subtree) = self.0.as_ref().filter(|root| position < root.totals.items) else {
@@ -201,6 +206,8 @@ impl<T: ListItem> SharedList<T> {
     /// Removes the items at `positions`. Takes linear time if the items must be freed, which is the case unless a clone
     /// of the list shares them.
     pub fn remove(&mut self, positions: Range<usize>) {
+        #[cfg(test)]
+        super::work_counter_test::count_removal();
         let Some(root) = self.0.as_mut().filter(|_| !positions.is_empty()) else { return };
         if positions.len() == root.totals.items {
             self.0 = None;
@@ -293,6 +300,14 @@ impl<T: ListItem> Subtree<T> {
             }
         };
         Self { first: node.first().clone(), totals, node: Arc::new(node) }
+    }
+
+    fn for_each_leased(&self, visit: &mut impl FnMut(&T)) {
+        match &*self.node {
+            _ if self.totals.leased == 0 => {}
+            Node::Leaf(items) => items.iter().filter(|item| item.totals().leased > 0).for_each(visit),
+            Node::Branch(children) => children.iter().for_each(|child| child.for_each_leased(visit)),
+        }
     }
 
     /// Inserts `item` and returns the new right sibling if the node had to split.

@@ -4,7 +4,7 @@
 //! - [`V3View`] answers reads and gives watchers their events. It holds the current keys, sorted, and the history as a
 //!   list of changes. Both share one allocation per revision of a key (`entry`).
 //! - Both are persistent lists (`list`), so a view costs nothing and large ranges are cut in logarithmic time.
-//! - `validate` has the checks that run before a request is proposed; `cost` estimates and limits its work.
+//! - `validate` has the checks that run before a request is proposed; `cost` and `lease_cost` limit its work.
 //! - [`auth`] has the users and roles.
 //! - `record` has the form in snapshots and backups; `import` builds a state from the data of another store.
 
@@ -19,6 +19,7 @@ mod entry;
 mod import;
 mod key_range;
 mod lease;
+mod lease_cost;
 mod list;
 mod record;
 mod response;

@@ -5,6 +5,7 @@ use std::cell::Cell;
 thread_local! {
     pub static VISITED_ITEMS: Cell<u64> = const { Cell::new(0) };
     pub static COMPARED_BYTES: Cell<u64> = const { Cell::new(0) };
+    pub static REMOVALS: Cell<u64> = const { Cell::new(0) };
     pub static RESULT_KEYS: Cell<u64> = const { Cell::new(0) };
 }
 
@@ -18,4 +19,8 @@ pub fn count_comparison(bytes: usize) {
 
 pub fn count_result_key() {
     RESULT_KEYS.set(RESULT_KEYS.get() + 1);
+}
+
+pub fn count_removal() {
+    REMOVALS.set(REMOVALS.get() + 1);
 }

@@ -218,8 +218,7 @@ impl V3State {
         let positions = range.positions(keys);
         let deleted = keys.slice(positions.clone());
         keys.remove(positions);
-        let leased = deleted.iter().filter(|entry| entry.metadata().lease != 0);
-        leased.take(deleted.totals().leased).for_each(|entry| self.leases.detach(entry));
+        self.leases.detach_range(range, &deleted);
         self.record_deletes(&deleted, revision);
         deleted
     }
@@ -227,9 +226,20 @@ impl V3State {
     /// Removes a lease and deletes its keys in one revision. Returns the number of keys.
     pub(super) fn revoke_lease(&mut self, id: i64) -> Result<usize, V3Error> {
         let deleted = self.leases.remove(id).ok_or(V3Error::LeaseNotFound)?;
-        for entry in deleted.iter() {
-            let positions = KeyRange::new(entry.key(), &[]).positions(&self.current.keys);
-            self.current.keys.remove(positions);
+        let (keys, mut removed) = (&mut self.current.keys, 0);
+        while let Some(first) = deleted.get(removed) {
+            let start = keys.partition_point(|entry| entry.key() < first.key());
+            // Both lists are sorted, so if they agree at an offset, no other key lies before it.
+            let agree_at = |offset: usize| {
+                let pair = deleted.get(removed + offset).zip(keys.get(start + offset));
+                pair.is_some_and(|(leased, stored)| leased.key() == stored.key())
+            };
+            let mut adjacent = 1;
+            while agree_at(2 * adjacent - 1) {
+                adjacent *= 2;
+            }
+            keys.remove(start..start + adjacent);
+            removed += adjacent;
         }
         self.record_deletes(&deleted, self.revision() + 1);
         Ok(deleted.len())

@@ -13,6 +13,8 @@ const MAX_ORDINARY_COST: RequestCost =
 const ORDINARY_RESULT_BUDGET_BYTES: u64 = 256 << 20;
 const THREADS_PER_POOL: usize = 2;
 
+pub const MAX_APPLY_PERMITS: u64 = RequestCost::MAX_APPLY.visited_keys;
+
 /// Once this much was overwritten since a response began, the response must reserve the size of its keys and values
 /// from a budget of the same size. All responses together therefore pin at most twice this much old data.
 pub const PINNED_BUDGET_BYTES: u64 = 256 << 20;
@@ -42,7 +44,7 @@ impl Default for ResourcePools {
         Self {
             ordinary: pool(ORDINARY_RESULT_BUDGET_BYTES, false),
             expensive: pool(RequestCost::MAX_READ.held_bytes, true),
-            apply_work: Arc::new(Semaphore::new(apply_permits(RequestCost::MAX_APPLY) as usize)),
+            apply_work: Arc::new(Semaphore::new(MAX_APPLY_PERMITS as usize)),
             pinned_memory: Semaphore::new(PINNED_BUDGET_BYTES as usize),
         }
     }
@@ -60,6 +62,6 @@ pub fn apply_permits(cost: RequestCost) -> u64 {
     if cost.is_within(RequestCost::MAX_INLINE) {
         0
     } else {
-        cost.visited_keys.max(cost.compared_bytes / bytes_per_key)
+        cost.visited_keys.max(cost.compared_bytes / bytes_per_key).min(MAX_APPLY_PERMITS)
     }
 }

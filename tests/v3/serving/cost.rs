@@ -180,3 +180,19 @@ fn txn_that_took_effect_without_a_result_is_audited_as_done() {
     wait_for("the audit line", TIMEOUT, || line().is_some());
     assert!(line().is_some_and(|line| line.contains("done") && !line.contains("refused")), "{:?}", line());
 }
+
+#[test]
+fn deletes_search_a_limited_number_of_leases() {
+    let cluster = start(0, 1);
+    let node = &cluster.nodes[0];
+    for id in 1..=25 {
+        call(&node.url(), "lease/grant", &json!({"ID": id, "TTL": 3600}));
+    }
+    call(&node.url(), "kv/txn", &json!({"success": puts(100, &json!({"lease": 1}))}));
+    let deletes =
+        |count| json!({"success": vec![json!({"request_delete_range": all_keys(json!({}))}); count]});
+    let text = expect_status(send(node, "kv/txn", "", &deletes(4001)), 400).text();
+    assert!(text.contains("would search 100025 leases"), "{text}");
+    let response = call(&node.url(), "kv/txn", &deletes(4000));
+    assert_eq!(number(&response["responses"][0]["response_delete_range"]["deleted"]), 100);
+}
