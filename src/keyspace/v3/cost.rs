@@ -101,6 +101,9 @@ pub struct WriteCost {
     pub apply: RequestCost,
     /// Cost of the ranges and of the previous values of deletes.
     pub result: RequestCost,
+    /// Whether a compare reads the values of a range. Keys that are added before the write is applied can then raise
+    /// its cost by many times their size.
+    pub compares_range_values: bool,
 }
 
 impl WriteCost {
@@ -108,6 +111,7 @@ impl WriteCost {
         Self {
             apply: self.apply.combine(other.apply, combine),
             result: self.result.combine(other.result, combine),
+            compares_range_values: self.compares_range_values || other.compares_range_values,
         }
     }
 }
@@ -174,6 +178,9 @@ impl V3View {
     fn txn_cost(&self, txn: &TxnRequest) -> WriteCost {
         let mut cost = self.branch_cost(&txn.success).combine(self.branch_cost(&txn.failure), u64::max);
         cost.apply = txn.compare.iter().map(|compare| self.compare_cost(compare)).fold(cost.apply, Add::add);
+        cost.compares_range_values |= txn.compare.iter().any(|compare| {
+            !compare.range_end.is_empty() && matches!(compare.target_union, Some(CompareOperand::Value(_)))
+        });
         cost
     }
 

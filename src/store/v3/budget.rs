@@ -7,9 +7,10 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::call::V3Call;
-use super::pools::{PINNED_BUDGET_BYTES, apply_permits};
-use crate::keyspace::v3::{CancelFlag, RequestCost, V3Command, V3Response};
+use super::pools::{MAX_APPLY_PERMITS, PINNED_BUDGET_BYTES, apply_permits};
+use crate::keyspace::v3::{CancelFlag, RequestCost, V3Command, V3Request, V3Response, WriteCost};
 use crate::proto::{Code, V3Error};
+use crate::store::Consistency;
 use crate::store::limits::MEMORY_WAIT_TIMEOUT;
 
 const PINNED_BYTES_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -61,12 +62,12 @@ impl V3Call {
         command: V3Command,
     ) -> Result<ReservedResult<V3Response>, V3Error> {
         let cost = self.store.check_v3_write(&command.request)?;
-        if (cost.apply + cost.result).is_within(RequestCost::MAX_INLINE) {
+        if !cost.compares_range_values && (cost.apply + cost.result).is_within(RequestCost::MAX_INLINE) {
             return self.store.propose_v3(command).await.map(ReservedResult::small);
         }
         Box::pin(async move {
             let memory = Some(self.reserve_memory(cost.result).await?);
-            let apply = acquire(&self.store.v3.pools.apply_work, apply_permits(cost.apply)).await?;
+            let apply = self.reserve_apply_work(&command.request, cost).await?;
             let store = self.store.clone();
             // A proposed write is applied even if its client leaves, so a task of its own holds the permits.
             let proposing = tokio::spawn(async move {
@@ -76,6 +77,26 @@ impl V3Call {
             proposing.await.map_err(|_| V3Error::Stopped)?
         })
         .await
+    }
+
+    /// Waits for the write's share of Raft's thread. Then checks its cost again, because the keys may have changed, and
+    /// the limits no longer apply once it is proposed.
+    async fn reserve_apply_work(
+        &self,
+        request: &V3Request,
+        cost: WriteCost,
+    ) -> Result<OwnedSemaphorePermit, V3Error> {
+        let mut permits = apply_permits(cost);
+        loop {
+            let reserved = acquire(&self.store.v3.pools.apply_work, permits).await?;
+            if cost.compares_range_values {
+                self.wait_for_consistency(Consistency::Linearizable).await?;
+            }
+            if apply_permits(self.store.check_v3_write(request)?) <= permits {
+                return Ok(reserved);
+            }
+            permits = MAX_APPLY_PERMITS;
+        }
     }
 
     /// Builds the key lists that the response of an applied write lacks.

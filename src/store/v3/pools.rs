@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use crate::keyspace::v3::RequestCost;
+use crate::keyspace::v3::{RequestCost, WriteCost};
 
 /// Calls up to this cost have a pool of their own, so that they never wait for expensive calls.
 const MAX_ORDINARY_COST: RequestCost =
@@ -57,11 +57,31 @@ impl ResourcePools {
 }
 
 /// Returns a write's share of [`ResourcePools::apply_work`]. A cheap write needs none.
-pub fn apply_permits(cost: RequestCost) -> u64 {
+pub fn apply_permits(write: WriteCost) -> u64 {
+    let cost = write.apply;
     let bytes_per_key = RequestCost::MAX_APPLY.compared_bytes / RequestCost::MAX_APPLY.visited_keys;
-    if cost.is_within(RequestCost::MAX_INLINE) {
+    if write.compares_range_values {
+        MAX_APPLY_PERMITS
+    } else if cost.is_within(RequestCost::MAX_INLINE) {
         0
     } else {
         cost.visited_keys.max(cost.compared_bytes / bytes_per_key).min(MAX_APPLY_PERMITS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_writes_share_the_limit_of_one() {
+        let total = ResourcePools::default().apply_work.available_permits() as u64;
+        let concurrent_writes = |visited_keys, compared_bytes| {
+            let apply = RequestCost { visited_keys, compared_bytes, held_bytes: 0 };
+            total.checked_div(apply_permits(WriteCost { apply, ..WriteCost::default() }))
+        };
+        assert_eq!(concurrent_writes(256, 256 << 10), None);
+        assert_eq!([500_000, 500_001, 2_000_000].map(|keys| concurrent_writes(keys, 0)), [2, 1, 1].map(Some));
+        assert_eq!([127, 129, 256].map(|mib| concurrent_writes(1, mib << 20)), [2, 1, 1].map(Some));
     }
 }

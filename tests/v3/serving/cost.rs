@@ -196,3 +196,31 @@ fn deletes_search_a_limited_number_of_leases() {
     let response = call(&node.url(), "kv/txn", &deletes(4000));
     assert_eq!(number(&response["responses"][0]["response_delete_range"]["deleted"]), 100);
 }
+
+#[test]
+fn concurrent_compares_are_checked_against_the_keys_that_earlier_ones_add() {
+    let value = base64(&"v".repeat(512));
+    let by_value = json!({"target": "VALUE", "value": value});
+    // Each transaction is within the limits, until one of them has added its keys.
+    for (keys, compare, added) in [(1000, json!({"result": "GREATER"}), 1001), (0, by_value, 600)] {
+        let cluster = start(keys, 1);
+        let (node, puts) = (&cluster.nodes[0], puts(added, &json!({"value": value})));
+        let mut txn = json!({"compare": vec![all_keys(compare); 1000]});
+        txn[if keys == 0 { "failure" } else { "success" }] = puts.into();
+        let body = txn.to_string();
+        let request =
+            format!("POST /v3/kv/txn HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let (most, last_byte) = request.as_bytes().split_at(request.len() - 1);
+        let mut connections =
+            [(); 4].map(|()| Connection::open_with_timeout(&node.url(), TIMEOUT).expect("a connection"));
+        for part in [most, last_byte] {
+            connections.iter_mut().for_each(|connection| connection.send_raw(part).expect("send a part"));
+        }
+        let is_refused = connections.map(|mut connection| {
+            let head = connection.read_head().expect("the response head");
+            let text = connection.read_body("POST", head).expect("the body").text();
+            text.contains("applying the write would") || text.contains("too many requests")
+        });
+        assert_eq!(is_refused.into_iter().filter(|refused| *refused).count(), 3, "{keys} keys");
+    }
+}
