@@ -19,6 +19,23 @@ pub const MAX_APPLY_PERMITS: u64 = RequestCost::MAX_APPLY.visited_keys;
 /// from a budget of the same size. All responses together therefore pin at most twice this much old data.
 pub const PINNED_BUDGET_BYTES: u64 = 256 << 20;
 
+/// Size of each budget of [`StreamChunkMemory`].
+const STREAM_CHUNK_BUDGET_BYTES: usize = 256 << 20;
+
+/// Bytes for the large encoded chunks of watch streams. Each stream has its own copy of the events in them.
+pub struct StreamChunkMemory {
+    /// For chunks that the transport gets whole. A stalled client can keep them until it disconnects.
+    pub whole: Arc<Semaphore>,
+    /// For chunks that are sent in parts and within a timeout, because `whole` is exhausted.
+    pub split: Semaphore,
+}
+
+impl StreamChunkMemory {
+    pub fn new(bytes_each: usize) -> Self {
+        Self { whole: Arc::new(Semaphore::new(bytes_each)), split: Semaphore::new(bytes_each) }
+    }
+}
+
 pub struct ReadPool {
     pub threads: Arc<Semaphore>,
     /// Bytes for results, from before they are built until they are sent.
@@ -32,6 +49,7 @@ pub struct ResourcePools {
     /// Limits the work of this node's writes that are proposed but not applied, and so the work in one log entry.
     pub apply_work: Arc<Semaphore>,
     pub pinned_memory: Semaphore,
+    pub stream_chunks: StreamChunkMemory,
 }
 
 impl Default for ResourcePools {
@@ -46,6 +64,7 @@ impl Default for ResourcePools {
             expensive: pool(RequestCost::MAX_READ.held_bytes, true),
             apply_work: Arc::new(Semaphore::new(MAX_APPLY_PERMITS as usize)),
             pinned_memory: Semaphore::new(PINNED_BUDGET_BYTES as usize),
+            stream_chunks: StreamChunkMemory::new(STREAM_CHUNK_BUDGET_BYTES),
         }
     }
 }

@@ -71,7 +71,7 @@ pub struct ResponseChunkSender(mpsc::Sender<Bytes>);
 
 impl ResponseChunkSender {
     /// Queues one chunk of the response. Waits while the queue is full.
-    pub async fn send(&self, piece: Vec<u8>) -> Result<(), V3Error> {
+    pub async fn send(&self, piece: impl Into<Bytes>) -> Result<(), V3Error> {
         let gone = |_| V3Error::Other(Code::Cancelled, "context canceled".into());
         self.0.send(piece.into()).await.map_err(gone)
     }

@@ -3,16 +3,21 @@
 use std::time::{Duration, Instant};
 
 use prost::encoding::{WireType, encode_key, encode_varint};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::call::Encoding;
+use super::pools::StreamChunkMemory;
 use super::reply::{JSON_STREAM_PREFIX, JSON_STREAM_SUFFIX, ResponseChunkSender, append_grpc_prefix};
-use crate::proto::{Code, JsonMessage, JsonStyle, Message, V3Error};
+use crate::proto::{Bytes, Code, JsonMessage, JsonStyle, Message, V3Error};
 use crate::store::limits::RESPONSE_CHUNK_BYTES;
 use crate::store::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
 
 /// Largest message of a JSON stream that is sent as a single HTTP chunk. Splitting is avoided because some clients
 /// parse each chunk as one message.
 const MAX_UNSPLIT_JSON_BYTES: usize = 4 << 20;
+
+/// Largest chunk of a stream that needs no [`StreamChunkMemory`].
+const MAX_UNRESERVED_CHUNK_BYTES: usize = 2 * RESPONSE_CHUNK_BYTES;
 
 /// Time that a client may stall, or fall behind the minimum transfer rate, while it reads a large response.
 const READER_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,11 +29,23 @@ const MAX_MESSAGE_BYTES: usize = i32::MAX as usize;
 #[derive(Clone, Copy)]
 pub struct MessageField(pub u32, pub &'static str);
 
+/// An encoded chunk whose memory stays reserved until the transport drops it.
+struct ReservedChunk {
+    bytes: Vec<u8>,
+    _memory: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for ReservedChunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 pub struct MessageWriter<'a> {
     pieces: &'a ResponseChunkSender,
     encoding: Encoding,
-    /// Whether the messages belong to a stream, as opposed to a unary response.
-    is_stream: bool,
+    /// `None` if the message is a unary response.
+    stream_memory: Option<&'a StreamChunkMemory>,
     buffer: Vec<u8>,
     /// Whether the current JSON object or array has a member already.
     needs_comma: bool,
@@ -36,21 +53,21 @@ pub struct MessageWriter<'a> {
 }
 
 impl<'a> MessageWriter<'a> {
-    pub fn for_stream(pieces: &'a ResponseChunkSender, encoding: Encoding) -> Self {
-        Self {
-            pieces,
-            encoding,
-            is_stream: true,
-            buffer: Vec::new(),
-            needs_comma: false,
-            stall_timeout: None,
-        }
+    pub fn for_stream(
+        pieces: &'a ResponseChunkSender,
+        encoding: Encoding,
+        memory: &'a StreamChunkMemory,
+    ) -> Self {
+        Self { stream_memory: Some(memory), stall_timeout: None, ..Self::for_unary(pieces, encoding) }
     }
 
     pub fn for_unary(pieces: &'a ResponseChunkSender, encoding: Encoding) -> Self {
-        let mut writer = Self { is_stream: false, ..Self::for_stream(pieces, encoding) };
-        writer.set_stall_timeout_enabled(true);
-        writer
+        let stall_timeout = Some(StallTimeout::new(READER_STALL_TIMEOUT));
+        Self { pieces, encoding, stream_memory: None, buffer: Vec::new(), needs_comma: false, stall_timeout }
+    }
+
+    fn is_stream(&self) -> bool {
+        self.stream_memory.is_some()
     }
 
     /// Turns the timeout for slow clients on or off. Turn it on while the response holds much memory, so that a client
@@ -76,7 +93,7 @@ impl<'a> MessageWriter<'a> {
                     return Err(V3Error::Other(Code::ResourceExhausted, text));
                 }
             },
-            Encoding::Json if self.is_stream => self.buffer.extend([JSON_STREAM_PREFIX, b"{"].concat()),
+            Encoding::Json if self.is_stream() => self.buffer.extend([JSON_STREAM_PREFIX, b"{"].concat()),
             Encoding::Json => self.buffer.push(b'{'),
         }
         Ok(())
@@ -88,7 +105,7 @@ impl<'a> MessageWriter<'a> {
         if self.encoding == Encoding::Protobuf {
             return self.flush_if_full().await;
         }
-        if self.is_stream {
+        if self.is_stream() {
             self.buffer.extend_from_slice(JSON_STREAM_SUFFIX);
         }
         self.flush().await
@@ -199,7 +216,7 @@ impl<'a> MessageWriter<'a> {
     }
 
     pub async fn flush_if_full(&mut self) -> Result<(), V3Error> {
-        let is_json_stream = self.is_stream && self.encoding == Encoding::Json;
+        let is_json_stream = self.is_stream() && self.encoding == Encoding::Json;
         let limit = if is_json_stream { MAX_UNSPLIT_JSON_BYTES } else { RESPONSE_CHUNK_BYTES };
         if self.buffer.len() < limit { Ok(()) } else { self.flush().await }
     }
@@ -210,6 +227,33 @@ impl<'a> MessageWriter<'a> {
         if piece.is_empty() {
             return Ok(());
         }
+        match self.stream_memory.filter(|_| piece.len() > MAX_UNRESERVED_CHUNK_BYTES) {
+            Some(memory) => Box::pin(self.send_large_chunk(piece, memory)).await,
+            None => self.send(piece.into()).await,
+        }
+    }
+
+    async fn send_large_chunk(&mut self, bytes: Vec<u8>, memory: &StreamChunkMemory) -> Result<(), V3Error> {
+        let permits = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+        if let Ok(reserved) = memory.whole.clone().try_acquire_many_owned(permits) {
+            return self.send(Bytes::from_owner(ReservedChunk { bytes, _memory: reserved })).await;
+        }
+        // etcd's clients resume their watches after `Unavailable`.
+        let _reserved = memory.split.try_acquire_many(permits).map_err(|_| {
+            V3Error::Other(
+                Code::Unavailable,
+                "too many large watch responses are waiting for their clients".into(),
+            )
+        })?;
+        let earlier_timeout = self.stall_timeout.replace(StallTimeout::new(READER_STALL_TIMEOUT));
+        for part in bytes.chunks(RESPONSE_CHUNK_BYTES) {
+            self.send(Bytes::copy_from_slice(part)).await?;
+        }
+        self.stall_timeout = earlier_timeout;
+        Ok(())
+    }
+
+    async fn send(&mut self, piece: Bytes) -> Result<(), V3Error> {
         let Some(stall_timeout) = &mut self.stall_timeout else { return self.pieces.send(piece).await };
         // The send blocks until the client reads an earlier chunk. Allow extra time for that, assuming equal sizes.
         let (began, bytes) = (Instant::now(), piece.len());
@@ -230,4 +274,45 @@ impl<'a> MessageWriter<'a> {
 /// Returns the length of a repeated field's protobuf form.
 pub fn repeated_field_encoded_len<T: Message>(field: MessageField, items: impl Iterator<Item = T>) -> usize {
     items.map(|item| prost::encoding::message::encoded_len(field.0, &item)).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::store::v3::reply::Reply;
+
+    #[tokio::test]
+    async fn large_chunks_are_sent_whole_then_in_parts_then_refused() {
+        const LARGE: usize = 8 * RESPONSE_CHUNK_BYTES;
+        let memory = Arc::new(StreamChunkMemory::new(LARGE));
+        let read_first_chunk = async |bytes: usize| {
+            let memory = memory.clone();
+            let reply = Reply::spawn(&tokio::runtime::Handle::current(), |pieces| async move {
+                let mut writer = MessageWriter::for_stream(&pieces, Encoding::Json, &memory);
+                writer.buffer = vec![0; bytes];
+                writer.flush().await
+            });
+            let Reply::Stream(mut stream) = reply else { unreachable!() };
+            poll_fn(|context| stream.poll_chunk(context)).await.map(|chunk| (chunk.unwrap(), stream))
+        };
+        let (whole, _) = read_first_chunk(LARGE).await.unwrap();
+        let (part, mut stalled) = read_first_chunk(LARGE).await.unwrap();
+        assert_eq!((whole.len(), part.len()), (LARGE, RESPONSE_CHUNK_BYTES));
+        let refusal = read_first_chunk(MAX_UNRESERVED_CHUNK_BYTES + 1).await.err().unwrap();
+        assert_eq!(refusal.code(), Code::Unavailable);
+        assert!(read_first_chunk(MAX_UNRESERVED_CHUNK_BYTES).await.is_ok());
+
+        let mut received = part.len();
+        while let Some(part) = poll_fn(|context| stalled.poll_chunk(context)).await.unwrap() {
+            received += part.len();
+        }
+        drop(whole);
+        assert_eq!(
+            [received, memory.whole.available_permits(), memory.split.available_permits()],
+            [LARGE; 3]
+        );
+    }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{TIMEOUT, base64, call, metric, number, put, wait_for_metric};
+use super::{JsonStream, TIMEOUT, base64, call, metric, number, put, wait_for_metric};
 use crate::common::http::{Connection, RawResponse};
 use crate::common::store::{Cluster, Node};
 use crate::common::wait_for;
@@ -223,4 +223,29 @@ fn concurrent_compares_are_checked_against_the_keys_that_earlier_ones_add() {
         });
         assert_eq!(is_refused.into_iter().filter(|refused| *refused).count(), 3, "{keys} keys");
     }
+}
+
+#[test]
+fn stalled_watch_is_cut_off_only_if_it_may_pin_too_much() {
+    let cluster = start(18, 1 << 20);
+    let node = &cluster.nodes[0];
+    let overwrite =
+        || call(&node.url(), "kv/txn", &json!({"success": puts(18, &json!({"ignore_value": true}))}));
+    // An event holds two values, so the streams pin just over 7 * 36 + 2 * 2 = 256 MiB.
+    let ranges = [vec![all_keys(json!({})); 7], vec![json!({"key": base64("a0000")}); 2]].concat();
+    let mut streams = Vec::new();
+    for range in ranges {
+        // Many watches make the response larger than the sockets' buffers.
+        let creates = vec![json!({"create_request": range}); 64];
+        let mut stream = JsonStream::open(&node.url(), "watch", &creates);
+        assert!(creates.iter().all(|_| stream.next()["result"]["created"] == true));
+        streams.push(stream);
+    }
+    overwrite();
+    streams.iter_mut().for_each(|stream| drop(stream.0.chunk().expect("the first events")));
+    (0..14).for_each(|_| drop(overwrite()));
+    assert_eq!(metric(node, "muster_http_slow_readers_total"), 0);
+    overwrite();
+    wait_for_metric(node, "muster_http_slow_readers_total", 1);
+    wait_for_metric(node, "etcd_debugging_mvcc_watcher_total", 8 * 64);
 }

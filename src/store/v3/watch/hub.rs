@@ -11,6 +11,7 @@ use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, event_bytes, event_revision};
 use crate::keyspace::v3::V3View;
 use crate::proto::{Event, V3Error};
 use crate::raft::drop_in_background;
+use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
 use crate::store::v3::pools::PINNED_BUDGET_BYTES;
 use crate::store::{Store, StoreError};
 
@@ -110,7 +111,7 @@ impl HubState {
         if recorded_compaction.max(self.dispatched) < current.compact_revision() {
             return;
         }
-        self.release_stale_queues(&current);
+        self.release_stale_queues(current.overwritten_bytes(), current.revision());
         if !self.dispatch(&current, store) {
             let first_missed = self.dispatched + 1;
             self.queues.values_mut().for_each(|queue| queue.fall_back_to_history(first_missed));
@@ -123,13 +124,15 @@ impl HubState {
     fn dispatch(&mut self, view: &V3View, store: &Store) -> bool {
         while self.dispatched < view.revision() {
             let Ok(page) = view.events(ALL_KEYS, self.dispatched + 1, EVENT_PAGE_BYTES) else { return false };
-            self.queue_page(&page.events.into_iter().map(Arc::new).collect::<Vec<_>>(), store);
+            let overflows = self.queue_page(&page.events.into_iter().map(Arc::new).collect::<Vec<_>>());
+            store.metrics().v3.watch_overflows.inc_by(overflows);
             self.dispatched = page.next_revision - 1;
         }
         true
     }
 
-    fn queue_page(&mut self, events: &[Arc<Event>], store: &Store) {
+    /// Queues `events` for the matching streams. Returns how many of them must read the history instead.
+    fn queue_page(&mut self, events: &[Arc<Event>]) -> u64 {
         let sorted = EventsByKey::new(events, |_| true);
         let mut spans = Vec::new();
         for (range, ids) in self.index.matches(&sorted) {
@@ -137,15 +140,15 @@ impl HubState {
             spans.extend(ids.iter().map(|id| (*id, span.start, span.end)));
         }
         spans.sort_unstable();
-        let (mut positions, mut queued) = (Vec::new(), 0);
+        let (mut positions, mut queued, mut overflows) = (Vec::new(), 0, 0);
         for stream_spans in spans.chunk_by(|a, b| a.0 == b.0) {
             let Some(queue) = self.queues.get_mut(&stream_spans[0].0) else { continue };
             if queue.missed_from.is_some() {
                 continue;
             }
-            if queued > MAX_QUEUED_EVENTS_PER_PAGE {
+            if queued >= MAX_QUEUED_EVENTS_PER_PAGE {
                 queue.fall_back_to_history(self.dispatched + 1);
-                store.metrics().v3.watch_overflows.inc();
+                overflows += 1;
                 continue;
             }
             // A stream gets each event once, however many of its ranges overlap.
@@ -157,20 +160,21 @@ impl HubState {
             positions.sort_unstable();
             queued += positions.len();
             if positions.drain(..).any(|position| queue.push(&events[position])) {
-                store.metrics().v3.watch_overflows.inc();
+                overflows += 1;
             }
         }
+        overflows
     }
 
-    /// Empties the queues that have held an oversized revision while [`PINNED_BUDGET_BYTES`] were overwritten.
-    fn release_stale_queues(&mut self, current: &V3View) {
-        let (overwritten, revision) = self.last_release;
-        if current.overwritten_bytes().abs_diff(overwritten) <= PINNED_BUDGET_BYTES {
+    /// Empties the large queues that were not read while [`PINNED_BUDGET_BYTES`] were overwritten.
+    fn release_stale_queues(&mut self, overwritten_bytes: u64, current_revision: i64) {
+        let (overwritten_before, revision) = self.last_release;
+        if overwritten_bytes.abs_diff(overwritten_before) <= PINNED_BUDGET_BYTES {
             return;
         }
-        self.last_release = (current.overwritten_bytes(), current.revision());
-        for queue in self.queues.values_mut().filter(|queue| queue.bytes > MAX_QUEUED_BYTES) {
-            if queue.events.last().is_some_and(|last| event_revision(last) <= revision) {
+        self.last_release = (overwritten_bytes, current_revision);
+        for queue in self.queues.values_mut().filter(|queue| queue.bytes > MAX_SMALL_RESPONSE_BYTES) {
+            if queue.events.first().is_some_and(|first| event_revision(first) <= revision) {
                 queue.fall_back_to_history(revision);
             }
         }
@@ -308,7 +312,8 @@ mod tests {
     use crate::proto::KeyValue;
 
     fn event(mod_revision: i64, bytes: usize) -> Arc<Event> {
-        let kv = KeyValue { mod_revision, value: vec![0; bytes].into(), ..Default::default() };
+        let kv =
+            KeyValue { key: "a".into(), mod_revision, value: vec![0; bytes].into(), ..Default::default() };
         Arc::new(Event { kv: Some(kv), ..Default::default() })
     }
 
@@ -322,5 +327,42 @@ mod tests {
         assert!(queue.push(&event(6, 0)) && !queue.push(&event(7, 0)));
         queue.fall_back_to_history(8);
         assert_eq!((queue.events.len(), queue.missed_from), (0, Some(4)));
+    }
+
+    fn hub_with_streams(count: usize) -> HubState {
+        let mut hub = HubState { dispatched: 4, ..HubState::default() };
+        for id in 0..count as i64 {
+            hub.queues.insert(id, EventQueue::default());
+            hub.index.insert(&WatchedRange { start: "a".into(), end: "b".into() }, id);
+        }
+        hub
+    }
+
+    #[test]
+    fn streams_beyond_the_limit_of_a_page_read_it_from_the_history() {
+        let events = vec![event(5, 0); 4096];
+        let fitting = MAX_QUEUED_EVENTS_PER_PAGE / events.len();
+        let mut hub = hub_with_streams(fitting + 1);
+        assert_eq!(hub.queue_page(&events), 1);
+        assert_eq!(
+            hub.queues.values().map(|queue| queue.events.len()).sum::<usize>(),
+            MAX_QUEUED_EVENTS_PER_PAGE
+        );
+        assert_eq!(hub.queues[&(fitting as i64)].missed_from, Some(5));
+    }
+
+    #[test]
+    fn large_queue_is_released_once_the_pinned_budget_is_overwritten() {
+        let small = MAX_SMALL_RESPONSE_BYTES - 2 * event_bytes(&event(5, 0));
+        for (bytes, missed_from) in [(small, None), (small + 1, Some(5))] {
+            let mut hub = hub_with_streams(1);
+            hub.queue_page(&[event(5, bytes)]);
+            hub.release_stale_queues(PINNED_BUDGET_BYTES + 1, 5);
+            hub.queue_page(&[event(6, 0)]);
+            hub.release_stale_queues(2 * PINNED_BUDGET_BYTES + 1, 7);
+            assert_eq!(hub.queues[&0].events.len(), 2);
+            hub.release_stale_queues(2 * PINNED_BUDGET_BYTES + 2, 8);
+            assert_eq!(hub.queues[&0].missed_from, missed_from);
+        }
     }
 }

@@ -15,6 +15,7 @@ use crate::proto::{
     Bytes, Event, EventType, Message, ResponseHeader, V3Error, WatchCreateRequest, WatchFilter,
     WatchOperation, WatchRequest, WatchResponse,
 };
+use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
 use crate::store::v3::call::V3Call;
 use crate::store::v3::caller::AuthChangeWatcher;
 use crate::store::v3::reply::ResponseSender;
@@ -29,9 +30,6 @@ const EVENTS_FIELD: MessageField = MessageField(11, "events");
 /// A batch with more watch events than this counts as large. While a large batch is sent, a client that stops reading
 /// is disconnected, to free the batch's memory.
 const MAX_SMALL_BATCH_EVENTS: usize = 16_384;
-
-/// A batch of watch events above this size counts toward the limit on pinned data.
-const MAX_SMALL_BATCH_BYTES: usize = 4 << 20;
 
 /// Maximum number of waiting requests that are handled before their responses are flushed together.
 const MAX_REQUESTS_PER_FLUSH: usize = 64;
@@ -99,7 +97,7 @@ pub async fn serve(
 ) -> Result<(), V3Error> {
     let mut stream = WatchStream {
         call,
-        writer: MessageWriter::for_stream(&out.pieces, out.encoding),
+        writer: MessageWriter::for_stream(&out.pieces, out.encoding, &call.store.v3.pools.stream_chunks),
         subscription: Subscription::new(&call.store),
         watchers: BTreeMap::new(),
         next_id: 0,
@@ -380,7 +378,7 @@ async fn limit_pinned_events(
     sending: impl Future<Output = Result<(), V3Error>>,
 ) -> Result<(), V3Error> {
     let (bytes, sending) = (events.iter().map(|event| event_bytes(event)).sum::<usize>(), Box::pin(sending));
-    if bytes <= MAX_SMALL_BATCH_BYTES {
+    if bytes <= MAX_SMALL_RESPONSE_BYTES {
         return sending.await;
     }
     Box::pin(call.limit_pinned_bytes(bytes as u64, sending)).await
