@@ -18,6 +18,7 @@ pub mod driver;
 mod executions;
 pub mod facts;
 pub mod files;
+pub mod finished_updates;
 mod handover;
 mod heartbeats;
 pub mod host_units;

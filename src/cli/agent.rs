@@ -7,11 +7,13 @@ use tokio_util::task::AbortOnDropHandle;
 use super::terminal::signals::ShutdownSignals;
 use super::{Context, EX_USAGE, Failure, block_on, instance, logging, machine_id};
 use crate::agent::api::AgentApiServer;
-use crate::agent::{self, AgentError, AgentMetrics, certificates, cluster_watchdog, facts, members};
+use crate::agent::{
+    self, AgentError, AgentMetrics, certificates, cluster_watchdog, facts, finished_updates, members,
+};
 use crate::chain::format_error_chain;
 use crate::client::Client;
 use crate::clock::wall_time;
-use crate::config::{AgentFragment, AgentSettings};
+use crate::config::{AgentFragment, AgentSettings, ClientSettings};
 use crate::systemd::{Bus, sockets, systemd1, watchdog};
 
 /// Run this machine's agent: presence, units, scheduling.
@@ -65,11 +67,32 @@ pub(super) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
         let renewal = certificates::renew_until_stopped(client.clone(), info.hostname.clone(), stop.clone());
         let renewal = tokio::spawn(renewal);
         let _renewal = AbortOnDropHandle::new(renewal);
+        let _retirement = operator_client(context, &client_settings).map(|operator| {
+            AbortOnDropHandle::new(tokio::spawn(finished_updates::retire_replaced_files(
+                client.clone(),
+                operator,
+            )))
+        });
         agent::run(&settings, client, systemd, info, metrics, stop).await.map_err(|error| match error {
             // A restart cannot fix a duplicate machine ID, so exit with a status that systemd does not retry.
             AgentError::Duplicate(_) => Failure { code: EX_USAGE, ..failure_with_causes(error) },
             AgentError::Files(_) => failure_with_causes(error),
         })
+    })
+}
+
+/// Returns a client with the certificate that commands use, if this machine has one besides its own.
+fn operator_client(context: &Context, machine: &ClientSettings) -> Option<Client> {
+    let client = context.client_settings().and_then(|settings| {
+        let is_user = settings.tls.identity.is_some() && settings.tls.identity != machine.tls.identity;
+        Ok(is_user.then(|| Client::new(&settings)).transpose()?)
+    });
+    client.unwrap_or_else(|failure| {
+        tracing::warn!(
+            error = failure.message,
+            "cannot use client.tls.cert_file; this agent retires no replaced unit files"
+        );
+        None
     })
 }
 

@@ -217,3 +217,25 @@ fn destroy_removes_all_versions(machine: &Machine<'_>) {
     assert_eq!((list("/muster/files"), list("/muster/files/_history")), Default::default());
     wait_for("the progress record to go", TIMEOUT, || list("/muster/schedule/updates").is_empty());
 }
+
+#[test]
+fn replaced_file_is_retired_although_no_command_waits() {
+    let lab = Lab::up(1);
+    let one = lab.machine(1);
+    let submit = |command: &str, options: &[&str]| {
+        let update = "Replicas=2\nUpdate=canary\nUpdateHealthy=1s\nUpdateDrain=1s\nUpdateDeadline=2min";
+        one.write(FILE, &format!("[Service]\nExecStart={command}\n[X-Muster]\n{update}\n"));
+        one.ok(&[&["muster", "unit", "start", FILE], options].concat());
+    };
+    let read = |key: &str| one.ok(&["muster", "kv", "get", key]);
+    submit("/bin/sleep 1d", &[]);
+    let record: Value = serde_json::from_str(&read("/muster/units/web@.service")).expect("a record");
+    let old_file = format!("/muster/files/{}", record["hash"].as_str().expect("a hash"));
+    submit("/bin/sleep 2d", &["--replace"]);
+    assert!(read(&old_file).contains("1d"), "the canary may still be rolled back");
+    one.ok(&["muster", "unit", "resume", "web@.service"]);
+    wait_for("the old file to be deleted", TIMEOUT, || {
+        !one.ok(&["muster", "kv", "ls", "/muster/files"]).contains(&old_file)
+    });
+    assert_prints(&one, &["history", "web@.service", "--revision", "1"], 0, "1d");
+}

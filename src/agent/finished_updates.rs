@@ -1,0 +1,45 @@
+//! Retires the unit files that successful updates have replaced, whichever command or API began the update.
+//!
+//! A machine may not write unit records, so only an agent that also holds a user's certificate does this. In a cluster
+//! from `muster init`, these are the agents of the store members.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::client::{Client, Mirror};
+use crate::model::update::{self, UPDATES_DIR, UpdatePhase};
+use crate::registry::{self, RegistryError};
+use crate::repeats::LogThrottle;
+
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Follows the progress of updates with the client `machine`, and changes unit records with `operator`. Never returns.
+pub async fn retire_replaced_files(machine: Client, operator: Client) {
+    let _endpoint_refresh = operator.spawn_endpoint_refresh();
+    let mut mirror = Mirror::open(&machine, UPDATES_DIR);
+    let error_log: LogThrottle = LogThrottle::new();
+    let mut handled = BTreeSet::new();
+    loop {
+        let mut updates = mirror.read(|tree| update::parse_progress(&tree.files)).unwrap_or_default();
+        updates.retain(|_, progress| progress.phase == UpdatePhase::Done && progress.waiting_for.is_empty());
+        let succeeded: BTreeSet<_> =
+            updates.into_iter().map(|(unit, progress)| (unit, progress.target)).collect();
+        handled.retain(|update| succeeded.contains(update));
+        for (unit, id) in &succeeded - &handled {
+            if let Err(error) = registry::retire_replaced_versions(&operator, &unit, id).await {
+                if error_log.should_log_now() {
+                    tracing::warn!(%unit, %error, "cannot retire the unit file that an update replaced; machines still accept it");
+                }
+                if !matches!(error, RegistryError::Store(error) if error.is_denied()) {
+                    continue;
+                }
+            }
+            handled.insert((unit, id));
+        }
+        if handled == succeeded {
+            mirror.changed().await;
+        } else {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}
