@@ -95,6 +95,15 @@ pub(super) fn build_heartbeat_list(
             let first = info.addresses.first().filter(|text| is_ip_or_hostname(text));
             status.address = status.address.or(first.cloned());
         }
+        status.address = status.address.or_else(|| {
+            status
+                .record
+                .as_ref()?
+                .service_info
+                .machine_address
+                .clone()
+                .filter(|text| is_ip_or_hostname(text))
+        });
         if name.is_none_or(|name| status.matches_name(name)) {
             listing.heartbeats.push(status);
             listing.keys.insert(key);

@@ -1,7 +1,9 @@
 //! Creates, refreshes and deletes a heartbeat key.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::HeartbeatError;
@@ -26,6 +28,7 @@ pub struct HeartbeatSender {
     source: HeartbeatSource,
     pid: Option<u32>,
     service_info: ServiceInfo,
+    machine_address: Option<watch::Receiver<Option<IpAddr>>>,
     counts: HeartbeatCounters,
 }
 
@@ -53,6 +56,7 @@ impl HeartbeatSender {
             source,
             pid: None,
             service_info: ServiceInfo::default(),
+            machine_address: None,
             counts: HeartbeatCounters::default(),
         }
     }
@@ -76,6 +80,19 @@ impl HeartbeatSender {
         Self { service_info, ..self }
     }
 
+    /// Makes beats report the machine's address. They wait until `address` has received a value.
+    pub fn with_machine_address(self, address: watch::Receiver<Option<IpAddr>>) -> Self {
+        Self { machine_address: Some(address), ..self }
+    }
+
+    fn current_service_info(&self) -> ServiceInfo {
+        let address = self.machine_address.as_ref().and_then(|address| *address.borrow());
+        ServiceInfo {
+            machine_address: address.map(|address| address.to_string()),
+            ..self.service_info.clone()
+        }
+    }
+
     /// Sets the counters and status text that later beats report.
     pub fn set_status(&mut self, counts: HeartbeatCounters, status: Option<String>) {
         (self.counts, self.service_info.status) = (counts, status);
@@ -89,6 +106,10 @@ impl HeartbeatSender {
 
     /// Sends one heartbeat: refreshes the key's TTL, or creates the key if it is missing.
     pub async fn beat(&self) -> Result<HeartbeatOutcome, HeartbeatError> {
+        if let Some(mut address) = self.machine_address.clone() {
+            // Only the clone marks the value as seen, so later beats do not wait.
+            let _ = address.changed().await;
+        }
         for _ in 0..MAX_CREATE_ATTEMPTS {
             match self.client.put(&self.key, &ttl_refresh_options(self.ttl)).await {
                 Ok(response) => {
@@ -123,10 +144,10 @@ impl HeartbeatSender {
         }
     }
 
-    /// Returns whether clients can look up an address for the service. They can if the service declares an address or
+    /// Returns whether clients can look up an address for the service. They can if the heartbeat has an address or
     /// its machine is registered in the store. If the store is unreachable, an address is assumed to exist.
     pub async fn has_address(&self) -> bool {
-        if self.service_info.address.is_some() {
+        if self.service_info.address.is_some() || self.current_service_info().machine_address.is_some() {
             return true;
         }
         let found = self.client.get(&machine_info_key(&self.machine), &GetOptions::default()).await;
@@ -149,7 +170,7 @@ impl HeartbeatSender {
             ttl: self.ttl,
             source: self.source,
             pid: self.pid,
-            service_info: self.service_info.clone(),
+            service_info: self.current_service_info(),
             counters: self.counts,
         };
         Ok(PutOptions {
@@ -162,7 +183,7 @@ impl HeartbeatSender {
     /// Returns whether the stored JSON `value` equals the heartbeat record that this sender would write. The start time
     /// is ignored.
     fn is_record_up_to_date(&self, value: &str) -> bool {
-        let expected = (self.ttl, self.source, self.pid, &self.service_info, self.counts);
+        let expected = (self.ttl, self.source, self.pid, &self.current_service_info(), self.counts);
         serde_json::from_str::<HeartbeatRecord>(value).is_ok_and(|beat| {
             (beat.ttl, beat.source, beat.pid, &beat.service_info, beat.counters) == expected
         })

@@ -65,6 +65,9 @@ pub struct ServiceInfo {
     /// Network address of the service. If it is `None`, the machine's address applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
+    /// The machine's address as `muster heartbeat` sees it. It applies only while no agent announces one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine_address: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
     /// Labels that distinguish instances, such as `primary` or `rack=7`.

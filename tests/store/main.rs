@@ -6,6 +6,7 @@ mod common;
 
 mod addresses;
 mod admission;
+mod announced_address;
 mod audit;
 mod authority;
 mod backup;

@@ -5,7 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
 use url::Url;
 
 use crate::agent::facts;
@@ -19,7 +20,8 @@ use crate::repeats::LogThrottle;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(300);
 const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(15);
-const ROUTE_TABLE_PATH: &str = "/proc/net/route";
+/// The path `/proc/net` does not exist under `ProcSubset=pid`.
+const ROUTE_TABLE_PATH: &str = "/proc/self/net/route";
 
 /// Keeps the addresses in this machine's info record current.
 pub(super) struct AddressAnnouncer {
@@ -37,11 +39,19 @@ pub(super) struct AddressAnnouncer {
 
 impl AddressAnnouncer {
     pub fn new(settings: &AgentSettings, endpoints: &[Url]) -> Self {
-        let literal =
-            |url: &Url| Some(SocketAddr::new(host(url).parse().ok()?, url.port_or_known_default()?));
         Self {
             selector: settings.address.clone(),
             listen: settings.listen.as_ref().map(|(url, _)| url.clone()),
+            ..Self::without_settings(endpoints)
+        }
+    }
+
+    fn without_settings(endpoints: &[Url]) -> Self {
+        let literal =
+            |url: &Url| Some(SocketAddr::new(host(url).parse().ok()?, url.port_or_known_default()?));
+        Self {
+            selector: None,
+            listen: None,
             endpoints: endpoints.iter().filter_map(literal).collect(),
             members: Vec::new(),
             next_lookup_at: Instant::now(),
@@ -97,8 +107,7 @@ impl AddressAnnouncer {
     }
 
     fn read_network(&self) -> MachineNetwork {
-        let mut local = facts::interface_addresses();
-        local.retain(|(interface, _)| !is_podman_bridge(interface));
+        let local = candidate_addresses();
         let is_local = |address: &IpAddr| local.iter().any(|(_, own)| own == address);
         // Routes to other machines count first, because an endpoint on this machine may be a floating address.
         let store = self.endpoints.iter().chain(&self.members).filter(|it| is_routable(&it.ip()));
@@ -113,6 +122,36 @@ impl AddressAnnouncer {
             local,
         }
     }
+}
+
+/// Sends the address that an agent would announce to `address`, and again after each `interval`. Never returns.
+pub async fn track_address(
+    client: Client,
+    selector: Option<AddressSelector>,
+    interval: Duration,
+    address: watch::Sender<Option<IpAddr>>,
+) {
+    let mut announcer = AddressAnnouncer::without_settings(&client.endpoints());
+    loop {
+        // Avoid the lookup if possible, because the first heartbeat waits for it.
+        if announcer.read_network().store_source.is_none() {
+            announcer.look_up_store(&client).await;
+        }
+        let network = announcer.read_network();
+        let chosen = network.choose_address(selector.as_ref()).or_else(|| network.choose_address(None));
+        if network.store_source.is_some() {
+            announcer.previous = chosen.into_iter().collect();
+        }
+        address.send_replace(chosen);
+        sleep(interval).await;
+    }
+}
+
+/// Returns the local addresses that may be announced, with their interfaces.
+pub fn candidate_addresses() -> Vec<(String, IpAddr)> {
+    let mut local = facts::interface_addresses();
+    local.retain(|(interface, _)| !is_podman_bridge(interface));
+    local
 }
 
 /// The facts from which the announced address is chosen.

@@ -5,7 +5,7 @@
 //! write of the machine info is conditional, so only one of two machines with the same id succeeds. The agent then
 //! writes the unit states and updates the info. Only after that does the scheduler place new units here.
 
-mod address;
+pub mod address;
 mod publish;
 mod refresh;
 mod tracked_client;

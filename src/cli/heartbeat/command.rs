@@ -36,11 +36,13 @@ pub(super) fn default_heartbeat_name(program: &OsStr) -> Result<HeartbeatName, F
 pub(super) fn run(
     command: &[OsString],
     sender: HeartbeatSender,
+    address_tracker: impl Future<Output = ()> + Send + 'static,
     check_args: HealthCheckArgs,
 ) -> Result<(), Failure> {
     let status = block_on(async {
         let mut signals = listen_for_signals()?;
         let _endpoint_refresh = sender.spawn_endpoint_refresh();
+        tokio::spawn(address_tracker);
         let mut child = Command::new(&command[0])
             .args(&command[1..])
             .spawn()

@@ -11,13 +11,15 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Subcommand;
+use futures_util::future::{BoxFuture, FutureExt};
 
 use super::terminal::signals::ShutdownSignals;
 use super::terminal::this_machine;
 use super::unit::unit_name;
 use super::{Context, Failure, block_on, instance, logging, machine_id};
+use crate::agent::presence::address::track_address;
 use crate::client::Client;
-use crate::config::{HeartbeatFragment, HeartbeatSettings, HumanDuration};
+use crate::config::{AddressSelector, AgentFragment, HeartbeatFragment, HeartbeatSettings, HumanDuration};
 use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
 use crate::heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
 use crate::heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, LoggingHeartbeatSender};
@@ -129,12 +131,13 @@ impl HealthCheckArgs {
 }
 
 impl HeartbeatArgs {
+    /// Returns the sender, and the task that gives it the machine's address. Spawn the task before the first beat.
     fn into_sender(
         self,
         name: &HeartbeatName,
         source: HeartbeatSource,
         context: &Context,
-    ) -> Result<HeartbeatSender, Failure> {
+    ) -> Result<(HeartbeatSender, BoxFuture<'static, ()>), Failure> {
         let mut fragment: HeartbeatFragment = context.section()?;
         fragment.ttl = self.ttl.map(HumanDuration).or(fragment.ttl);
         let ttl = HeartbeatSettings::try_from(fragment)?.ttl;
@@ -149,8 +152,24 @@ impl HeartbeatArgs {
         let address = self.address.map(|address| address.to_string());
         let service_info =
             ServiceInfo { address, port: self.port, tags: self.tags, ..ServiceInfo::default() };
-        Ok(HeartbeatSender::new(client, name, &machine, ttl, source).with_service_info(service_info))
+        let sender =
+            HeartbeatSender::new(client.clone(), name, &machine, ttl, source).with_service_info(service_info);
+        if self.address.is_some() {
+            return Ok((sender, async {}.boxed()));
+        }
+        let (address, receiver) = tokio::sync::watch::channel(None);
+        let tracker = track_address(client, address_selector(context), sender.interval(), address);
+        Ok((sender.with_machine_address(receiver), tracker.boxed()))
     }
+}
+
+/// Returns the setting `agent.address`. An error in the agent's settings must not stop heartbeats, so it is only printed.
+fn address_selector(context: &Context) -> Option<AddressSelector> {
+    let agent = context.section::<AgentFragment>().map_err(|failure| failure.message);
+    agent.and_then(|agent| agent.address.map(|text| text.parse()).transpose()).unwrap_or_else(|error| {
+        errln!("muster: ignoring agent.address: {error}");
+        None
+    })
 }
 
 impl Args {
@@ -165,12 +184,14 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             // Report the parent's PID, because the parent is the service or the script that runs
             // `muster heartbeat beat`.
             let caller = std::os::unix::process::parent_id();
-            let sender = beat.into_sender(&name, HeartbeatSource::Beat, context)?.with_pid(Some(caller));
+            let (sender, address_tracker) = beat.into_sender(&name, HeartbeatSource::Beat, context)?;
+            let sender = sender.with_pid(Some(caller));
             block_on(async {
+                tokio::spawn(address_tracker);
                 let outcome = sender.beat().await?;
                 if outcome == HeartbeatOutcome::Created && !sender.has_address().await {
                     errln!(
-                        "muster: heartbeat {name} has no address because no agent is running on its machine; use --address"
+                        "muster: heartbeat {name} has no address because this machine has no routable one; use --address"
                     );
                 }
                 Ok(())
@@ -183,11 +204,14 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             let unit = unit_name(&unit)?;
             let name: HeartbeatName = unit.as_str().parse().map_err(Failure::usage)?;
             let machine = this_machine::machine_id_or_local(args.beat.machine.clone())?;
-            let sender = args.beat.into_sender(&name, HeartbeatSource::Unit, context)?;
+            let (sender, address_tracker) = args.beat.into_sender(&name, HeartbeatSource::Unit, context)?;
             logging::init()?;
             let service = format!("muster-heartbeat@{unit}");
             instance::ensure_single_instance(&service, &machine, &context.machine_client_settings()?)?;
-            block_on(send_unit_heartbeats(unit, sender, args.checking))
+            block_on(async {
+                tokio::spawn(address_tracker);
+                send_unit_heartbeats(unit, sender, args.checking).await
+            })
         }
         (None, None) => {
             if args.command.is_empty() {
@@ -199,9 +223,10 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 Some(name) => name,
                 None => command::default_heartbeat_name(&args.command[0])?,
             };
-            let sender = args.beat.into_sender(&name, HeartbeatSource::Command, context)?;
+            let (sender, address_tracker) =
+                args.beat.into_sender(&name, HeartbeatSource::Command, context)?;
             logging::init()?;
-            command::run(&args.command, sender, args.checking)
+            command::run(&args.command, sender, address_tracker, args.checking)
         }
     }
 }

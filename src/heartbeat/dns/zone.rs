@@ -84,7 +84,8 @@ impl Zone {
                 .unwrap_or_default();
             let (machine, addresses) =
                 hosts.get(&id).cloned().unwrap_or_else(|| (id.as_str().to_lowercase(), Vec::new()));
-            let own_address = service_info.address.as_deref().and_then(|text| text.parse().ok());
+            let fallback = service_info.machine_address.filter(|_| addresses.is_empty());
+            let own_address = service_info.address.or(fallback).and_then(|text| text.parse().ok());
             let addresses = own_address.map_or(addresses, |address| vec![address]);
             if addresses.is_empty() {
                 continue;
