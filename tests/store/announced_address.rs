@@ -36,3 +36,17 @@ fn heartbeat_announces_the_machines_address_until_an_agent_does() {
     run(node, None, &format!("kv set /muster/machines/m1/info {info}"));
     assert_eq!(announced(Some("203.0.113.1"), ""), "203.0.113.3");
 }
+
+#[test]
+fn doctor_reports_an_address_setting_that_matches_nothing() {
+    let cluster = Cluster::start(1, &[]);
+    let local = candidate_addresses();
+    let matching = local.first().map(|(interface, _)| (interface.as_str(), "ok"));
+    let others = [("missing0", "wrong"), ("203.0.113.8/31", "wrong"), ("203.0.113.9", "unknown")];
+    for (selector, state) in others.into_iter().chain(matching) {
+        let findings = run(&cluster.nodes[0], Some(selector), "doctor");
+        let finding =
+            findings.as_array().expect("findings").iter().find(|finding| finding["check"] == "address");
+        assert_eq!(finding.expect("the address check")["state"], state, "{selector}");
+    }
+}

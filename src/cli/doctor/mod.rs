@@ -1,5 +1,6 @@
 //! `muster doctor`.
 
+mod address;
 mod cluster;
 mod disk;
 mod files;
@@ -81,6 +82,7 @@ impl Finding {
 pub(super) fn run(_: Args, context: &Context) -> Result<(), Failure> {
     let findings = block_on(async {
         let mut all = check_configuration(context);
+        all.extend(address::check_announced_address(context));
         let setup_fault = setup::check_machine_id_and_setup(context).await;
         all.extend(setup_fault.clone());
         all.extend(services::check_services().await);
