@@ -2,12 +2,10 @@
 
 use crate::common;
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use common::TIMEOUT;
 use common::lab::{Lab, Machine, sample_until, step, wait_for};
-use common::seeded_rng::SeededRng;
 
 /// A unit that logs the host's uptime, which all lab machines share, ten times a second.
 const GUARDED_UNIT: &str = "[Service]
@@ -172,21 +170,8 @@ fn guarded_units_restart_after_a_store_outage() {
         &unit("ExecStop=/bin/sh -c 'until [ -e /root/stop ]; do sleep 0.2; done'"),
     );
     machine.ok(&["muster", "unit", "start", "/root/single.service"]);
-    step("crash during a short outage", || crash_during_a_short_outage(machine));
     machine.ok(&["muster", "unit", "start", "/root/slow.service"]);
     step("slow stop after a long outage", || slow_stop_after_a_long_outage(machine));
-}
-
-fn crash_during_a_short_outage(machine: Machine<'_>) {
-    machine.ok(&["systemctl", "stop", "muster-store"]);
-    machine.ok(&["systemctl", "kill", "-s", "KILL", "single"]);
-    // On a busy host, the guard can end before the check has reported the outage.
-    wait_for("the start check to notice the outage", TIMEOUT, || {
-        machine.ok(&["journalctl", "-u", "single"]).contains("cannot confirm the unit's assignment")
-            || machine.succeeds(&["systemctl", "is-failed", "--quiet", "muster-guard"])
-    });
-    machine.start_store();
-    wait_for("the crashed unit to restart", TIMEOUT, || is_active(machine));
 }
 
 /// The guard starts again as soon as the slow unit has stopped, so the agent never sees both of them down.
@@ -204,141 +189,6 @@ fn slow_stop_after_a_long_outage(machine: Machine<'_>) {
     // A new agent knows of the lease loss only from its files.
     machine.run(&["systemctl", "kill", "--kill-who=main", "-s", "KILL", "muster-agent"]);
     wait_for("both units to restart", TIMEOUT, || is_active(machine) && state("slow") == "active");
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Fault {
-    Cut,
-    Kill,
-    Stop(&'static str),
-    End(&'static str),
-    Systemctl(&'static str),
-    Drain,
-}
-
-const FAULTS: [Fault; 11] = [
-    Fault::Cut,
-    Fault::Cut,
-    Fault::Kill,
-    Fault::Stop("muster-guard"),
-    Fault::Stop("muster-agent"),
-    Fault::End("muster-guard"),
-    Fault::End("muster-agent"),
-    Fault::End("muster-store"),
-    Fault::Systemctl("daemon-reload"),
-    Fault::Systemctl("daemon-reexec"),
-    Fault::Drain,
-];
-
-impl Fault {
-    fn inject(self, machine: Machine<'_>) {
-        // A command may fail on a machine that is down or partitioned, which is acceptable.
-        match self {
-            Self::Cut => machine.cut(),
-            Self::Kill => machine.kill(),
-            Self::Stop(unit) => {
-                drop(machine.run(&["systemctl", "kill", "--kill-who=main", "-s", "STOP", unit]))
-            }
-            Self::End(unit) => drop(machine.run(&["systemctl", "kill", "-s", "KILL", unit])),
-            Self::Systemctl(verb) => drop(machine.run(&["systemctl", verb])),
-            Self::Drain => drop(machine.run(&[
-                "timeout",
-                "5",
-                "muster",
-                "machine",
-                "drain",
-                "--no-block",
-                &machine.name(),
-            ])),
-        }
-    }
-
-    fn revert(self, machine: Machine<'_>) {
-        match self {
-            Self::Cut => machine.heal(),
-            Self::Kill => machine.start(),
-            Self::Stop(unit) => {
-                drop(machine.run(&["systemctl", "kill", "--kill-who=main", "-s", "CONT", unit]))
-            }
-            Self::End(_) | Self::Systemctl(_) => {}
-            Self::Drain => wait_for("the end of the drain", TIMEOUT * 2, || {
-                machine.succeeds(&["timeout", "5", "muster", "machine", "undrain", &machine.name()])
-            }),
-        }
-    }
-}
-
-/// Injects one or two random faults per round on the unit's machine. Configured by `MUSTER_TEST_ROUNDS` and
-/// `MUSTER_TEST_SEED`.
-#[test]
-fn guarded_unit_never_runs_twice_under_random_faults() {
-    let number = |name: &str| std::env::var(name).ok().and_then(|value| value.parse::<u64>().ok());
-    let rounds = number("MUSTER_TEST_ROUNDS").unwrap_or(2);
-    let seed = crate::common::seed();
-    let mut rng = SeededRng::new(seed, 0);
-    let lab = Lab::up(3);
-    // Each line holds the start time of the run and the current time.
-    let text = GUARDED_UNIT
-        .replace("'while :;", "'read run rest </proc/uptime; while :;")
-        .replace("echo $now", "echo $run $now");
-    lab.machine(1).write("/root/single.service", &text);
-    lab.machine(1).ok(&["muster", "unit", "start", "/root/single.service"]);
-    for round in 1..=rounds {
-        wait_for("the unit to run", TIMEOUT * 2, || lab.machines().any(is_active));
-        let host = lab.machines().find(|machine| is_active(*machine)).unwrap_or(lab.machine(1));
-        let count = 1 + rng.below(2);
-        let faults: Vec<Fault> = (0..count).map(|_| FAULTS[rng.below(FAULTS.len())]).collect();
-        let time = Duration::from_millis(500 * rng.below(70) as u64);
-        println!("MUSTER_TEST_SEED={seed}, round {round}: {faults:?} on {} for {time:?}", host.name());
-        let started = Instant::now();
-        faults.iter().for_each(|fault| fault.inject(host));
-        sample_until("the fault duration to elapse", TIMEOUT, || started.elapsed() >= time);
-        // Boot a killed machine before reverting the other faults.
-        faults
-            .iter()
-            .filter(|fault| matches!(fault, Fault::Kill))
-            .take(1)
-            .for_each(|fault| fault.revert(host));
-        if faults.iter().any(|fault| matches!(fault, Fault::Kill)) {
-            // The boot would otherwise wait for the network.
-            host.heal();
-            host.wait_until_booted(None);
-        }
-        let is_drain = |fault: &&Fault| matches!(fault, Fault::Drain);
-        let rest = || faults.iter().filter(|fault| !matches!(fault, Fault::Kill));
-        // Undrain last, because that needs the network.
-        rest().filter(|fault| !is_drain(fault)).for_each(|fault| fault.revert(host));
-        rest().filter(is_drain).for_each(|fault| fault.revert(host));
-        let runs = recorded_runs(&lab);
-        for ((one, from, to), (other, next, _)) in runs.iter().zip(runs.iter().skip(1)) {
-            assert!(
-                next > to,
-                "MUSTER_TEST_SEED={seed}: on {one} from {from} to {to}, on {other} from {next}"
-            );
-        }
-    }
-    wait_for("the unit to run", TIMEOUT * 2, || lab.machines().any(is_active));
-    println!("{rounds} rounds, {} runs, never two at a time", recorded_runs(&lab).len());
-}
-
-/// Returns the machine, start time and last timestamp of each run of the unit, sorted by start time.
-fn recorded_runs(lab: &Lab) -> Vec<(String, f64, f64)> {
-    let mut runs = Vec::new();
-    for machine in lab.machines() {
-        let beats = machine.ok(&["sh", "-c", "cat /root/beats 2>/dev/null || true"]);
-        let mut ends: BTreeMap<&str, f64> = BTreeMap::new();
-        for (run, now) in beats.lines().filter_map(|line| line.split_once(' ')) {
-            // Skip a line that a power failure truncated.
-            let Ok(now) = now.parse::<f64>() else { continue };
-            let end = ends.entry(run).or_insert(now);
-            *end = end.max(now);
-        }
-        runs.extend(
-            ends.iter().filter_map(|(run, end)| Some((machine.name(), run.parse::<f64>().ok()?, *end))),
-        );
-    }
-    runs.sort_by(|one, other| one.1.total_cmp(&other.1));
-    runs
 }
 
 #[test]

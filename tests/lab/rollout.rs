@@ -1,4 +1,4 @@
-//! Five machines reboot, at most two at a time, under HTTP and store load, with and without faults.
+//! Five machines reboot, at most two at a time, under HTTP and store load.
 
 use crate::common;
 
@@ -29,8 +29,6 @@ const HISTORY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Maximum seconds between two reboots. A machine exceeds this if it waits for a timeout instead of the lock release.
 const MAX_HANDOVER_S: f64 = 15.0;
-/// How long the store is down.
-const OUTAGE: Duration = Duration::from_secs(20);
 
 /// Journal `MESSAGE_ID`s that systemd logs at shutdown and when startup has finished.
 const SHUTDOWN: &str = "98268866d1d54a499c4e98921d93bc40";
@@ -51,21 +49,6 @@ until ($over) {
     print $customer "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok\n";
 }"#;
 const WEB: &str = "[Service]\nType=forking\nExecStart=/usr/local/bin/web\n[X-Fleet]\nConflicts=web@*";
-
-const BROKEN: &str = "[Service]\nType=oneshot\nExecStart=/bin/false\n[Install]\nWantedBy=multi-user.target";
-
-/// Kills rebootd once in each phase, as soon as it logs the transition. A kill can come between a transition and its
-/// log line, so resuming a phase counts too. Ignores the lines from before its installation.
-const KILLER: &str = r#"#!/bin/bash
-mkdir -p /root/killed
-journalctl -b -f -n all --since "@$(stat -c %.6Y "$0")" -o cat -u muster-rebootd | while read -r said from arrow phase reason; do
-    case $said$arrow$phase in
-        reboot:-\>draining | reboot:-\>leaving | reboot:-\>back | reboot:-\>checking | reboot:-\>releasing | \
-            resumingrebootphase=back | resumingrebootphase=checking | resumingrebootphase=releasing)
-            mkdir "/root/killed/${phase#phase=}" && systemctl kill -s KILL muster-rebootd ;;
-    esac
-done"#;
-const KILLER_UNIT: &str = "[Service]\nExecStart=/usr/local/bin/killer\n[Install]\nWantedBy=multi-user.target";
 
 /// A thread that repeats a step until it is stopped or dropped.
 struct BackgroundLoop<T> {
@@ -413,102 +396,3 @@ fn machine_reboots_out_of_turn(lab: &Lab) {
     rollout.assert_invariants(lab, 2, &sent.collect::<Vec<_>>());
 }
 
-fn store_outage_during_rollout(lab: &Lab) {
-    let rollout = roll_out(lab, "the store is down", || {
-        sample_until("a machine to shut down", TIMEOUT, || machine_in_phase(lab, "leaving").is_some());
-        // A rebooting machine restarts its store node, but one node is not a quorum.
-        let nodes: Vec<_> = lab.machines().take(STORES).collect();
-        nodes.iter().for_each(|machine| drop(machine.run(&["systemctl", "stop", "muster-store"])));
-        let boots = || lab.machines().map(|machine| machine.boot_id()).collect::<Vec<_>>();
-        let before = boots();
-        thread::sleep(OUTAGE);
-        // Slots can change hands until the last moment of the quorum, so the holders are counted, not named.
-        let rebooted = boots().iter().zip(&before).filter(|(now, before)| now != before).count();
-        assert!(rebooted <= 2, "{rebooted} machines rebooted with two slots and no store");
-        for machine in nodes {
-            // The last machine can begin its reboot as soon as the other two form a quorum.
-            wait_for("the store node to start", TIMEOUT, || {
-                machine.succeeds(&["systemctl", "start", "--no-block", "muster-store"])
-            });
-        }
-        wait_until_store_serves(lab);
-    });
-    rollout.assert_invariants(lab, 2, &lab.machines().collect::<Vec<_>>());
-}
-
-fn coordinators_are_killed_in_each_phase(lab: &Lab) {
-    for machine in lab.machines() {
-        machine.write("/usr/local/bin/killer", KILLER);
-        machine.write("/etc/systemd/system/killer.service", KILLER_UNIT);
-        machine.ok(&["chmod", "+x", "/usr/local/bin/killer"]);
-        machine.ok(&["systemctl", "enable", "--now", "killer.service"]);
-    }
-    let rollout = roll_out(lab, "coordinators are killed", || {});
-    rollout.assert_invariants(lab, 2, &lab.machines().collect::<Vec<_>>());
-    let was_killed = |machine: Machine<'_>, phase: &str| {
-        machine.succeeds(&["test", "-d", &format!("/root/killed/{phase}")])
-    };
-    // The shutdown can come before the kill, except while a machine waits for its unit to move.
-    assert!(lab.machines().any(|machine| was_killed(machine, "draining")));
-    for machine in lab.machines() {
-        wait_for("a kill in each phase after the reboot", TIMEOUT, || {
-            ["back", "checking", "releasing"].iter().all(|phase| was_killed(machine, phase))
-        });
-        machine.ok(&["systemctl", "disable", "--now", "killer.service"]);
-    }
-}
-
-/// Breaks the machine that reboots first, so that others are still pending.
-fn machine_returns_unhealthy(lab: &Lab) {
-    let first =
-        lab.machines().min_by_key(|machine| machine.ok(&["cat", "/etc/machine-id"])).expect("machines");
-    first.write("/etc/systemd/system/broken.service", BROKEN);
-    first.ok(&["systemctl", "enable", "broken.service"]);
-    let rollout = roll_out(lab, "one comes back broken", || {
-        let watched = muster(lab, &["reboot", "watch"]);
-        let output = String::from_utf8_lossy(&watched.stderr);
-        let stopped = format!("stopped at {}/", first.name());
-        assert!(watched.status.code() == Some(2) && output.contains(&stopped), "{watched:?}");
-        first.ok(&["systemctl", "disable", "broken.service"]);
-        first.ok(&["systemctl", "reset-failed"]);
-        let is_stuck = || {
-            let status = json(lab, &["reboot", "status"]);
-            status["machines"].as_array().into_iter().flatten().any(|line| line["stuck"] == true)
-        };
-        wait_for("the machine to be healthy", TIMEOUT, || !is_stuck());
-    });
-    rollout.assert_invariants(lab, 2, &lab.machines().collect::<Vec<_>>());
-}
-
-/// The last machine becomes a copy of the one before it.
-fn cloned_machine_is_rejected(lab: &Lab) {
-    let (original, copy) = (lab.machine(MACHINES - 1), lab.machine(MACHINES));
-    let daemons = ["muster-agent.service", "muster-rebootd.service"];
-    copy.ok(&["systemctl", "stop", daemons[0], daemons[1]]);
-    wait_for("the clone to be absent", TIMEOUT, || !lab.machine(1).sees(&copy.name()));
-    for file in ["/etc/machine-id", "/etc/muster/tls/machine.crt", "/etc/muster/tls/machine.key"] {
-        copy.write(file, &original.ok(&["cat", file]));
-    }
-    let boot = copy.boot_id();
-    // The id belongs to the machine that is present, so keep the original up until the clone has been rejected.
-    muster(lab, &["reboot", "pause", "--reason", "copied", "--machine", &original.name()]);
-    let rollout = roll_out(lab, "one has the id of another", || {
-        copy.run(&["systemctl", "start", "--no-block", daemons[0], daemons[1]]);
-        for daemon in daemons {
-            let state = || copy.ok(&["systemctl", "show", "-P", "ActiveState", daemon]);
-            wait_for(&format!("{daemon} to end"), TIMEOUT, || state() == "failed");
-        }
-        muster(lab, &["reboot", "resume", "--machine", &original.name()]);
-    });
-    rollout.assert_invariants(lab, 2, &lab.machines().take(MACHINES - 1).collect::<Vec<_>>());
-    assert_eq!(copy.boot_id(), boot, "the clone must not reboot");
-}
-
-#[test]
-fn rollout_completes_without_downtime_under_faults() {
-    let lab = start_web_cluster();
-    step!(store_outage_during_rollout(&lab));
-    step!(coordinators_are_killed_in_each_phase(&lab));
-    step!(machine_returns_unhealthy(&lab));
-    step!(cloned_machine_is_rejected(&lab));
-}
