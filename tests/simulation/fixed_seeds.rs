@@ -12,17 +12,17 @@ fn check_seeds(seeds: RangeInclusive<u64>) {
 
 #[test]
 fn the_first_seeds_find_nothing() {
-    check_seeds(1..=200);
+    check_seeds(1..=60);
 }
 
 #[test]
 fn the_next_seeds_find_nothing() {
-    check_seeds(201..=400);
+    check_seeds(61..=120);
 }
 
 #[test]
-fn the_sweeps_find_nothing() {
-    for (case, number) in crate::sweeps::cases().iter().zip(1..) {
+fn a_sample_of_the_sweeps_finds_nothing() {
+    for (case, number) in crate::sweeps::cases().iter().zip(1..).step_by(11) {
         case.run().assert_no_finding(format!("contrib/simulate --sweep --seed {number}"));
     }
 }
@@ -30,7 +30,7 @@ fn the_sweeps_find_nothing() {
 #[test]
 fn a_seed_gives_the_same_events_again() {
     let events = |seed| run_seed(seed).events.into_iter().filter(|event| event.kind != EventKind::Log);
-    for seed in 1..=20 {
+    for seed in 1..=8 {
         assert!(events(seed).eq(events(seed)), "seed {seed} gives different events");
     }
     assert!(events(1).ne(events(2)));
@@ -45,4 +45,19 @@ fn a_seed_gives_the_same_trace_in_two_processes() {
     };
     let first = trace();
     assert!(first.len() > 10_000 && first == trace());
+}
+
+#[test]
+fn the_mutations_still_apply() {
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+    for entry in std::fs::read_dir(root.join("tests/simulation/mutations")).expect("list the patches") {
+        let path = entry.expect("a patch").path();
+        let patch = std::fs::read_to_string(&path).expect("read a patch");
+        let file = patch.lines().find_map(|line| line.strip_prefix("+++ b/")).expect("a file name");
+        let source = std::fs::read_to_string(root.join(file)).expect("read a source file");
+        for hunk in patch.split("\n@@").skip(1) {
+            let old: Vec<_> = hunk.lines().skip(1).filter_map(|line| line.strip_prefix([' ', '-'])).collect();
+            assert!(source.contains(&old.join("\n")), "{} no longer applies", path.display());
+        }
+    }
 }

@@ -167,6 +167,11 @@ impl World {
         let manager = &self.machines[number].manager;
         if let Some(active) = manager.units.get(unit).filter(|it| it.state.is_active()) {
             ensure!(active.started_with.hash == hash, "L1: {unit} runs an outdated file on m{number}");
+            let began_at = self.history.copies[&(number, unit.clone())].began_at;
+            let awaits_restart = !record.job_type.is_start()
+                && unit.suffix() == "service"
+                && began_at < self.history.requested_at[unit];
+            ensure!(!awaits_restart, "L1: m{number} has not restarted {unit}");
             return Ok(());
         }
         let has_succeeded = self

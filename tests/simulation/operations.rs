@@ -45,12 +45,13 @@ pub enum Operation {
     SetEdge(usize, bool),
     Adopt(usize, bool),
     Reboot(usize),
+    CancelReboot(usize),
     SetRebootSlots(i64),
-    /// Limits how many replicas of a template may be unavailable.
+    /// Limits how many of the units with this stem may be unavailable.
     SetBudget(UnitName, u32),
     Rebalance,
-    /// `muster run` on all machines.
-    RunCommand,
+    /// `muster run` on all machines, optionally within the budgets.
+    RunCommand(bool),
 }
 
 #[derive(Default)]
@@ -96,6 +97,7 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
         };
         registry::update_machine_settings(client, &id(number), update).await.map(drop)
     };
+    let reboots = RebootRecords::new(client.clone(), RebootGroup::default());
     let adoption_key = |number| adoption::record_key(&id(number), &name(LOCAL_UNIT));
     match *operation {
         Operation::Unit(ref unit, operation) => change_unit(client, unit, operation, serial).await?,
@@ -112,10 +114,9 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
         Operation::Reboot(number) => {
             let request =
                 RebootRequest { since: Some(since), reason: "simulated".into(), ..Default::default() };
-            RebootRecords::new(client.clone(), RebootGroup::default())
-                .put_request(&id(number), &request)
-                .await?;
+            reboots.put_request(&id(number), &request).await?;
         }
+        Operation::CancelReboot(number) => reboots.remove_request(&id(number), None).await?,
         Operation::SetRebootSlots(count) => {
             drop(RebootLock::new(client.clone(), &RebootGroup::default()).set_max(count).await?)
         }
@@ -127,11 +128,11 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
             .await?;
         }
         Operation::Rebalance => put(model::REBALANCE_REQUEST_KEY, json!({ "since": since })).await?,
-        Operation::RunCommand => {
+        Operation::RunCommand(is_disruptive) => {
             let machines: Vec<_> = (0..with(|world| world.machines.len())).map(id).collect();
             put(
                 &RunId::new(serial).key(),
-                json!({ "command": ["/root/work", "0-5"], "machines": machines, "since": since }),
+                json!({ "command": ["/root/work", "0-5"], "machines": machines, "careful": is_disruptive, "since": since }),
             )
             .await?;
         }
@@ -139,9 +140,9 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
     Ok(())
 }
 
-/// Returns the key of the budget for a template or one of its replicas.
+/// Returns the key of the budget that covers a unit.
 pub fn budget_key(unit: &UnitName) -> String {
-    budget::record_key(unit.as_str().split('@').next().unwrap_or_default())
+    budget::record_key(unit.as_str().split(['@', '.']).next().unwrap_or_default())
 }
 
 async fn change_unit(

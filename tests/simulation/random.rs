@@ -31,7 +31,8 @@ const CALLS: &[&str] = &[
     "read /muster/assignments",
     "read /muster/machines",
     "/units/",
-    "/heartbeats/",
+    "beats/",
+    "Operator ",
     "refresh /",
     "StartCheck ",
     "Rebootd ",
@@ -113,19 +114,28 @@ const OPERATIONS: &[Draw<Vec<Operation>>] = &[
     |it| vec![Operation::SetEdge(it.machine(), it.rng.percent(60))],
     |it| vec![Operation::Adopt(it.machine(), it.rng.percent(60))],
     |it| vec![Operation::Reboot(it.machine())],
-    |it| (0..it.machines).map(Operation::Reboot).collect(),
+    |it| vec![it.rng.pick(&[Operation::Reboot, Operation::CancelReboot])(it.machine())],
+    |it| {
+        // A rollout takes long, so a run has at most one.
+        let count =
+            if std::mem::replace(&mut it.has_rollout, true) { 0 } else { 2 + it.rng.below(it.machines - 1) };
+        (0..count).map(Operation::Reboot).collect()
+    },
     |_| vec![Operation::Rebalance],
-    |_| vec![Operation::RunCommand],
+    |it| vec![Operation::RunCommand(it.rng.percent(50))],
 ];
 
 struct Generator {
     rng: SeededRng,
     machines: usize,
+    /// Without faults, the properties allow for less delay.
+    has_faults: bool,
     workloads: Vec<Workload>,
     faults: Vec<Draw<Fault>>,
     operations: Vec<Draw<Vec<Operation>>>,
     calls: Vec<&'static str>,
     drained: Option<usize>,
+    has_rollout: bool,
 }
 
 pub fn run_seed(seed: u64) -> Outcome {
@@ -142,10 +152,21 @@ pub fn run_seed(seed: u64) -> Outcome {
         hook_time: *rng.pick(&[millis(10), seconds(1), seconds(10)]),
         latency: millis(*rng.pick(&[2, 2, 10, 40])),
     };
-    let workloads = subset(&mut rng, GROUPS, 1, 3).concat();
+    let workloads = subset(&mut rng, GROUPS, 1, 4).concat();
     let (faults, operations, calls) =
-        (subset(&mut rng, FAULTS, 0, 5), subset(&mut rng, OPERATIONS, 0, 3), subset(&mut rng, CALLS, 0, 4));
-    let generator = Generator { rng, machines, workloads, faults, operations, calls, drained: None };
+        (subset(&mut rng, FAULTS, 1, 5), subset(&mut rng, OPERATIONS, 0, 3), subset(&mut rng, CALLS, 1, 5));
+    let has_faults = rng.percent(90);
+    let generator = Generator {
+        rng,
+        machines,
+        has_faults,
+        workloads,
+        faults,
+        operations,
+        calls,
+        drained: None,
+        has_rollout: false,
+    };
     simulate(seed, setup, async || generator.run().await)
 }
 
@@ -160,8 +181,9 @@ impl Generator {
     async fn run(mut self) {
         boot().await;
         run(Operation::SetRebootSlots(1 + self.rng.below(3) as i64)).await;
-        let templates = self.workloads.iter().map(|it| name(it.unit)).filter(|it| it.is_template());
-        let budgeted: Vec<_> = templates.filter(|_| self.rng.percent(70)).collect();
+        let units = self.workloads.iter().map(|it| name(it.unit));
+        let budgeted: Vec<_> =
+            units.filter(|it| self.rng.percent(if it.is_template() { 70 } else { 20 })).collect();
         for template in &budgeted {
             run(Operation::SetBudget(template.clone(), 1)).await;
         }
@@ -174,8 +196,8 @@ impl Generator {
         }
         // Later operations often repair what a fault has left behind, so many runs end early.
         let end = now()
-            + if self.rng.percent(50) { ACTIVE_TIME } else { self.rng.between(seconds(10), ACTIVE_TIME / 2) };
-        let (pause, unit_share) = (*self.rng.pick(&[4, 10, 25]), *self.rng.pick(&[0, 15, 40]));
+            + if self.rng.percent(35) { ACTIVE_TIME } else { self.rng.between(seconds(10), ACTIVE_TIME / 2) };
+        let (pause, unit_share) = (*self.rng.pick(&[3, 6, 15]), *self.rng.pick(&[0, 15, 40]));
         while now() < end {
             self.step(unit_share);
             let limit = *self.rng.pick(&[millis(100), seconds(2), seconds(pause), seconds(pause)]);
@@ -207,18 +229,18 @@ impl Generator {
             });
             return;
         }
-        match self.rng.below(6) {
+        match self.rng.below(if self.has_faults { 6 } else { 1 }) {
             0 if !self.operations.is_empty() => {
                 for operation in self.rng.pick(&self.operations.clone())(self) {
                     with(|world| world.begin(operation));
                 }
             }
-            1 | 2 if !self.faults.is_empty() => inject(self.machine(), self.fault()),
-            3 if !self.faults.is_empty() => {
+            1 | 2 => inject(self.machine(), self.fault()),
+            3 => {
                 let (pattern, fault) = (*self.rng.pick(MACHINE_EVENTS), CallFault::Then(self.fault()));
                 self.add_trigger(pattern, fault);
             }
-            4 | 5 if !self.calls.is_empty() => {
+            4 | 5 => {
                 let (pattern, fault) = (*self.rng.pick(&self.calls), self.call_fault());
                 self.add_trigger(pattern, fault);
             }
@@ -241,7 +263,7 @@ impl Generator {
             1 => CallFault::LoseReply,
             2 => CallFault::DelayReply(self.rng.between(millis(100), seconds(8))),
             3 => CallFault::KillCaller(self.duration()),
-            4 if !self.faults.is_empty() => CallFault::Then(self.fault()),
+            4 => CallFault::Then(self.fault()),
             _ => CallFault::DelayRequest(self.rng.between(millis(100), seconds(7))),
         }
     }

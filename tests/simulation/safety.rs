@@ -40,6 +40,7 @@ pub struct CopyHistory {
     /// Generation and status of each exit that no stop has caused.
     pub exits: Vec<(u64, i32)>,
     pub last_event: Option<UnitEvent>,
+    pub began_at: Duration,
 }
 
 #[derive(Default)]
@@ -51,6 +52,8 @@ pub struct History {
     pub last_write: (Duration, String),
     /// Commands for each unit that have not raised its generation.
     open_requests: BTreeMap<UnitName, i64>,
+    /// When the record of each unit was last written.
+    pub requested_at: BTreeMap<UnitName, Duration>,
     placed_generations: BTreeMap<UnitName, u64>,
     started_generations: BTreeMap<UnitName, u64>,
     /// Replicas that are unavailable by plan, and whether an update is the cause.
@@ -199,8 +202,8 @@ impl World {
 
     fn check_start(&mut self, number: usize, unit: &UnitName, origin: Origin, spec: &Spec) {
         let copy = self.history.copy(number, unit);
+        let is_first = std::mem::replace(&mut copy.began_at, now()).is_zero();
         if unit.as_str().starts_with("muster-run-") {
-            let is_first = std::mem::replace(&mut copy.start_requested_at, now()).is_zero();
             require!(is_first, "S2: m{number} starts {unit} twice");
         } else if origin == Origin::Agent && !copy.assignments.is_empty() {
             copy.allowed_starts -= 1;
@@ -345,6 +348,7 @@ impl World {
 
     fn check_unit_record(&mut self, unit: &UnitName, old: Option<UnitRecord>) {
         let new = self.store.read::<UnitRecord>(&model::unit_record_key(unit));
+        self.history.requested_at.insert(unit.clone(), now());
         let open = self.history.open_requests.entry(unit.clone()).or_default();
         *open -= i64::from(old.map(|it| it.generation) != new.map(|it| it.generation));
         require!(*open >= 0, "S2: one command for {unit} has become two requests");
@@ -358,6 +362,18 @@ impl World {
             "S7: the generation of {unit} falls from {before} to {}",
             new.generation
         );
+        let is_finished = new.finished_generation.is_some()
+            && old.as_ref().is_some_and(|it| {
+                it.finished_generation != new.finished_generation && it.generation == new.generation
+            });
+        if let Some(machine) = new.machine.as_ref().filter(|_| is_finished) {
+            let has_succeeded =
+                self.history.copy(number_of(machine), unit).exits.iter().any(|exit| exit.1 == 0);
+            require!(
+                has_succeeded,
+                "S3: {unit} is recorded as finished, but has never succeeded on {machine}"
+            );
+        }
         let ended = old.and_then(|it| it.job?.current).zip(new.job.filter(|job| job.current.is_none()));
         let Some((run, Some(result))) = ended.map(|(run, mut job)| (run, job.history.pop())) else { return };
         let exits = &self.history.copy(number_of(&run.start.machine), unit).exits;
@@ -442,7 +458,23 @@ impl World {
         }
     }
 
+    /// Lets the unused starts of a running copy lapse once it has confirmed its latest request.
+    fn expire_allowed_starts(&mut self, key: &str) -> Option<()> {
+        let (machine, model::MachineKey::Unit(unit)) = model::parse_machine_key(key)? else { return None };
+        let running = self.machines[number_of(&machine)]
+            .manager
+            .units
+            .get(&unit)
+            .filter(|it| it.state.is_active() && it.job.is_none())?;
+        let (state, copy) =
+            (self.store.read::<UnitState>(key)?, self.history.copy(number_of(&machine), &unit));
+        let is_confirmed = copy.assignments.last()?.1.as_ref()?.is_confirmed_by(&state);
+        (is_confirmed && state.main_pid == Some(running.main_pid?) && self.faults.end < now())
+            .then(|| copy.allowed_starts = 0)
+    }
+
     fn observe_machine_key(&mut self, key: &str) {
+        self.expire_allowed_starts(key);
         let registered = (0..self.machines.len()).find(|number| key == model::machine_dir(&id(*number)));
         if let Some(number) = registered.filter(|it| !self.history.rebooting.contains_key(it)) {
             self.history.note_machine_failure(number);

@@ -61,6 +61,20 @@ fn read_replicas_do_not_count_toward_the_quorum_of_a_reboot() {
 }
 
 #[test]
+fn an_offline_start_leaves_running_units_alone() {
+    check(async || {
+        launch(&[QUICK, PLAIN]).await;
+        inject(1, Outage(seconds(100)));
+        inject(1, PowerCut(seconds(1)));
+        wait(5).await;
+        // A local unit has taken the name, so that every agent finds one saved unit missing.
+        with(|world| world.machines[1].manager.other_files.insert(name(PLAIN.unit), "[Service]\n".into()));
+        until_state(QUICK.unit, State::Running).await;
+        inject(1, Kill(Agent, seconds(1)));
+    });
+}
+
+#[test]
 fn a_global_unit_starts_again_if_its_removal_is_undone_during_the_stop() {
     check(async || {
         submit(GLOBAL).await;

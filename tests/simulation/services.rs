@@ -87,6 +87,12 @@ async fn run_agent(number: usize, process: &Process) {
     let settings = AgentSettings::try_from(fragment).expect("valid agent settings");
     let client = client(Some(settings.presence_ttl / 4));
     let _refresh = client.spawn_endpoint_refresh();
+    if number == 0 {
+        muster::process::spawn(agent::finished_updates::retire_replaced_files(
+            client.clone(),
+            self::client(None),
+        ));
+    }
     let metrics = AgentMetrics::new().expect("register the metrics");
     let result =
         agent::run(&settings, client, bus::connect(process), info, metrics, process.sigterm.clone()).await;

@@ -45,7 +45,7 @@ fn scripts() -> Vec<Case> {
         case(&[DATABASE], &[(SetBudget(name(DATABASE.unit), 1), 0), (Drain(1, true), 8)]),
         case(&[WEB], &[(on(WEB, Update), 15)]),
         case(&[GLOBAL], &[(Reboot(1), 50)]),
-        case(&[], &[(RunCommand, 8)]),
+        case(&[], &[(RunCommand(false), 8)]),
     ]
 }
 

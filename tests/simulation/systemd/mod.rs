@@ -50,7 +50,7 @@ pub struct Unit {
     /// `Result=`; `None` stands for `success`.
     failure: Option<&'static str>,
     exit_status: i32,
-    main_pid: Option<u32>,
+    pub main_pid: Option<u32>,
     has_main_exited: bool,
     since_us: u64,
     /// Identifies the current stay in `state`, so that earlier timers have no effect.
@@ -95,7 +95,7 @@ pub struct Manager {
     machine: usize,
     drop_in_dir: PathBuf,
     /// Texts of the machine's own units and of transient ones.
-    other_files: BTreeMap<UnitName, String>,
+    pub other_files: BTreeMap<UnitName, String>,
     /// The system journal: the time of each unit's last start, and other events.
     starts: BTreeMap<UnitName, i64>,
     log: Vec<(UnitName, LoggedEvent)>,
