@@ -41,6 +41,13 @@ messages! {
         8 errors: Vec<String> [string, repeated],
         9 db_size_in_use: i64 [int64] as "dbSizeInUse",
         10 is_learner: bool [bool] as "isLearner",
+        11 storage_version: String [string] as "storageVersion",
+        12 db_size_quota: i64 [int64] as "dbSizeQuota",
+        13 downgrade_info: Option<DowngradeInfo> [message, optional] as "downgradeInfo",
+    }
+    DowngradeInfo {
+        1 enabled: bool [bool],
+        2 target_version: String [string] as "targetVersion",
     }
     DefragmentRequest {}
     DefragmentResponse {
@@ -58,12 +65,14 @@ messages! {
         1 header: Option<ResponseHeader> [message, optional],
         2 hash: u32 [uint32],
         3 compact_revision: i64 [int64],
+        4 hash_revision: i64 [int64],
     }
     SnapshotRequest {}
     SnapshotResponse {
         1 header: Option<ResponseHeader> [message, optional],
         2 remaining_bytes: u64 [uint64],
         3 blob: Bytes [bytes = "bytes"],
+        4 version: String [string],
     }
     MoveLeaderRequest {
         1 target_id: u64 [uint64] as "targetID",

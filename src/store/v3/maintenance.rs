@@ -46,6 +46,7 @@ pub async fn status(call: &V3Call, _: proto::StatusRequest) -> Result<proto::Sta
         is_learner: cluster::members(call)
             .iter()
             .any(|member| member.id == node.identity().member && member.is_learner),
+        ..Default::default()
     })
 }
 
@@ -82,7 +83,7 @@ pub async fn hash_kv(call: &V3Call, request: proto::HashKvRequest) -> Result<pro
     let view = call.view();
     let (header, compact_revision) = (call.header(view.revision()), view.compact_revision());
     let hash = call.run_read(HASH_COST, move |cancel| view.hash(request.revision, cancel)).await?.value;
-    Ok(proto::HashKvResponse { header, hash, compact_revision })
+    Ok(proto::HashKvResponse { header, hash, compact_revision, ..Default::default() })
 }
 
 /// Serves `Snapshot`: streams a backup of the v2 and v3 keys. Appends the padding and checksum that `etcdctl` expects
@@ -104,8 +105,11 @@ pub async fn snapshot(
     };
     let mut chunks = call.run_audited("backup", call.method.into(), starting).await?.into_stream();
     let (mut hash, mut length) = (Sha256::new(), 0);
-    let message =
-        |blob: Bytes, remaining_bytes| proto::SnapshotResponse { header: None, remaining_bytes, blob };
+    let message = |blob: Bytes, remaining_bytes| proto::SnapshotResponse {
+        remaining_bytes,
+        blob,
+        ..Default::default()
+    };
     while let Some(chunk) = chunks.next().await {
         let mut chunk = chunk.map_err(|error| V3Error::Other(Code::Aborted, error.to_string()))?;
         while !chunk.is_empty() {
