@@ -5,6 +5,7 @@ mod common;
 
 mod auth;
 mod backend;
+mod compaction;
 mod compare;
 mod etcdctl;
 mod existing_etcd;

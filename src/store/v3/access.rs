@@ -32,7 +32,8 @@ fn auth_requirement(path: &str, is_v2_auth_enabled: bool) -> AuthRequirement {
         ("Cluster", "MemberList") | ("Maintenance", "Status" | "Alarm") => AuthRequirement::Name,
         // Let the watch stream open and deny later. etcd's clients renew their token only on a denial in the stream.
         ("Watch", _) if !is_v2_auth_enabled => AuthRequirement::Name,
-        ("KV", "Compact") if is_v2_auth_enabled => AuthRequirement::Root,
+        // Only this check requires root. The state machine must accept what members of earlier releases accept.
+        ("KV", "Compact") => AuthRequirement::Root,
         ("KV" | "Watch" | "Lease" | "Lock" | "Election", _) | ("Auth", "UserGet" | "RoleGet") => {
             AuthRequirement::User
         }
