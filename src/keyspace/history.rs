@@ -13,12 +13,14 @@ pub struct HistoryLimits {
     pub events: u64,
     /// Approximate size limit. The newest event is kept regardless of its size.
     pub bytes: u64,
+    /// Size of the v3 history that this member keeps for reads, if that is more than the replicated history holds.
+    pub v3_bytes: u64,
 }
 
 /// Converts a number of events into history limits that have no size limit.
 impl From<u64> for HistoryLimits {
     fn from(events: u64) -> Self {
-        Self { events, bytes: u64::MAX }
+        Self { events, bytes: u64::MAX, v3_bytes: 0 }
     }
 }
 
@@ -34,7 +36,7 @@ pub struct KeyspaceHistory {
     /// The events, oldest first, in chunks that clones share. Every chunk holds at least one event.
     chunks: EventChunks,
     count: usize,
-    limits: HistoryLimits,
+    pub(super) limits: HistoryLimits,
     /// Approximate total size of the events.
     bytes: u64,
     /// Store index up to which events have been discarded from the history.

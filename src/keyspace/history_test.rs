@@ -65,7 +65,7 @@ fn history(limits: HistoryLimits, steps: &[Step]) -> Fixture {
 proptest! {
     #[test]
     fn history_keeps_the_newest_events_within_its_limits(steps in steps(), events in 1u64..30, kilobytes in 1u64..30) {
-        let limits = HistoryLimits { events, bytes: kilobytes << 10 };
+        let limits = HistoryLimits { events, bytes: kilobytes << 10, v3_bytes: 0 };
         let Fixture { history, list, .. } = history(limits, &steps);
         let kept: Vec<_> = history.iter().cloned().collect();
         prop_assert!(list.ends_with(&kept));
@@ -90,7 +90,7 @@ proptest! {
         recursive in any::<bool>(),
         since in 0u64..80,
     ) {
-        let Fixture { history, list, index } = history(HistoryLimits { events: 20, bytes: u64::MAX }, &steps);
+        let Fixture { history, list, index } = history(HistoryLimits::from(20), &steps);
         let oldest = history.oldest_index(index);
         let found = history.next_event(path.as_bytes(), recursive, since, index);
         if since < oldest {
@@ -111,7 +111,7 @@ proptest! {
 
     #[test]
     fn cleared_events_are_unavailable(steps in steps(), at in 0u64..60) {
-        let Fixture { mut history, index, .. } = history(HistoryLimits { events: 20, bytes: u64::MAX }, &steps);
+        let Fixture { mut history, index, .. } = history(HistoryLimits::from(20), &steps);
         history.clear(at);
         prop_assert!(history.is_empty() && history.bytes() == 0);
         prop_assert!(history.oldest_index(index.max(at)) > at);

@@ -265,6 +265,7 @@ impl Keyspace {
             MAX_EXPIRED_KEYS_PER_COMMAND
         };
         self.expire_due_keys(max_expired, changes);
+        self.v3.set_extended_history_limit(self.history.limits.v3_bytes);
         self.v3.expire_leases(self.now.clock, max_expired);
         let (changes_before, index_after_expiry) = (changes.len(), self.index);
         let result = self.execute_command(command, changes);

@@ -256,7 +256,7 @@ fn history_finds_the_first_match_and_says_when_it_is_cleared() {
 #[test]
 fn history_byte_limit_and_cleared_index_survive_a_snapshot() {
     let mut f = Fixture::new();
-    f.keyspace = Keyspace::new(HistoryLimits { events: 100, bytes: 10_000 });
+    f.keyspace = Keyspace::new(HistoryLimits { events: 100, bytes: 10_000, v3_bytes: 0 });
     for _ in 1..=20 {
         f.apply(set("/big", content(&"x".repeat(1000)))).unwrap();
     }

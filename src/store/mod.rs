@@ -210,10 +210,8 @@ impl Store {
             "empty directory cleanup",
             empty_dir_cleanup::run_cleanup_loop(store.clone(), stop.clone()),
         );
-        if let Some(mode) = v3_settings.auto_compaction {
-            let compaction = v3_compaction::run_compaction_loop(store.clone(), mode, stop.clone());
-            store.node.spawn_supervised("automatic compaction", compaction);
-        }
+        let compaction = v3_compaction::run_compaction_loops(store.clone(), stop.clone());
+        store.node.spawn_supervised("automatic compaction", compaction);
         Ok(store)
     }
 

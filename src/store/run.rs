@@ -247,7 +247,11 @@ async fn start_raft_node(
         heartbeat_interval: settings.heartbeat_interval,
         election_timeout: settings.election_timeout,
         snapshot_count: settings.snapshot_count,
-        history: HistoryLimits { events: settings.history_events, bytes: settings.history_bytes },
+        history: HistoryLimits {
+            events: settings.history_events,
+            bytes: settings.history_bytes,
+            v3_bytes: settings.v3.history_bytes,
+        },
         dialer: listeners.dialer.clone(),
     };
     let node = RaftNode::start(storage, &raft_settings, pending.clone()).await.map_err(data_dir_error)?;

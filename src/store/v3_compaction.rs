@@ -2,7 +2,7 @@
 //! the revision over time, so that a new leader can continue the schedule.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -11,8 +11,9 @@ use tokio_util::sync::CancellationToken;
 use super::Store;
 use crate::config::AutoCompaction;
 use crate::keyspace::v3::auth::V3Principal;
-use crate::keyspace::v3::{V3Command, V3Request};
+use crate::keyspace::v3::{MAX_HISTORY_BYTES, V3Command, V3Request};
 use crate::proto::{CompactionRequest, V3Error};
+use crate::repeats::LogThrottle;
 
 const REVISION_MODE_COMPACTION_INTERVAL: Duration = Duration::from_mins(5);
 
@@ -23,6 +24,11 @@ const MAX_PERIODIC_COMPACTION_INTERVAL: Duration = Duration::from_hours(1);
 const REVISION_SAMPLES_PER_COMPACTION: u32 = 10;
 
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Minimum time between two checks of the history's size.
+const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+const RETENTION_WARNING_INTERVAL: Duration = Duration::from_hours(1);
 
 /// Decides when to compact and to which revision. Times count from the start of the node.
 struct CompactionSchedule {
@@ -46,6 +52,14 @@ impl CompactionSchedule {
         }
     }
 
+    /// Returns the oldest revision that the retention keeps if the current one is `revision`.
+    fn oldest_retained(&self, revision: i64) -> i64 {
+        match self.mode {
+            AutoCompaction::Revisions(kept) => (revision - kept).max(1),
+            AutoCompaction::Periodic(_) => self.samples.front().map_or(revision, |(_, oldest)| *oldest),
+        }
+    }
+
     /// Records a sample of the current revision. Returns the revision to compact to, if a compaction is due.
     fn sample_and_get_due_revision(&mut self, now: Duration, revision: i64) -> Option<i64> {
         let period = match self.mode {
@@ -66,44 +80,86 @@ impl CompactionSchedule {
     }
 }
 
-/// Compacts the v3 history on the schedule in `mode` while this node is the leader, until `stop` is cancelled.
-pub async fn run_compaction_loop(store: Arc<Store>, mode: AutoCompaction, stop: CancellationToken) {
-    let (mut schedule, started_at) = (CompactionSchedule::new(mode), Instant::now());
+/// Compacts the v3 history by retention and by size while this node is the leader, until `stop` is cancelled.
+pub async fn run_compaction_loops(store: Arc<Store>, stop: CancellationToken) {
+    let schedule = store.v3_settings().auto_compaction.map(CompactionSchedule::new).map(Mutex::new);
     let run = async {
-        loop {
-            let (now, (revision, compact_revision)) =
-                (started_at.elapsed(), current_and_compact_revision(&store));
-            // Skip revision 1. Compacting it would remove nothing, yet would add a v3 command to the Raft log of a
-            // cluster that does not use v3.
-            let target = schedule
-                .sample_and_get_due_revision(now, revision)
-                .filter(|target| *target > compact_revision.max(1));
-            if let Some(target) = target
-                && store.node().is_leader()
-                && compact(&store, target).await
-            {
-                schedule.last_compaction = Some(now);
-            }
-            tokio::time::sleep(schedule.sample_interval()).await;
-        }
+        store.wait_for_startup_catch_up().await;
+        tokio::join!(
+            compact_by_retention(&store, schedule.as_ref()),
+            compact_by_size(&store, schedule.as_ref())
+        )
     };
     stop.run_until_cancelled(run).await;
+}
+
+fn lock_schedule(schedule: &Mutex<CompactionSchedule>) -> MutexGuard<'_, CompactionSchedule> {
+    schedule.lock().expect("compaction schedule lock poisoned")
+}
+
+async fn compact_by_retention(store: &Store, schedule: Option<&Mutex<CompactionSchedule>>) {
+    let Some(schedule) = schedule else { return };
+    let (started_at, interval) = (Instant::now(), lock_schedule(schedule).sample_interval());
+    loop {
+        let (now, (revision, compact_revision)) = (started_at.elapsed(), current_and_compact_revision(store));
+        // Skip revision 1. Compacting it would remove nothing, yet would add a v3 command to the Raft log of a
+        // cluster that does not use v3.
+        let target = lock_schedule(schedule)
+            .sample_and_get_due_revision(now, revision)
+            .filter(|target| *target > compact_revision.max(1));
+        if let Some(target) = target
+            && store.node().is_leader()
+            && compact(store, target).await
+        {
+            tracing::info!(revision = target, "compacted the v3 history");
+            lock_schedule(schedule).last_compaction = Some(now);
+        }
+        tokio::time::sleep(interval).await;
+    }
+}
+
+/// Enforces a size limit below [`MAX_HISTORY_BYTES`]; the keyspace enforces all others. Warns if any size limit has
+/// dropped revisions that `schedule` would keep.
+async fn compact_by_size(store: &Store, schedule: Option<&Mutex<CompactionSchedule>>) {
+    let (limit, mut revisions) = (store.v3_settings().history_bytes, store.watch_v3_revision());
+    let log_throttle: LogThrottle = LogThrottle::with_interval(RETENTION_WARNING_INTERVAL);
+    while revisions.changed().await.is_ok() {
+        let (revision, mut trimmed, due) = {
+            let state = store.node().state().read();
+            let v3 = state.keyspace.v3();
+            (v3.revision(), v3.trimmed_revision(), v3.current().compaction_for_size(limit))
+        };
+        if let Some(target) = due
+            && limit < MAX_HISTORY_BYTES
+            && store.node().is_leader()
+            && compact(store, target).await
+        {
+            trimmed = target;
+        }
+        if schedule.is_some_and(|schedule| trimmed > lock_schedule(schedule).oldest_retained(revision))
+            && log_throttle.should_log_now()
+        {
+            tracing::warn!(
+                v3_history_bytes = limit,
+                oldest_revision = trimmed,
+                "the v3 history is full and keeps less than auto_compaction_retention; raise v3_history_bytes"
+            );
+        }
+        tokio::time::sleep(SIZE_CHECK_INTERVAL).await;
+    }
 }
 
 /// Returns the current revision and the compact revision.
 fn current_and_compact_revision(store: &Store) -> (i64, i64) {
     let state = store.node().state().read();
-    (state.keyspace.v3().revision(), state.keyspace.v3().compact_revision())
+    (state.keyspace.v3().revision(), state.keyspace.v3().readable_history().0)
 }
 
 /// Compacts the v3 history before `revision`. Returns true on success, or if that history was already compacted.
 async fn compact(store: &Store, revision: i64) -> bool {
     let request = V3Request::Compact(CompactionRequest { revision, physical: false });
     match store.propose_v3(V3Command { request, user: V3Principal::Unrestricted }).await {
-        Ok(_) | Err(V3Error::Compacted) => {
-            tracing::info!(revision, "compacted the v3 history");
-            true
-        }
+        Ok(_) | Err(V3Error::Compacted) => true,
         Err(error) => {
             tracing::warn!(revision, %error, "cannot compact the v3 history; retrying later");
             false

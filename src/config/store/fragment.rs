@@ -148,6 +148,9 @@ declare_store_settings! {
         auto_compaction_retention: RawCompactionRetention = "0",
             "v3 history to keep: hours, a duration such as 30m, or revisions; 0 compacts only by size", etcd: Text;
 
+        #[arg(value_name = "BYTES")]
+        v3_history_bytes: u64 = "134217728", "Memory limit of the v3 history; it overrides the retention";
+
         #[arg(value_name = "KIND")]
         auth_token: String = "simple",
             "Tokens of v3 logins: simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m]", etcd: Text;

@@ -12,6 +12,8 @@ use crate::config::{ConfigError, MillisDuration};
 /// backup.
 const MAX_V3_REQUEST_BYTES: u64 = 10 << 20;
 
+const MIN_HISTORY_BYTES: u64 = 1 << 20;
+
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 /// Lower bound of `watch_progress_interval`, as in etcd. A smaller value is raised to it.
@@ -26,6 +28,7 @@ pub struct V3Settings {
     pub max_txn_ops: usize,
     pub watch_progress_interval: Duration,
     pub auto_compaction: Option<AutoCompaction>,
+    pub history_bytes: u64,
 }
 
 /// How much history the automatic compaction keeps.
@@ -50,6 +53,13 @@ impl V3Settings {
         let progress_interval = fragment.watch_progress_interval.filter(|interval| !interval.0.is_zero());
         let MillisDuration(progress_interval) =
             progress_interval.unwrap_or_else(|| setting_default("watch_progress_interval"));
+        let history_bytes = fragment.v3_history_bytes.unwrap_or_else(|| setting_default("v3_history_bytes"));
+        if history_bytes < MIN_HISTORY_BYTES {
+            return Err(setting_error(
+                "v3_history_bytes",
+                format!("must be at least {MIN_HISTORY_BYTES} (1 MiB)"),
+            ));
+        }
         Ok(Self {
             quota_bytes: nonzero(fragment.quota_backend_bytes).unwrap_or(DEFAULT_QUOTA_BYTES),
             max_request_bytes: max_request_bytes.min(MAX_V3_REQUEST_BYTES) as usize,
@@ -57,6 +67,7 @@ impl V3Settings {
             watch_progress_interval: progress_interval
                 .clamp(MIN_WATCH_PROGRESS_INTERVAL, MAX_WATCH_PROGRESS_INTERVAL),
             auto_compaction: parse_auto_compaction(fragment)?,
+            history_bytes,
         })
     }
 }
@@ -107,6 +118,7 @@ mod tests {
             max_txn_ops: 128,
             watch_progress_interval: Duration::from_mins(10),
             auto_compaction: None,
+            history_bytes: 128 << 20,
         };
         assert_eq!(parse(""), Ok(expected));
         assert_eq!(

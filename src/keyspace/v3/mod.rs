@@ -73,6 +73,7 @@ pub struct V3State {
     /// Pairs of member id and [`AlarmType`].
     alarms: BTreeSet<(u64, i32)>,
     max_history_bytes: u64,
+    extended_history: compact::ExtendedHistory,
     auth: Arc<V3AuthState>,
     /// For each recent compaction, the keys and history as they were just before it. Kept until the next
     /// [`V3Announcement`] hands them to the watchers.
@@ -98,6 +99,7 @@ impl Default for V3State {
             last_lease_id: 0,
             alarms: BTreeSet::new(),
             max_history_bytes: MAX_HISTORY_BYTES,
+            extended_history: Default::default(),
             auth: Arc::default(),
             before_compactions: Vec::new(),
         }
@@ -309,6 +311,8 @@ impl V3State {
     }
 }
 
+#[cfg(test)]
+mod compact_test;
 #[cfg(test)]
 mod cost_test;
 #[cfg(test)]

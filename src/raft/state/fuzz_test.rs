@@ -9,7 +9,7 @@ use crate::keyspace::{Command, HistoryLimits, Keyspace};
 use super::snapshot::decode_snapshot;
 
 /// History limits large enough for any input.
-const HISTORY_LIMITS: HistoryLimits = HistoryLimits { events: 1000, bytes: 1 << 20 };
+const HISTORY_LIMITS: HistoryLimits = HistoryLimits { events: 1000, bytes: 1 << 20, v3_bytes: 0 };
 
 /// Fuzzes snapshot loading. If `input` starts like a snapshot file, it is loaded as is. Otherwise it is split into a
 /// header and records, which are given valid checksums.

@@ -85,7 +85,7 @@ impl V3Call {
 
     /// Returns a snapshot of this node's v3 keys and their history.
     pub fn view(&self) -> V3View {
-        self.store.node().state().read().keyspace.v3().view()
+        self.store.node().state().read().keyspace.v3().view_for_reads()
     }
 
     pub async fn wait_for_consistency(&self, consistency: Consistency) -> Result<(), V3Error> {

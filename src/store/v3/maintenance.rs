@@ -80,7 +80,8 @@ pub async fn hash(call: &V3Call, _: proto::HashRequest) -> Result<proto::HashRes
 }
 
 pub async fn hash_kv(call: &V3Call, request: proto::HashKvRequest) -> Result<proto::HashKvResponse, V3Error> {
-    let view = call.view();
+    // Hash only the replicated history, which is equal on all members.
+    let view = call.store.node().state().read().keyspace.v3().view();
     let (header, compact_revision) = (call.header(view.revision()), view.compact_revision());
     let hash = call.run_read(HASH_COST, move |cancel| view.hash(request.revision, cancel)).await?.value;
     Ok(proto::HashKvResponse { header, hash, compact_revision, ..Default::default() })

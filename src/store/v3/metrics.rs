@@ -140,13 +140,14 @@ impl V3Metrics {
     pub fn update_gauges(&self, state: &V3State, quota_bytes: u64) {
         let set = |gauge: &IntGauge, value: u64| gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         self.revision.set(state.revision());
-        self.compact_revision.set(state.compact_revision());
+        let (compact_revision, history_bytes) = state.readable_history();
+        self.compact_revision.set(compact_revision);
         set(&self.keys, state.current().key_count() as u64);
         set(&self.leases, state.leases().len() as u64);
         set(&self.alarms, state.alarms().len() as u64);
         set(&self.size, state.size_bytes());
         set(&self.size_in_use, state.size_bytes());
-        set(&self.history_size, state.history_bytes());
+        set(&self.history_size, history_bytes);
         set(&self.quota, quota_bytes);
     }
 
