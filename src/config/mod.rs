@@ -40,8 +40,8 @@ pub use rebootd::{RebootStrategy, RebootdFragment, RebootdSettings};
 pub use store::urls::{ipv6_syntax_hint, parse_url};
 pub use store::{
     AuditScope, AuthTokenSettings, AuthorityFiles, AuthorityFragment, AutoCompaction, BootstrapMethod,
-    DiscoveryFallback, EtcdFlagValueKind, JournalLimits, JwtSettings, STORE_SETTINGS, SettingDeclaration,
-    SrvDiscovery, StoreFragment, StoreSettings, StoreTlsFlags, UrlDiscovery, V3Settings,
+    DiscoveryFallback, EtcdFlagValueKind, EtcdVersion, JournalLimits, JwtSettings, STORE_SETTINGS,
+    SettingDeclaration, SrvDiscovery, StoreFragment, StoreSettings, StoreTlsFlags, UrlDiscovery, V3Settings,
 };
 pub use tls::{
     AllowedCertificateName, CertificateSource, ClientCertAuth, ClientTls, ClientTlsFragment, KeyPairFiles,

@@ -202,7 +202,7 @@ async fn stop_peer_listeners(stop: &CancellationToken, tasks: &TaskTracker) {
 fn log_ready(settings: &StoreSettings, cluster: u64) {
     let urls = settings.advertise_client_urls.join(" ");
     tracing::info!("published {{Name:{} ClientURLs:[{urls}]}} to cluster {cluster:x}", settings.name);
-    tracing::info!("enabled capabilities for version {}", http::ETCD_CAPABILITY_VERSION);
+    tracing::info!("enabled capabilities for version {}", settings.v3.etcd_version.series());
     tracing::info!("ready to serve client requests");
 }
 

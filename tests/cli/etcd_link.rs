@@ -50,7 +50,7 @@ fn cluster_starts_with_etcd_flags_and_logs_like_etcd() {
     let mut nodes: Vec<Daemon> = (0..3).map(start).collect();
     for (i, node) in nodes.iter_mut().enumerate() {
         node.wait_for_log(&format!("published {{Name:m{i} ClientURLs:[{}]}} to cluster ", url(ports[i])));
-        node.wait_for_log("enabled capabilities for version 3.4");
+        node.wait_for_log("enabled capabilities for version 3.5");
         node.wait_for_log("ready to serve client requests");
         node.wait_for_http_ok(&url(ports[i]), "/health");
         let stderr = node.log();
@@ -164,7 +164,7 @@ fn last_value_of_repeated_flag_wins() {
 fn version_and_help_are_printed() {
     let (_folder, link) = create_link();
     let version = run(&link, &["--version"]);
-    assert!(version.status.success() && text(&version.stdout).starts_with("etcd Version: 3.4."));
+    assert!(version.status.success() && text(&version.stdout).starts_with("etcd Version: 3.5."));
     assert!(text(&version.stdout).contains("Muster Version: "));
     let help = run(&link, &["--help"]);
     let help_text = text(&help.stdout);

@@ -15,9 +15,9 @@ use tracing::level_filters::LevelFilter;
 use super::logging::{self, LogOutput};
 use super::{Failure, store};
 use crate::config::{
-    SettingAssignment, StoreFragment, StoreSettings, section_from_assignments, setting_key_for_env_var,
+    EtcdVersion, SettingAssignment, StoreFragment, StoreSettings, section_from_assignments,
+    setting_key_for_env_var,
 };
-use crate::store::http::ETCD_VERSION;
 use args::{FlagSource, ParsedFlag};
 use flags::{EtcdFlag, FlagHandling};
 
@@ -65,6 +65,7 @@ pub(super) fn main() -> ExitCode {
 }
 
 fn run(arguments: &[String]) -> Result<(), EtcdStartError> {
+    let environment: Vec<(String, String)> = std::env::vars().collect();
     let flag_settings = match args::parse(arguments)? {
         args::EtcdInvocation::Help => {
             // Ignore write errors: a reader such as `head` may close the pipe early.
@@ -72,13 +73,15 @@ fn run(arguments: &[String]) -> Result<(), EtcdStartError> {
             return Ok(());
         }
         args::EtcdInvocation::Version => {
-            let _ =
-                crate::cli::terminal::say::print_text(format_args!("{}", help::version_text(ETCD_VERSION)));
+            let version = section_from_assignments(&settings_from_muster_env(&environment))
+                .and_then(|fragment| EtcdVersion::from_settings(&fragment))
+                .map_err(EtcdStartError::muster_specific_error)?
+                .to_string();
+            let _ = crate::cli::terminal::say::print_text(format_args!("{}", help::version_text(&version)));
             return Ok(());
         }
         args::EtcdInvocation::Serve(flag_settings) => flag_settings,
     };
-    let environment: Vec<(String, String)> = std::env::vars().collect();
     let options = EtcdStartOptions::from_flags_and_env(flag_settings, &environment)?;
     let to_start_error = |failure: Failure| EtcdStartError::muster_specific_error(failure.message);
     logging::init_with(options.log_level, options.log_output).map_err(to_start_error)?;

@@ -151,6 +151,9 @@ declare_store_settings! {
         #[arg(value_name = "BYTES")]
         v3_history_bytes: u64 = "134217728", "Memory limit of the v3 history; it overrides the retention";
 
+        #[arg(value_name = "VERSION")]
+        etcd_version: String = "3.5.30", "etcd release to report to clients, such as 3.4.23";
+
         #[arg(value_name = "KIND")]
         auth_token: String = "simple",
             "Tokens of v3 logins: simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m]", etcd: Text;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::StoreFragment;
 use super::fragment::setting_default;
 use super::retention::RawCompactionRetention;
 use super::urls::setting_error;
+use super::{EtcdVersion, StoreFragment};
 use crate::config::{ConfigError, MillisDuration};
 
 /// Upper bound for the `max_request_bytes` setting. A larger v3 request would not fit in a log entry, a snapshot or a
@@ -29,6 +29,7 @@ pub struct V3Settings {
     pub watch_progress_interval: Duration,
     pub auto_compaction: Option<AutoCompaction>,
     pub history_bytes: u64,
+    pub etcd_version: EtcdVersion,
 }
 
 /// How much history the automatic compaction keeps.
@@ -68,6 +69,7 @@ impl V3Settings {
                 .clamp(MIN_WATCH_PROGRESS_INTERVAL, MAX_WATCH_PROGRESS_INTERVAL),
             auto_compaction: parse_auto_compaction(fragment)?,
             history_bytes,
+            etcd_version: EtcdVersion::from_settings(fragment)?,
         })
     }
 }
@@ -119,6 +121,7 @@ mod tests {
             watch_progress_interval: Duration::from_mins(10),
             auto_compaction: None,
             history_bytes: 128 << 20,
+            etcd_version: parse("etcd_version = '3.5.30'").unwrap().etcd_version,
         };
         assert_eq!(parse(""), Ok(expected));
         assert_eq!(

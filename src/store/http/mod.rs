@@ -34,7 +34,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use handlers::info::{ETCD_CAPABILITY_VERSION, ETCD_SERVER_VERSION as ETCD_VERSION};
 pub use metrics::HttpMetrics;
 // The simulated store parses requests and words errors as the real one does.
 pub use {

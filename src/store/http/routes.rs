@@ -110,7 +110,8 @@ fn stats_routes(api: &Arc<HandlerContext>) -> RouteFilter {
 
 /// Routes `/version`, `/health`, `/debug/vars` and `/metrics`.
 fn monitoring_routes(api: &Arc<HandlerContext>) -> RouteFilter {
-    let version = warp::path!("version").and(allow_only_get(warp::any().map(info::serve_version)));
+    let version = with_context(api).map(|api: Arc<HandlerContext>| info::serve_version(&api.store));
+    let version = warp::path!("version").and(allow_only_get(version));
     let health =
         with_context(api).then(async |api: Arc<HandlerContext>| info::serve_health(&api.store).await);
     let variables = with_context(api).map(|api: Arc<HandlerContext>| admin::serve_debug_vars(&api.store));

@@ -9,7 +9,6 @@ use crate::keyspace::backup::etcdctl_snapshot_suffix;
 use crate::keyspace::v3::{RequestCost, V3Request, V3Response};
 use crate::proto::{self, AlarmAction, AlarmType, Bytes, Code, DowngradeAction, V3Error};
 use crate::store::backup::live::LiveBackupError;
-use crate::store::http::ETCD_VERSION;
 use crate::store::{Consistency, StoreError};
 
 /// The `dbSize` in a status response is rounded up to a multiple of this size. It is never 0, because clients divide by
@@ -23,7 +22,7 @@ const SNAPSHOT_MESSAGE_BYTES: usize = 64 << 10;
 const HASH_COST: RequestCost = RequestCost { held_bytes: 0, ..RequestCost::MAX_READ };
 
 pub async fn status(call: &V3Call, _: proto::StatusRequest) -> Result<proto::StatusResponse, V3Error> {
-    let node = call.store.node();
+    let (node, settings) = (call.store.node(), call.store.v3_settings());
     let (size, alarms) = {
         let replica = node.state().read();
         (replica.keyspace.v3().size_bytes(), replica.keyspace.v3().alarms())
@@ -35,7 +34,7 @@ pub async fn status(call: &V3Call, _: proto::StatusRequest) -> Result<proto::Sta
     let no_leader = leader.is_none().then(|| V3Error::NoLeader.to_string());
     Ok(proto::StatusResponse {
         header: call.current_header(),
-        version: ETCD_VERSION.into(),
+        version: settings.etcd_version.to_string(),
         db_size,
         leader: leader.unwrap_or_default(),
         raft_index: raft.committed,
@@ -46,7 +45,9 @@ pub async fn status(call: &V3Call, _: proto::StatusRequest) -> Result<proto::Sta
         is_learner: cluster::members(call)
             .iter()
             .any(|member| member.id == node.identity().member && member.is_learner),
-        ..Default::default()
+        storage_version: settings.etcd_version.first_of_series(),
+        db_size_quota: settings.quota_bytes.try_into().unwrap_or(i64::MAX),
+        downgrade_info: Some(proto::DowngradeInfo::default()),
     })
 }
 
@@ -83,8 +84,9 @@ pub async fn hash_kv(call: &V3Call, request: proto::HashKvRequest) -> Result<pro
     // Hash only the replicated history, which is equal on all members.
     let view = call.store.node().state().read().keyspace.v3().view();
     let (header, compact_revision) = (call.header(view.revision()), view.compact_revision());
+    let hash_revision = if request.revision > 0 { request.revision } else { view.revision() };
     let hash = call.run_read(HASH_COST, move |cancel| view.hash(request.revision, cancel)).await?.value;
-    Ok(proto::HashKvResponse { header, hash, compact_revision, ..Default::default() })
+    Ok(proto::HashKvResponse { header, hash, compact_revision, hash_revision })
 }
 
 /// Serves `Snapshot`: streams a backup of the v2 and v3 keys. Appends the padding and checksum that `etcdctl` expects
@@ -106,10 +108,12 @@ pub async fn snapshot(
     };
     let mut chunks = call.run_audited("backup", call.method.into(), starting).await?.into_stream();
     let (mut hash, mut length) = (Sha256::new(), 0);
+    let version = call.store.v3_settings().etcd_version.first_of_series();
     let message = |blob: Bytes, remaining_bytes| proto::SnapshotResponse {
         remaining_bytes,
         blob,
-        ..Default::default()
+        header: None,
+        version: version.clone(),
     };
     while let Some(chunk) = chunks.next().await {
         let mut chunk = chunk.map_err(|error| V3Error::Other(Code::Aborted, error.to_string()))?;

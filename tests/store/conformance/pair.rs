@@ -42,7 +42,10 @@ impl ServerPair {
     /// Starts both servers and aligns their indexes. Returns `None` if etcd is not installed.
     pub fn start() -> Option<Self> {
         let etcd = Etcd::start()?;
-        let cluster = Cluster::start(1, &["--history-events", HISTORY_EVENTS, "--journal=false"]);
+        let cluster = Cluster::start(
+            1,
+            &["--history-events", HISTORY_EVENTS, "--journal=false", "--etcd-version=3.4.23"],
+        );
         let ours = Connection::open(&cluster.nodes[0].url()).expect("a connection to ours");
         let theirs = Connection::open(&etcd.url()).expect("a connection to etcd");
         let identities = [cluster.nodes[0].url(), etcd.url()].map(|url| ServerIdentity::fetch(&url));

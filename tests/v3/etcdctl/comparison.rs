@@ -23,6 +23,18 @@ const SERVER_DIFFERENCES: &[&str] = &[
     "member update ID --peer-urls http://127.0.0.1:2 -w json",
 ];
 
+/// JSON fields that the link prints and etcd 3.4 lacks.
+const NEWER_FIELDS: [&str; 2] =
+    [r#","storageVersion":"3.5.0","dbSizeQuota":N,"downgradeInfo":{}"#, r#","hash_revision":"#];
+
+/// Removes [`NEWER_FIELDS`], and the number that follows one.
+fn without_newer_fields(step: &str) -> String {
+    NEWER_FIELDS.iter().fold(step.into(), |step: String, field| match step.split_once(field) {
+        Some((before, after)) => format!("{before}{}", after.trim_start_matches(char::is_numeric)),
+        None => step,
+    })
+}
+
 /// Returns the steps of the transcript. Each starts with its command line.
 fn run_script(url: &str, uses_link: bool) -> Vec<String> {
     let directory = tempfile::tempdir().expect("a directory");
@@ -37,7 +49,11 @@ fn run_script(url: &str, uses_link: bool) -> Vec<String> {
         .env("ETCDCTL_ENDPOINTS", url.trim_start_matches("http://"))
         .output()
         .expect("bash runs");
-    format!("\n{}", String::from_utf8_lossy(&output.stdout)).split("\n$ ").skip(1).map(String::from).collect()
+    format!("\n{}", String::from_utf8_lossy(&output.stdout))
+        .split("\n$ ")
+        .skip(1)
+        .map(without_newer_fields)
+        .collect()
 }
 
 fn compare(label: &str, expected: &[String], found: &[String], known: &[&str]) -> String {

@@ -85,7 +85,7 @@ fn http2_is_detected_and_serves_all_but_the_v2_keys() {
         curl.args(["-s", "--http2-prior-knowledge", "-w", " %{http_version} %{http_code}"]).args(arguments);
         String::from_utf8(curl.arg(format!("{url}{path}")).output().expect("run curl").stdout).expect("text")
     };
-    assert_eq!(curl("/version", &[]), r#"{"etcdserver":"3.4.23","etcdcluster":"3.4.0"} 2 200"#);
+    assert_eq!(curl("/version", &[]), r#"{"etcdserver":"3.5.30","etcdcluster":"3.5.0"} 2 200"#);
     assert!(curl("/v3/kv/put", &["-d", r#"{"key":"YQ=="}"#]).ends_with(" 2 200"));
     assert_eq!(curl("/v2/keys/a", &["-X", "PUT"]), r#"{"message":"the v2 keys API needs HTTP/1.1"} 2 505"#);
     assert_eq!(cluster.nodes[0].request("GET", "/v2/keys/a", None).status, 404);

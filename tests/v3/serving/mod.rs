@@ -4,6 +4,7 @@ mod clients;
 mod cost;
 mod gateway;
 mod limits;
+mod monitoring;
 mod watches;
 
 use base64::Engine;

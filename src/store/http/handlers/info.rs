@@ -13,13 +13,6 @@ use crate::raft::FollowerLatency;
 use crate::store::http::response::{json, with_content_type};
 use crate::store::{Consistency, Store};
 
-/// The etcd release whose v2 API Muster implements. `/version` reports it, because clients choose their behavior by it.
-pub const ETCD_SERVER_VERSION: &str = "3.4.23";
-const ETCD_CLUSTER_VERSION: &str = "3.4.0";
-
-/// Version printed in the "enabled capabilities for version …" line that a node logs at startup, as etcd does.
-pub const ETCD_CAPABILITY_VERSION: &str = "3.4";
-
 /// How long `/health` waits for the quorum.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -136,9 +129,9 @@ pub fn serve_leader_stats(store: &Store) -> Response {
 }
 
 /// `GET /version`.
-pub fn serve_version() -> Response {
-    let body =
-        format!("{{\"etcdserver\":\"{ETCD_SERVER_VERSION}\",\"etcdcluster\":\"{ETCD_CLUSTER_VERSION}\"}}");
+pub fn serve_version(store: &Store) -> Response {
+    let version = store.v3_settings().etcd_version;
+    let body = format!(r#"{{"etcdserver":"{version}","etcdcluster":"{}"}}"#, version.first_of_series());
     json(StatusCode::OK, body.into())
 }
 
