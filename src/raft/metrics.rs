@@ -34,8 +34,32 @@ pub struct RaftLayerMetrics {
     pub log_full_count: IntCounter,
     /// Number of snapshots being installed.
     pub snapshot_installs_in_progress: IntGauge,
+    /// Time to apply a log entry to the keyspace, in seconds.
+    pub apply_duration: Histogram,
+    peers: PeerMetricFamilies,
+}
+
+#[derive(Debug)]
+struct PeerMetricFamilies {
     round_trip: HistogramVec,
     send_failures: IntCounterVec,
+    sent_bytes: IntCounterVec,
+    received_bytes: IntCounterVec,
+}
+
+/// Counts the bytes of the messages on one peer connection. The default counts nothing; it is for connections with
+/// nodes that are not members.
+#[derive(Clone, Debug, Default)]
+pub struct PeerTraffic(Option<(IntCounter, IntCounter)>);
+
+impl PeerTraffic {
+    pub fn count_sent(&self, bytes: usize) {
+        self.0.iter().for_each(|(sent, _)| sent.inc_by(bytes as u64));
+    }
+
+    pub fn count_received(&self, bytes: usize) {
+        self.0.iter().for_each(|(_, received)| received.inc_by(bytes as u64));
+    }
 }
 
 /// Increments a gauge and decrements it on drop, so the gauge stays correct if a task is cancelled.
@@ -78,13 +102,8 @@ impl RaftLayerMetrics {
     pub fn new() -> prometheus::Result<Arc<Self>> {
         let registry = Registry::new();
         let r = &registry;
-        let (round_trip, send_failures) = register_peer_metrics(r)?;
         Ok(Arc::new(Self {
-            leader_changes: new_counter(
-                r,
-                "etcd_server_leader_changes_seen_total",
-                "Number of leader changes seen.",
-            )?,
+            leader_changes: new_counter(r, "etcd_server_leader_changes_seen_total", "Leader changes seen.")?,
             flush_duration: new_duration_histogram(
                 r,
                 "etcd_disk_wal_fsync_duration_seconds",
@@ -136,8 +155,13 @@ impl RaftLayerMetrics {
                 "etcd_server_snapshot_apply_in_progress_total",
                 "Received snapshots that are being loaded.",
             )?,
-            round_trip,
-            send_failures,
+            apply_duration: new_duration_histogram(
+                r,
+                "etcd_disk_backend_commit_duration_seconds",
+                "Time taken to apply a log entry to the keys.",
+                14,
+            )?,
+            peers: register_peer_metrics(r)?,
             registry,
         }))
     }
@@ -146,16 +170,21 @@ impl RaftLayerMetrics {
         &self.registry
     }
 
+    pub fn peer_traffic(&self, id: u64) -> PeerTraffic {
+        let counter = |family: &IntCounterVec| family.with_label_values(&[&format!("{id:x}")]);
+        PeerTraffic(Some((counter(&self.peers.sent_bytes), counter(&self.peers.received_bytes))))
+    }
+
     pub fn peer_metrics(&self, id: u64) -> PeerMetrics {
         let to = format!("{id:x}");
         PeerMetrics {
-            round_trip: self.round_trip.with_label_values(&[&to]),
-            failures: self.send_failures.with_label_values(&[&to]),
+            round_trip: self.peers.round_trip.with_label_values(&[&to]),
+            failures: self.peers.send_failures.with_label_values(&[&to]),
         }
     }
 }
 
-fn register_peer_metrics(r: &Registry) -> prometheus::Result<(HistogramVec, IntCounterVec)> {
+fn register_peer_metrics(r: &Registry) -> prometheus::Result<PeerMetricFamilies> {
     let to = &["To"];
     let round_trip = duration_histogram_options(
         "etcd_network_peer_round_trip_time_seconds",
@@ -164,10 +193,14 @@ fn register_peer_metrics(r: &Registry) -> prometheus::Result<(HistogramVec, IntC
     )?;
     let send_failures =
         Opts::new("etcd_network_peer_sent_failures_total", "Messages to a member that failed or timed out.");
-    Ok((
-        register_metric(r, HistogramVec::new(round_trip, to)?)?,
-        register_metric(r, IntCounterVec::new(send_failures, to)?)?,
-    ))
+    let sent = Opts::new("etcd_network_peer_sent_bytes_total", "Bytes of messages to a member.");
+    let received = Opts::new("etcd_network_peer_received_bytes_total", "Bytes of messages from a member.");
+    Ok(PeerMetricFamilies {
+        round_trip: register_metric(r, HistogramVec::new(round_trip, to)?)?,
+        send_failures: register_metric(r, IntCounterVec::new(send_failures, to)?)?,
+        sent_bytes: register_metric(r, IntCounterVec::new(sent, to)?)?,
+        received_bytes: register_metric(r, IntCounterVec::new(received, &["From"])?)?,
+    })
 }
 
 /// Registers a metric and returns it. Fails if its name is taken.

@@ -15,6 +15,7 @@ use super::journal::{JOURNAL_DIR, Journal};
 use super::limits::ClientLimits;
 use super::listeners::{StoreListeners, move_to_runtime};
 use super::metrics::counters::StoreMetrics;
+use super::metrics::gauges::register_info_gauges;
 use super::pending::PendingBatches;
 use super::run_error::{StoreNodeError, rejection_error};
 use super::runtimes::RuntimeHandles;
@@ -235,8 +236,11 @@ async fn start_raft_node(
     }
     let member = ensure_joined(settings, &mut storage, listeners).await?;
     let start_epoch = storage.start_epoch;
-    let metrics =
-        StoreMetrics::new(storage.metrics().registry()).map_err(io::Error::other).map_err(data_dir_error)?;
+    let registry = storage.metrics().registry();
+    let metrics = register_info_gauges(registry, settings.v3.etcd_version, member)
+        .and_then(|()| StoreMetrics::new(registry))
+        .map_err(io::Error::other)
+        .map_err(data_dir_error)?;
     let pending = PendingBatches::new(member, start_epoch, settings.max_watchers, metrics);
     let mut pending = pending.map_err(data_dir_error)?;
     let start_journal =

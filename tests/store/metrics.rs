@@ -139,6 +139,7 @@ fn exported_metrics_match_the_documentation() {
     leader.request("PUT", "/v2/keys/a", Some("value=1"));
     leader.request("GET", "/v2/keys/a?wait=true&waitIndex=1", None);
     leader.request("POST", "/v3/kv/range", Some("{}"));
+    leader.request("GET", "/readyz", None);
     let manual = include_str!("../../contrib/doc/metrics.md");
     // The agent tests check the agent's metrics.
     let (manual, _) = manual.split_once("\n## Agents\n").expect("a part on agents");

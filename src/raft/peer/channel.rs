@@ -24,6 +24,7 @@ use super::wire;
 use super::wire::{PeerRequest, PeerResponse};
 use crate::format::{MIN_VERSION, Version};
 use crate::raft::cluster_version::ClusterVersion;
+use crate::raft::metrics::PeerTraffic;
 use crate::trust::{MaybeTlsStream, WriteHalf};
 
 /// Maximum number of unanswered requests on one connection. It bounds the memory used when a member stops responding.
@@ -290,12 +291,15 @@ fn check_rejection(registry: Option<&Arc<PeerRegistry>>, response: PeerResponse)
 async fn write_frames(
     mut queue: mpsc::UnboundedReceiver<Bytes>,
     mut sink: FramedWrite<WriteHalf, LengthDelimitedCodec>,
+    traffic: PeerTraffic,
 ) {
     while let Some(frame) = queue.recv().await {
+        traffic.count_sent(frame.len());
         if sink.feed(frame).await.is_err() {
             return;
         }
         while let Ok(frame) = queue.try_recv() {
+            traffic.count_sent(frame.len());
             if sink.feed(frame).await.is_err() {
                 return;
             }
@@ -348,13 +352,17 @@ impl PeerConnection {
         let (frames, queue) = mpsc::unbounded_channel::<Bytes>();
         let pending = Arc::new(Mutex::new(PendingRequests::default()));
         let task_pending = pending.clone();
+        let traffic = registry.as_ref().map(|registry| registry.traffic_with(handshake_request.target_id));
+        let traffic = traffic.unwrap_or_default();
+        let writing = write_frames(queue, sink, traffic.clone());
         let writer = tokio::spawn(async move {
-            write_frames(queue, sink).await;
+            writing.await;
             fail_pending_requests(&task_pending);
         });
         let task_pending = pending.clone();
         let reader = tokio::spawn(async move {
             while let Some(Ok(frame)) = source.next().await {
+                traffic.count_received(frame.len());
                 let Ok((number, response)) = wire::decode::<PeerResponse>(frame) else { break };
                 let response = response.unwrap_or_else(|error| {
                     PeerResponse::Failed(format!("cannot decode the response: {error}"))

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use super::identity::{KnownPeer, PeerIdentity, PeerRejection, RejectionReason};
 use crate::raft::metadata_store::MetadataStore;
+use crate::raft::metrics::PeerTraffic;
 use crate::raft::state::machine::StateMachine;
 use crate::repeats::LogThrottle;
 
@@ -59,6 +60,10 @@ impl PeerRegistry {
             rejection: watch::Sender::new(None),
             log_throttle: LogThrottle::new(),
         })
+    }
+
+    pub fn traffic_with(&self, member: u64) -> PeerTraffic {
+        self.state.metrics().peer_traffic(member)
     }
 
     pub fn identity(&self) -> &PeerIdentity {

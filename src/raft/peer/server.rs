@@ -26,6 +26,7 @@ use super::wire::{PeerRequest, PeerResponse};
 use crate::format::{MIN_VERSION, Version};
 use crate::raft::leader::election::{VoteRequestKind, handle_vote_request};
 use crate::raft::membership::peer_query;
+use crate::raft::metrics::PeerTraffic;
 use crate::raft::node::RaftNode;
 use crate::raft::state::machine::SnapshotFile;
 use crate::raft::state::snapshot;
@@ -183,6 +184,23 @@ async fn handshake_and_serve(
     serve_requests(node, &hello, version, source, sink).await
 }
 
+fn peer_traffic(node: &RaftNode, hello: &HandshakeRequest) -> PeerTraffic {
+    if hello.is_anonymous() {
+        PeerTraffic::default()
+    } else {
+        node.metrics().peer_traffic(hello.identity.member)
+    }
+}
+
+fn encode_response(
+    number: u64,
+    response: &PeerResponse,
+    version: Version,
+    traffic: &PeerTraffic,
+) -> io::Result<Bytes> {
+    wire::encode(number, response, version).inspect(|frame| traffic.count_sent(frame.len()))
+}
+
 async fn serve_requests(
     node: &Arc<RaftNode>,
     hello: &HandshakeRequest,
@@ -190,19 +208,20 @@ async fn serve_requests(
     mut source: PeerFrameReader,
     mut sink: PeerFrameWriter,
 ) -> io::Result<()> {
-    let encode = |number: u64, response: &PeerResponse| wire::encode(number, response, version);
+    let traffic = peer_traffic(node, hello);
+    let encode = |number, response: &PeerResponse| encode_response(number, response, version, &traffic);
     let (transfers, directory) =
         (node.connections.snapshot_transfers.clone(), node.state().snapshot_dir().clone());
     let mut incoming = SnapshotReceiver::new(transfers, hello.identity.member, directory);
     // Futures are first polled in push order, which keeps concurrent appends ordered.
     let order = AppendOrderLock::default();
-    let mut open = FuturesUnordered::new();
-    let mut open_bytes = 0;
+    let (mut open, mut open_bytes) = (FuturesUnordered::new(), 0);
     loop {
         tokio::select! {
             frame = source.next(), if open.len() < MAX_IN_FLIGHT_REQUESTS && open_bytes < MAX_IN_FLIGHT_BYTES => {
                 let Some(frame) = frame.transpose()? else { return Ok(()) };
                 let bytes = frame.len();
+                traffic.count_received(bytes);
                 let (number, request) = wire::decode::<PeerRequest>(frame)?;
                 let request = match request {
                     Ok(request) => request,

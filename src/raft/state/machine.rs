@@ -207,6 +207,10 @@ impl StateMachine {
         &self.0.snapshot_dir
     }
 
+    pub(in crate::raft) fn metrics(&self) -> &RaftLayerMetrics {
+        &self.0.metrics
+    }
+
     fn write(&self) -> RwLockWriteGuard<'_, ReplicatedState> {
         self.0.state.write().expect("replica lock poisoned")
     }
@@ -216,6 +220,7 @@ impl StateMachine {
         log_id: RaftLogId,
         proposal: &Proposal,
     ) -> io::Result<AppliedBatch> {
+        let _timer = self.0.metrics.apply_duration.start_timer();
         // Decode the whole batch before applying any command.
         let commands = batch::decode(&proposal.commands)
             .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, format!("log entry {log_id}: {e}")))?;

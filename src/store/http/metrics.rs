@@ -22,7 +22,7 @@ pub enum RouteLabel {
     Stats,
     /// `/v2/auth`.
     Auth,
-    /// `/health`.
+    /// `/health`, `/livez` and `/readyz`.
     Health,
     /// Metrics, debug variables, runtime settings and version.
     Admin,
@@ -45,7 +45,9 @@ impl RouteLabel {
             "members" | "machines" => Self::Members,
             "stats" => Self::Stats,
             "auth" => Self::Auth,
-            _ if path == "/health" => Self::Health,
+            _ if path == "/health" || path.starts_with("/livez") || path.starts_with("/readyz") => {
+                Self::Health
+            }
             _ if ["/metrics", "/debug/", "/config/", "/version"].iter().any(|p| path.starts_with(p)) => {
                 Self::Admin
             }

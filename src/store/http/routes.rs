@@ -14,7 +14,8 @@ use warp::{Filter, Rejection};
 use super::body::BodyStream;
 use super::go_compat::path::percent_decode;
 use super::handlers::{
-    admin, admission, auth, backup, bulk_writes, discovery, info, journal, members, rights, statistics,
+    admin, admission, auth, backup, bulk_writes, discovery, info, journal, members, probes, rights,
+    statistics,
 };
 use super::head::RequestHead;
 use super::origin::ClientConnectionInfo;
@@ -43,6 +44,8 @@ pub fn routes(
         .or(auth_routes(api))
         .unify()
         .or(member_routes(api))
+        .unify()
+        .or(probe_routes(api))
         .unify()
         .or(v3_gateway_routes())
         .unify();
@@ -126,6 +129,11 @@ fn monitoring_routes(api: &Arc<HandlerContext>) -> RouteFilter {
         .or(warp::path!("metrics").and(metrics))
         .unify()
         .boxed()
+}
+
+fn probe_routes(api: &Arc<HandlerContext>) -> RouteFilter {
+    let handler = async |request: RoutedRequest| probes::handle(&request.api.store, request.head()).await;
+    warp::path("livez").or(warp::path("readyz")).unify().and(extract_request(api)).then(handler).boxed()
 }
 
 fn log_level_route(api: &Arc<HandlerContext>) -> RouteFilter {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
+use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 
 use super::gauges::StoreGauges;
 use crate::keyspace::{AppliedChange, Command, EventAction};
@@ -19,6 +19,7 @@ pub struct StoreMetrics {
     pub gauges: StoreGauges,
     /// Numbers of successful and failed `/health` checks.
     pub health_checks: OutcomeCounters,
+    pub probes: ProbeMetrics,
     pub proposals_pending: IntGauge,
     /// Writes that failed for lack of a leader or quorum, or because of overload.
     pub proposals_failed: IntCounter,
@@ -52,6 +53,29 @@ pub struct OutcomeCounters {
 impl OutcomeCounters {
     pub fn count(&self, succeeded: bool) {
         if succeeded { self.success.inc() } else { self.failure.inc() }
+    }
+}
+
+/// Results of the checks of `/livez` and `/readyz`.
+#[derive(Debug)]
+pub struct ProbeMetrics {
+    last_results: IntGaugeVec,
+    totals: IntCounterVec,
+}
+
+impl ProbeMetrics {
+    fn new(r: &Registry) -> prometheus::Result<Self> {
+        let last_results = Opts::new("etcd_server_healthcheck", "1 if a probe's check last succeeded.");
+        let totals = Opts::new("etcd_server_healthchecks_total", "Checks of probes, by result.");
+        Ok(Self {
+            last_results: register_metric(r, IntGaugeVec::new(last_results, &["type", "name"])?)?,
+            totals: register_metric(r, IntCounterVec::new(totals, &["type", "name", "status"])?)?,
+        })
+    }
+
+    pub fn record(&self, probe: &str, check: &str, succeeded: bool) {
+        self.last_results.with_label_values(&[probe, check]).set(succeeded.into());
+        self.totals.with_label_values(&[probe, check, if succeeded { "success" } else { "error" }]).inc();
     }
 }
 
@@ -100,6 +124,7 @@ impl StoreMetrics {
                 success: new_counter(r, "etcd_server_health_success", "Successful health checks.")?,
                 failure: new_counter(r, "etcd_server_health_failures", "Failed health checks.")?,
             },
+            probes: ProbeMetrics::new(r)?,
             proposals_pending: new_gauge(
                 r,
                 "etcd_server_proposals_pending",

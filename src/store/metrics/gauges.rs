@@ -3,6 +3,7 @@
 use prometheus::{Encoder, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 
 use super::process::ProcessMetrics;
+use crate::config::EtcdVersion;
 use crate::raft::metrics::{new_gauge, register_metric};
 use crate::store::Store;
 
@@ -38,11 +39,6 @@ pub struct StoreGauges {
 impl StoreGauges {
     /// Registers the store's gauges and the process metrics.
     pub fn new(r: &Registry) -> prometheus::Result<Self> {
-        let info = IntGaugeVec::new(
-            Opts::new("muster_build_info", "Always 1, labelled with the Muster version."),
-            &["version"],
-        )?;
-        register_metric(r, info)?.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
         let matched = Opts::new(
             "muster_raft_matched_index",
             "Highest log index replicated to each member. Reported only by the leader.",
@@ -139,6 +135,21 @@ impl StoreGauges {
         set_gauge(&self.index, keyspace.index());
         store.metrics().v3.update_gauges(keyspace.v3(), store.v3_settings().quota_bytes);
     }
+}
+
+/// Registers the gauges that are always 1 and carry a constant in their label.
+pub fn register_info_gauges(r: &Registry, etcd_version: EtcdVersion, member: u64) -> prometheus::Result<()> {
+    for (name, subject, label, value) in [
+        ("muster_build_info", "Muster version", "version", env!("CARGO_PKG_VERSION").into()),
+        ("etcd_server_version", "reported etcd version", "server_version", etcd_version.to_string()),
+        ("etcd_cluster_version", "reported etcd series", "cluster_version", etcd_version.series()),
+        ("etcd_server_id", "member id", "server_id", format!("{member:x}")),
+    ] {
+        let options =
+            Opts::new(name, format!("Always 1, labelled with the {subject}.")).const_label(label, value);
+        register_metric(r, IntGauge::with_opts(options)?)?.set(1);
+    }
+    Ok(())
 }
 
 fn set_gauge(gauge: &IntGauge, value: u64) {

@@ -1,13 +1,16 @@
 //! Metrics of the v3 API, under etcd's names.
 
 use std::sync::Arc;
+use std::time::Instant;
 
-use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
+use prometheus::{HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 
 use crate::keyspace::Command;
 use crate::keyspace::v3::{V3Request, V3State};
 use crate::proto::Code;
-use crate::raft::metrics::{new_counter, new_gauge, register_metric};
+use crate::raft::metrics::{
+    duration_histogram_options, new_counter, new_gauge, observe_duration, register_metric,
+};
 
 /// Values of the `grpc_code` label, by code.
 const CODE_LABELS: [&str; 17] = [
@@ -44,6 +47,7 @@ pub enum CallLimitCategory {
 pub struct V3Metrics {
     started: IntCounterVec,
     handled: IntCounterVec,
+    durations: HistogramVec,
     short_calls: IntGauge,
     long_running_calls: IntGauge,
     anonymous_calls: IntGauge,
@@ -79,9 +83,19 @@ impl V3Metrics {
         let by_method = |name: &str, help: &str, labels: &[&str]| {
             register_metric(r, IntCounterVec::new(Opts::new(name, help), labels)?)
         };
+        let started = by_method("grpc_server_started_total", "v3 calls started.", &labels[..3])?;
+        let handled = by_method("grpc_server_handled_total", "v3 calls completed, by result.", &labels)?;
+        // etcd's dashboard shows open streams as the difference of these series, so both must exist.
+        for (service, method) in [("etcdserverpb.Watch", "Watch"), ("etcdserverpb.Lease", "LeaseKeepAlive")] {
+            started.with_label_values(&["bidi_stream", service, method]);
+            handled.with_label_values(&["bidi_stream", service, method, "OK"]);
+        }
+        let durations =
+            duration_histogram_options("grpc_server_handling_seconds", "Duration of v3 calls.", 14)?;
         Ok(Arc::new(Self {
-            started: by_method("grpc_server_started_total", "v3 calls started.", &labels[..3])?,
-            handled: by_method("grpc_server_handled_total", "v3 calls completed, by result.", &labels)?,
+            started,
+            handled,
+            durations: register_metric(r, HistogramVec::new(durations, &labels[..3])?)?,
             short_calls: gauge("muster_v3_calls", "v3 calls in progress, except streams and waits.")?,
             long_running_calls: gauge(
                 "muster_v3_streams",
@@ -166,6 +180,7 @@ pub struct CallMetricsGuard {
     labels: [&'static str; 3],
     class: CallLimitCategory,
     code: Code,
+    started_at: Instant,
 }
 
 impl CallMetricsGuard {
@@ -173,7 +188,7 @@ impl CallMetricsGuard {
     pub fn begin(metrics: Arc<V3Metrics>, labels: [&'static str; 3], class: CallLimitCategory) -> Self {
         metrics.started.with_label_values(&labels).inc();
         metrics.calls_in_progress(class).inc();
-        Self { metrics, labels, class, code: Code::Cancelled }
+        Self { metrics, labels, class, code: Code::Cancelled, started_at: Instant::now() }
     }
 
     pub fn count_sent(&self, bytes: usize) {
@@ -192,6 +207,12 @@ impl Drop for CallMetricsGuard {
             .handled
             .with_label_values(&[kind, service, method, CODE_LABELS[self.code as usize]])
             .inc();
+        if self.class != CallLimitCategory::LongRunning {
+            observe_duration(
+                &self.metrics.durations.with_label_values(&self.labels),
+                self.started_at.elapsed(),
+            );
+        }
         self.metrics.calls_in_progress(self.class).dec();
     }
 }

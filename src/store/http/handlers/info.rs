@@ -135,20 +135,25 @@ pub fn serve_version(store: &Store) -> Response {
     json(StatusCode::OK, body.into())
 }
 
-/// Serves `GET /health`. The node is healthy if all of these hold:
+/// Returns whether all of these hold:
 ///
 /// - A linearizable read succeeds.
 /// - The node has published its name and client URLs to the cluster.
 /// - None of its background tasks has panicked.
-pub async fn serve_health(store: &Store) -> Response {
+pub async fn is_serving(store: &Store) -> bool {
     let node = store.node();
     let read = tokio::time::timeout(
         node.timeouts().add_latency_allowance(HEALTH_TIMEOUT),
         store.wait_for_consistency(Consistency::Linearizable),
     );
-    let is_healthy = matches!(read.await, Ok(Ok(())))
+    matches!(read.await, Ok(Ok(())))
         && store.is_member_published()
-        && !node.state().panic_signal().is_raised();
+        && !node.state().panic_signal().is_raised()
+}
+
+/// `GET /health`.
+pub async fn serve_health(store: &Store) -> Response {
+    let is_healthy = is_serving(store).await;
     store.metrics().health_checks.count(is_healthy);
     if !is_healthy {
         let body = Bytes::from_static(b"{\"health\":\"false\"}\n");
