@@ -1,8 +1,10 @@
 //! Splits a request body into messages and decodes them, within limits on size, memory and time.
 
+use std::io::Read;
 use std::marker::PhantomData;
 use std::time::Duration;
 
+use flate2::bufread::GzDecoder;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use tokio::time::Instant;
@@ -70,7 +72,7 @@ impl RequestReader {
             self.message_length(call)?;
             self.read_chunk(call, true).await?;
         }
-        match self.take_message(call)? {
+        match self.take_message(call).await? {
             Some(message) => Ok(message),
             None if call.encoding == Encoding::Json => Ok(T::default()),
             None => Err(V3Error::Other(Code::Internal, "grpc: the request has no message".into())),
@@ -83,7 +85,7 @@ impl RequestReader {
             if self.buffer.is_empty() {
                 (self.buffer, self.reservation) = (BytesMut::new(), None);
             }
-            let message = self.take_message(call)?;
+            let message = self.take_message(call).await?;
             if message.is_some() || self.chunks.is_none() {
                 return Ok(message);
             }
@@ -94,7 +96,7 @@ impl RequestReader {
     /// Appends the next chunk of the body to the buffer. If `has_timeout` is false, waits for it indefinitely.
     async fn read_chunk(&mut self, call: &V3Call, has_timeout: bool) -> Result<(), V3Error> {
         if self.buffer.len() > MAX_SMALL_BODY_BYTES {
-            Box::pin(self.reserve_memory(call)).await?;
+            Box::pin(self.reserve_memory(call, self.buffer.len())).await?;
         }
         let Some(chunks) = &mut self.chunks else { return Ok(()) };
         let chunk = if has_timeout {
@@ -113,11 +115,11 @@ impl RequestReader {
         Ok(())
     }
 
-    /// Grows the memory reservation to twice the buffer's size if the buffer has outgrown it. Only the first
+    /// Grows the memory reservation to twice `buffered` bytes if they have outgrown it. Only the first
     /// reservation waits for free memory. Later ones fail instead, because calls that wait while holding memory could
     /// deadlock.
-    async fn reserve_memory(&mut self, call: &V3Call) -> Result<(), V3Error> {
-        let (limits, buffered) = (call.store.limits(), self.buffer.len());
+    async fn reserve_memory(&mut self, call: &V3Call, buffered: usize) -> Result<(), V3Error> {
+        let limits = call.store.limits();
         let max = max_message_bytes(call) * JSON_SIZE_LIMIT_FACTOR;
         if buffered > max {
             return Err(message_too_large_error(buffered, max));
@@ -149,7 +151,37 @@ impl RequestReader {
         Ok(self.scanner.find_end(&self.buffer))
     }
 
-    fn take_message<T: Message + JsonMessage>(&mut self, call: &V3Call) -> Result<Option<T>, V3Error> {
+    /// Decompresses the gRPC frame in the first `length` bytes of the buffer. Cancel-safe.
+    async fn decompress(&mut self, call: &V3Call, length: usize) -> Result<Vec<u8>, V3Error> {
+        if call.headers.get("grpc-encoding").is_none_or(|encoding| encoding != "gzip") {
+            let text = "grpc: a compressed message needs the grpc-encoding gzip";
+            return Err(V3Error::Other(Code::Unimplemented, text.into()));
+        }
+        // gzip ends with the uncompressed size (RFC 1952), so the limits apply before any work is done.
+        let trailer = self.buffer[GRPC_PREFIX_BYTES..length].last_chunk();
+        let size = trailer.map_or(0, |bytes| u32::from_le_bytes(*bytes) as usize);
+        if size > max_message_bytes(call) {
+            return Err(message_too_large_error(size, max_message_bytes(call)));
+        }
+        if size > MAX_SMALL_BODY_BYTES {
+            self.reserve_memory(call, size).await?;
+            // One chunk can hold many such messages; let other clients run between them.
+            tokio::task::yield_now().await;
+        }
+        let mut message = Vec::with_capacity(size);
+        let mut decoder = GzDecoder::new(&self.buffer[GRPC_PREFIX_BYTES..length]);
+        let reason = match decoder.by_ref().take(size as u64 + 1).read_to_end(&mut message) {
+            Ok(read) if read == size && decoder.get_ref().is_empty() => return Ok(message),
+            Ok(_) => "its size is not the declared one".into(),
+            Err(error) => error.to_string(),
+        };
+        Err(V3Error::Other(
+            Code::Internal,
+            format!("grpc: failed to decompress the received message: {reason}"),
+        ))
+    }
+
+    async fn take_message<T: Message + JsonMessage>(&mut self, call: &V3Call) -> Result<Option<T>, V3Error> {
         let length = match self.message_length(call)? {
             Some(length) => length,
             None if self.chunks.is_some() || self.buffer.is_empty() => return Ok(None),
@@ -157,9 +189,10 @@ impl RequestReader {
         };
         // Decoding from a slice copies the fields, so a stored key does not keep the buffer alive.
         let message = match call.encoding {
-            Encoding::Protobuf => T::decode(&self.buffer[GRPC_PREFIX_BYTES..length]).map_err(|error| {
-                V3Error::Other(Code::Internal, format!("grpc: error unmarshalling request: {error}"))
-            })?,
+            Encoding::Protobuf if self.buffer[0] == 0 => {
+                decode_protobuf(&self.buffer[GRPC_PREFIX_BYTES..length])?
+            }
+            Encoding::Protobuf => decode_protobuf(&Box::pin(self.decompress(call, length)).await?)?,
             Encoding::Json => decode_json(&self.buffer[..length], max_message_bytes(call))?,
         };
         call.metrics().received_bytes.inc_by(length as u64);
@@ -206,17 +239,21 @@ fn message_too_large_error(bytes: usize, max: usize) -> V3Error {
 
 /// Returns the length of the gRPC frame at the start of `bytes`, or `None` if it is incomplete.
 fn grpc_frame_length(bytes: &[u8], max: usize) -> Result<Option<usize>, V3Error> {
-    let Some(&[is_compressed, a, b, c, d]) = bytes.first_chunk() else { return Ok(None) };
-    if is_compressed != 0 {
-        return Err(V3Error::Other(
-            Code::Unimplemented,
-            "grpc: compressed messages are not supported".into(),
-        ));
-    }
+    let Some(&[_, a, b, c, d]) = bytes.first_chunk() else { return Ok(None) };
     match u32::from_be_bytes([a, b, c, d]) as usize {
         length if length > max => Err(message_too_large_error(length, max)),
         length => Ok(Some(GRPC_PREFIX_BYTES + length).filter(|frame| *frame <= bytes.len())),
     }
+}
+
+fn decode_protobuf<T: Message + Default>(bytes: &[u8]) -> Result<T, V3Error> {
+    T::decode(bytes).map_err(|error| match error.to_string() {
+        // prost tells the kind of an error only in its text.
+        text if text.ends_with("recursion limit reached") => {
+            V3Error::Other(Code::InvalidArgument, "the request is nested too deeply".into())
+        }
+        text => V3Error::Other(Code::Internal, format!("grpc: error unmarshalling request: {text}")),
+    })
 }
 
 fn decode_json<T: Message + JsonMessage>(text: &[u8], max: usize) -> Result<T, V3Error> {
@@ -282,6 +319,5 @@ mod tests {
         assert_eq!(grpc_frame_length(b"\0\0\0\0\x02a", 2), Ok(None));
         assert_eq!(grpc_frame_length(b"\0\0\0\0\x02abc", 2), Ok(Some(7)));
         assert_eq!(grpc_frame_length(b"\0\0\0\0\x03", 2), Err(message_too_large_error(3, 2)));
-        assert_eq!(grpc_frame_length(b"\x01\0\0\0\0", 2).unwrap_err().code(), Code::Unimplemented);
     }
 }

@@ -3,6 +3,7 @@
 mod clients;
 mod cost;
 mod gateway;
+mod grpc_frames;
 mod limits;
 mod monitoring;
 mod watches;
