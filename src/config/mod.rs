@@ -45,7 +45,7 @@ pub use store::{
 };
 pub use tls::{
     AllowedCertificateName, CertificateSource, ClientCertAuth, ClientTls, ClientTlsFragment, KeyPairFiles,
-    ListenerKind, ListenerTls, ListenerTlsFragment, MinTlsVersion, is_remote_plain_http,
+    ListenerKind, ListenerTls, ListenerTlsFragment, TlsVersion, is_remote_plain_http,
 };
 
 use std::collections::BTreeMap;

@@ -29,6 +29,9 @@ pub struct ListenerTlsFragment {
     pub cert_file: Option<PathBuf>,
     /// Private key, as PEM.
     pub key_file: Option<PathBuf>,
+    /// Certificate for outgoing peer connections, instead of `cert_file`.
+    pub client_cert_file: Option<PathBuf>,
+    pub client_key_file: Option<PathBuf>,
     /// CAs for client certificates, as PEM. As in etcd, setting this makes client certificates required.
     pub trusted_ca_file: Option<PathBuf>,
     /// Whether clients must present a certificate: `true`, `false` or `"optional"`.
@@ -47,6 +50,7 @@ pub struct ListenerTlsFragment {
     pub cipher_suites: Option<Vec<String>>,
     /// Oldest TLS version to accept: `1.2` or `1.3`.
     pub min_version: Option<String>,
+    pub max_version: Option<String>,
     pub server_name: Option<String>,
     pub renewal_grace: Option<HumanDuration>,
 }
@@ -112,15 +116,15 @@ pub struct KeyPairFiles {
     pub key: PathBuf,
 }
 
-/// Name that a peer's certificate must have, in addition to being valid.
+/// Name that a peer's certificate must have, in addition to being valid. Commas separate alternatives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AllowedCertificateName {
     CommonName(String),
     Hostname(String),
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum MinTlsVersion {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TlsVersion {
     #[default]
     Tls12,
     Tls13,
@@ -130,6 +134,8 @@ pub enum MinTlsVersion {
 #[derive(Clone, Debug)]
 pub struct ListenerTls {
     pub identity: CertificateSource,
+    /// Certificate for outgoing peer connections, if it differs from `identity`.
+    pub client_identity: Option<KeyPairFiles>,
     /// CAs for client certificates; defaults to the system's trust store.
     pub trusted_ca_file: Option<PathBuf>,
     pub auth: ClientCertAuth,
@@ -142,7 +148,8 @@ pub struct ListenerTls {
     pub skip_address_check: bool,
     /// IANA names of the allowed cipher suites. An empty list allows all supported suites.
     pub cipher_suites: Vec<String>,
-    pub min_version: MinTlsVersion,
+    pub min_version: TlsVersion,
+    pub max_version: Option<TlsVersion>,
     /// Name expected in a peer's certificate on outgoing connections, instead of the URL's host.
     pub server_name: Option<String>,
     /// Grace period during which a client can still use an expired certificate to request a renewal.
@@ -163,6 +170,10 @@ pub enum ListenerKind {
 }
 
 impl ListenerKind {
+    fn setting_error(self, key: &str, message: &str) -> ConfigError {
+        ConfigError::for_key(self.section(), &format!("{}.{key}", self.table()), message)
+    }
+
     /// Returns the configuration section that contains the listener's TLS table.
     pub fn section(self) -> &'static str {
         match self {
@@ -187,6 +198,34 @@ impl ListenerTlsFragment {
         self.cert_file.is_some() || self.key_file.is_some() || self.auto_tls == Some(true)
     }
 
+    /// Returns the oldest and the newest allowed TLS version.
+    fn versions(&self, listener: ListenerKind) -> Result<(TlsVersion, Option<TlsVersion>), ConfigError> {
+        let parse = |key, text: &Option<String>| match text.as_deref() {
+            None => Ok(None),
+            Some("1.2" | "TLS1.2") => Ok(Some(TlsVersion::Tls12)),
+            Some("1.3" | "TLS1.3") => Ok(Some(TlsVersion::Tls13)),
+            Some(_) => Err(listener.setting_error(key, "must be \"1.2\" or \"1.3\"")),
+        };
+        let min = parse("min_version", &self.min_version)?.unwrap_or_default();
+        match parse("max_version", &self.max_version)? {
+            Some(max) if max < min => {
+                Err(listener.setting_error("max_version", "must not be below min_version"))
+            }
+            max => Ok((min, max)),
+        }
+    }
+
+    fn client_identity(&self, listener: ListenerKind) -> Result<Option<KeyPairFiles>, ConfigError> {
+        let message = match (self.client_cert_file.clone(), self.client_key_file.clone()) {
+            (None, None) => return Ok(None),
+            _ if listener != ListenerKind::Peers => "applies only to [store.peer_tls]; see [client.tls]",
+            _ if !self.has_certificate() => "requires cert_file and key_file",
+            (Some(cert), Some(key)) => return Ok(Some(KeyPairFiles { cert, key })),
+            _ => "must be set together with client_key_file",
+        };
+        Err(listener.setting_error("client_cert_file", message))
+    }
+
     /// Validates a listener's TLS settings. Returns `None` if no certificate is configured. If a self-signed certificate
     /// is requested, it will be kept in `directory`.
     pub fn validate(
@@ -194,10 +233,8 @@ impl ListenerTlsFragment {
         listener: ListenerKind,
         directory: PathBuf,
     ) -> Result<Option<ListenerTls>, ConfigError> {
-        let table = listener.table();
-        let reject = |key: &str, message: &str| {
-            Err(ConfigError::for_key(listener.section(), &format!("{table}.{key}"), message))
-        };
+        let reject = |key: &str, message: &str| Err(listener.setting_error(key, message));
+        let (versions, client_identity) = (self.versions(listener), self.client_identity(listener)?);
         let years = self.self_signed_cert_validity.unwrap_or(1);
         let identity = match (self.cert_file, self.key_file, self.auto_tls.unwrap_or_default()) {
             (Some(cert), Some(key), _) => CertificateSource::Files(KeyPairFiles { cert, key }),
@@ -218,12 +255,7 @@ impl ListenerTlsFragment {
             (None, Some(name)) => Some(AllowedCertificateName::Hostname(name)),
             (None, None) => None,
         };
-        let min_version = match self.min_version.as_deref() {
-            None => MinTlsVersion::default(),
-            Some("1.2" | "TLS1.2") => MinTlsVersion::Tls12,
-            Some("1.3" | "TLS1.3") => MinTlsVersion::Tls13,
-            Some(_) => return reject("min_version", "must be \"1.2\" or \"1.3\""),
-        };
+        let (min_version, max_version) = versions?;
         let renewal_grace = self.renewal_grace.map_or(Duration::ZERO, |span| span.0);
         if renewal_grace > Duration::from_secs(MAX_RENEWAL_GRACE_SECONDS) {
             let message = "must be at most 60 days, because a revocation is kept for only \
@@ -251,6 +283,8 @@ impl ListenerTlsFragment {
             skip_address_check: self.skip_client_san_verification.unwrap_or_default(),
             cipher_suites: self.cipher_suites.unwrap_or_default(),
             min_version,
+            max_version,
+            client_identity,
             server_name: self.server_name,
             renewal_grace,
         }))
@@ -281,7 +315,8 @@ pub struct ClientTls {
     pub server_name: Option<String>,
     /// Accept any server certificate, as etcd does between members with self-signed certificates.
     pub skip_verification: bool,
-    pub min_version: MinTlsVersion,
+    pub min_version: TlsVersion,
+    pub max_version: Option<TlsVersion>,
     /// IANA names of the allowed cipher suites. An empty list allows all supported suites.
     pub cipher_suites: Vec<String>,
     pub crl_file: Option<PathBuf>,
@@ -300,10 +335,11 @@ impl ListenerTls {
         };
         ClientTls {
             trusted_ca_file: self.trusted_ca_file.clone(),
-            identity,
+            identity: self.client_identity.clone().or(identity),
             server_name: self.server_name.clone(),
             skip_verification,
             min_version: self.min_version,
+            max_version: self.max_version,
             cipher_suites: self.cipher_suites.clone(),
             crl_file: self.crl_file.clone(),
             allowed_name: self.allowed_name.clone(),
@@ -408,6 +444,8 @@ mod tests {
             (&format!("{PAIR}allowed_cn = \"a\"\nallowed_hostname = \"b\""), "cannot be combined"),
             (&format!("{PAIR}min_version = \"1.1\""), "1.3"),
             (&format!("{PAIR}client_cert_auth = \"maybe\""), "optional"),
+            (&format!("{PAIR}min_version = '1.3'\nmax_version = '1.2'"), "below min_version"),
+            (&format!("{PAIR}client_cert_file = '/c'"), "peer_tls"),
             ("auto_tls = true\nself_signed_cert_validity = 0", "at least a year"),
         ] {
             let error = check(toml).unwrap_err();

@@ -197,7 +197,7 @@ declare_store_settings! {
 
         #[arg(value_name = "NAME")]
         client_cert_allowed_hostname => tls.allowed_hostname: String,
-            "Host name that client certificates must match", etcd: Text;
+            "Host names, one of which client certificates must match", etcd: Text;
 
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         #[arg(value_name = "BOOL", value_parser = parse_bool)]
@@ -209,6 +209,14 @@ declare_store_settings! {
 
         #[arg(value_name = "FILE")]
         peer_key_file => peer_tls.key_file: PathBuf, "Private key of --peer-cert-file (PEM)", etcd: Text;
+
+        #[arg(value_name = "FILE")]
+        peer_client_cert_file => peer_tls.client_cert_file: PathBuf,
+            "Certificate for connections to other members (PEM) [default: --peer-cert-file]", etcd: Text;
+
+        #[arg(value_name = "FILE")]
+        peer_client_key_file => peer_tls.client_key_file: PathBuf,
+            "Private key of --peer-client-cert-file (PEM)", etcd: Text;
 
         #[arg(value_name = "FILE")]
         peer_trusted_ca_file => peer_tls.trusted_ca_file: PathBuf,
@@ -223,11 +231,11 @@ declare_store_settings! {
 
         #[arg(value_name = "NAME")]
         peer_cert_allowed_cn => peer_tls.allowed_cn: String,
-            "Common name that peer certificates must have", etcd: Text;
+            "Common names, one of which peer certificates must have", etcd: Text;
 
         #[arg(value_name = "NAME")]
         peer_cert_allowed_hostname => peer_tls.allowed_hostname: String,
-            "Host name that peer certificates must match", etcd: Text;
+            "Host names, one of which peer certificates must match", etcd: Text;
 
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         #[arg(value_name = "BOOL", value_parser = parse_bool)]
@@ -245,6 +253,10 @@ declare_store_settings! {
         #[arg(value_name = "VERSION")]
         tls_min_version => tls.min_version, peer_tls.min_version: String = "TLS1.2",
             "Minimum TLS version: TLS1.2 or TLS1.3", etcd: Text;
+
+        #[arg(value_name = "VERSION")]
+        tls_max_version => tls.max_version, peer_tls.max_version: String,
+            "Maximum TLS version: TLS1.2 or TLS1.3 [default: the newest]", etcd: Text;
     }
 }
 

@@ -66,7 +66,7 @@ impl TlsClient {
             files::load_key_pair(identity)?;
         }
         let mut config = ClientConfig::builder_with_provider(provider)
-            .with_protocol_versions(provider::protocol_versions(tls.min_version))?
+            .with_protocol_versions(provider::protocol_versions(tls.min_version, tls.max_version))?
             .dangerous()
             .with_custom_certificate_verifier(files.clone())
             .with_client_cert_resolver(files.clone());

@@ -82,7 +82,10 @@ fn alert_text(alert: AlertDescription) -> &'static str {
         }
         AlertDescription::CertificateRevoked => "the peer rejected our certificate as revoked",
         AlertDescription::UnknownCA => "the peer does not trust the CA that signed our certificate",
-        AlertDescription::AccessDenied => "the peer does not allow access with our certificate",
+        // The text in parentheses is what etcd logs, and what its operators search for.
+        AlertDescription::AccessDenied => {
+            "the peer does not allow access with our certificate (remote error: tls: bad certificate)"
+        }
         AlertDescription::BadCertificate
         | AlertDescription::UnsupportedCertificate
         | AlertDescription::CertificateUnknown => "the peer rejected our certificate",
@@ -112,7 +115,9 @@ fn certificate_error_text(error: &CertificateError) -> String {
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             "is not valid for this purpose (extended key usage)"
         }
-        CertificateError::ApplicationVerificationFailure => "has a name that is not allowed",
+        CertificateError::ApplicationVerificationFailure => {
+            "has a name that is not allowed (client certificate authentication failed)"
+        }
         error => return format!("the peer's certificate is invalid: {error}"),
     };
     format!("the peer's certificate {reason}")

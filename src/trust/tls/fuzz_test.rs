@@ -12,7 +12,7 @@ use super::material::{TlsMaterial, TlsPaths};
 use super::provider::provider;
 use super::revocation::RevocationLists;
 use super::verify::client_verifier;
-use crate::config::{CertificateSource, ClientCertAuth, KeyPairFiles, ListenerTls, MinTlsVersion};
+use crate::config::{CertificateSource, ClientCertAuth, KeyPairFiles, ListenerTls, TlsVersion};
 use crate::trust::authority::CertificateSubject;
 use crate::trust::fuzz_test::{AUTHORITY, NOW, Signer, with_signature};
 use crate::trust::{Certificate, pem};
@@ -54,7 +54,9 @@ fn test_verifier() -> Arc<dyn ClientCertVerifier> {
         allowed_name: None,
         skip_address_check: true,
         cipher_suites: Vec::new(),
-        min_version: MinTlsVersion::Tls12,
+        min_version: TlsVersion::Tls12,
+        max_version: None,
+        client_identity: None,
         server_name: None,
         renewal_grace: Duration::ZERO,
     };

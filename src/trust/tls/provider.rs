@@ -1,6 +1,7 @@
 //! Supported cipher suites and TLS versions.
 
-use std::sync::{Arc, OnceLock};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, OnceLock};
 
 use tokio_rustls::rustls;
 use tokio_rustls::rustls::crypto::CryptoProvider;
@@ -11,7 +12,7 @@ pub use tokio_rustls::rustls::crypto::aws_lc_rs as library;
 pub use tokio_rustls::rustls::crypto::ring as library;
 use tokio_rustls::rustls::{SupportedCipherSuite, SupportedProtocolVersion, version};
 
-use crate::config::MinTlsVersion;
+use crate::config::TlsVersion;
 use crate::trust::TrustError;
 
 /// Returns the rustls crypto provider with all supported cipher suites. The fastest suites are preferred, as in Go's
@@ -32,13 +33,18 @@ pub fn provider() -> Arc<CryptoProvider> {
 /// list contains no TLS 1.3 suite, all TLS 1.3 suites stay enabled, as in etcd.
 ///
 /// # Errors
-/// A name is unknown. CBC suites and suites without forward secrecy are not supported.
+/// A name is unknown, or all names are [`WEAK_CIPHER_SUITES`].
 pub fn provider_with_cipher_suites(names: &[String]) -> Result<Arc<CryptoProvider>, TrustError> {
     let all = provider();
     if names.is_empty() {
         return Ok(all);
     }
-    let named = names.iter().map(|name| find_cipher_suite(name)).collect::<Result<Vec<_>, _>>()?;
+    let has_strong_suite = !names.iter().all(|name| is_weak(name));
+    let named = names
+        .iter()
+        .filter(|name| !(has_strong_suite && is_weak(name)))
+        .map(|name| find_cipher_suite(name))
+        .collect::<Result<Vec<_>, _>>()?;
     let is_tls13 = |suite: &SupportedCipherSuite| suite.tls13().is_some();
     let has_tls13_suite = named.iter().any(is_tls13);
     let mut suites: Vec<SupportedCipherSuite> = named;
@@ -47,6 +53,19 @@ pub fn provider_with_cipher_suites(names: &[String]) -> Result<Arc<CryptoProvide
     }
     suites.dedup();
     Ok(Arc::new(CryptoProvider { cipher_suites: suites, ..(*all).clone() }))
+}
+
+fn is_weak(name: &str) -> bool {
+    WEAK_CIPHER_SUITES.contains(&name)
+}
+
+/// Logs the suites in `names` that are not offered, once for each list.
+pub fn warn_of_skipped_cipher_suites(names: &[String]) {
+    static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let suites = names.iter().map(String::as_str).filter(|name| is_weak(name)).collect::<Vec<_>>().join(",");
+    if !suites.is_empty() && LOGGED.lock().expect("logged suites lock poisoned").insert(suites.clone()) {
+        tracing::warn!(suites, "skipping cipher suites with CBC, RC4 or no forward secrecy");
+    }
 }
 
 fn find_cipher_suite(name: &str) -> Result<SupportedCipherSuite, TrustError> {
@@ -64,6 +83,26 @@ fn find_cipher_suite(name: &str) -> Result<SupportedCipherSuite, TrustError> {
     suite.copied().ok_or_else(|| TrustError::UnknownCipherSuite { name: name.into(), known: known() })
 }
 
+/// Suites that etcd accepts and rustls lacks.
+const WEAK_CIPHER_SUITES: [&str; 16] = [
+    "TLS_RSA_WITH_RC4_128_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA256",
+    "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_GCM_SHA256",
+    "TLS_RSA_WITH_AES_256_GCM_SHA384",
+    "TLS_ECDHE_RSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
+    "TLS_ECDHE_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
+];
+
 /// Suites by their IANA names, in the order in which they are offered.
 const CIPHER_SUITES: [(&str, rustls::CipherSuite); 9] = {
     use tokio_rustls::rustls::CipherSuite as C;
@@ -80,12 +119,16 @@ const CIPHER_SUITES: [(&str, rustls::CipherSuite); 9] = {
     ]
 };
 
-/// Returns the supported TLS versions that are at least `min_version`.
-pub fn protocol_versions(min_version: MinTlsVersion) -> &'static [&'static SupportedProtocolVersion] {
+/// Returns the supported TLS versions from `min` to `max`.
+pub fn protocol_versions(
+    min: TlsVersion,
+    max: Option<TlsVersion>,
+) -> &'static [&'static SupportedProtocolVersion] {
     static ALL_VERSIONS: [&SupportedProtocolVersion; 2] = [&version::TLS13, &version::TLS12];
-    match min_version {
-        MinTlsVersion::Tls12 => &ALL_VERSIONS,
-        MinTlsVersion::Tls13 => &ALL_VERSIONS[..1],
+    match (min, max) {
+        (TlsVersion::Tls12, Some(TlsVersion::Tls12)) => &ALL_VERSIONS[1..],
+        (TlsVersion::Tls12, _) => &ALL_VERSIONS,
+        (TlsVersion::Tls13, _) => &ALL_VERSIONS[..1],
     }
 }
 
@@ -103,6 +146,8 @@ mod tests {
         assert_eq!(named(&["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"]).unwrap(), 4);
         assert_eq!(named(&["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"]).unwrap(), 4);
         assert_eq!(named(&["TLS_AES_256_GCM_SHA384"]).unwrap(), 1);
+        assert_eq!(named(&["TLS_RSA_WITH_AES_128_CBC_SHA", "TLS_AES_256_GCM_SHA384"]).unwrap(), 1);
+        assert!(named(&["TLS_MISSPELLED", "TLS_AES_256_GCM_SHA384"]).is_err());
         let error = named(&["TLS_RSA_WITH_AES_128_CBC_SHA"]).unwrap_err().to_string();
         assert!(
             error.contains("CBC") && error.contains("TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"),

@@ -85,6 +85,7 @@ impl TlsServer {
     pub fn new(tls: ListenerTls, listener: ListenerKind, hosts: Vec<String>) -> Result<Self, TrustError> {
         let file_metadata = FileMetadataSnapshot::from_paths(watched_files(&tls));
         let (loaded, _) = load_server_config(&tls, listener, &hosts, None)?;
+        provider::warn_of_skipped_cipher_suites(&tls.cipher_suites);
         let current = Mutex::new(LoadedServerFiles { loaded, file_metadata });
         Ok(Self(Arc::new(TlsServerState {
             tls,
@@ -276,7 +277,7 @@ fn load_server_config(
         );
     }
     let mut config = ServerConfig::builder_with_provider(provider)
-        .with_protocol_versions(provider::protocol_versions(tls.min_version))?
+        .with_protocol_versions(provider::protocol_versions(tls.min_version, tls.max_version))?
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
     // Generate new session ticket keys, so that sessions verified with the old TLS files cannot be resumed.

@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::*;
 use crate::config::{
     AllowedCertificateName, CertificateSource, ClientCertAuth, ClientTls, KeyPairFiles, ListenerKind,
-    ListenerTls, MinTlsVersion,
+    ListenerTls, TlsVersion,
 };
 
 #[path = "../../../tests/common/certs.rs"]
@@ -31,7 +31,9 @@ fn listener(pair: &CertFiles, ca: Option<&PathBuf>) -> ListenerTls {
         allowed_name: None,
         skip_address_check: false,
         cipher_suites: Vec::new(),
-        min_version: MinTlsVersion::Tls12,
+        min_version: TlsVersion::Tls12,
+        max_version: None,
+        client_identity: None,
         server_name: None,
         renewal_grace: std::time::Duration::ZERO,
     }
@@ -220,6 +222,7 @@ async fn allowed_names_and_crls_are_enforced() {
         (AllowedCertificateName::CommonName("bob".into()), false),
         (AllowedCertificateName::Hostname("a.example".into()), true),
         (AllowedCertificateName::Hostname("b.example".into()), false),
+        (AllowedCertificateName::Hostname("b.example,a.example".into()), true),
     ] {
         let server = fixture.server(|tls| tls.allowed_name = Some(allowed.clone()));
         assert_eq!(

@@ -103,11 +103,14 @@ impl ExtraCertificateChecks {
     fn has_allowed_name(&self, leaf: &CertificateDer<'_>) -> bool {
         let Some(allowed) = &self.allowed_name else { return true };
         Certificate::from_der(leaf).is_ok_and(|leaf| match allowed {
-            AllowedCertificateName::CommonName(name) => leaf.common_name.as_ref() == Some(name),
-            AllowedCertificateName::Hostname(name) => match name.parse() {
+            // A common name may itself contain a comma.
+            AllowedCertificateName::CommonName(names) => leaf.common_name.as_ref().is_some_and(|name| {
+                name == names || !name.is_empty() && names.split(',').any(|allowed| allowed == name)
+            }),
+            AllowedCertificateName::Hostname(names) => names.split(',').any(|name| match name.parse() {
                 Ok(address) => leaf.addresses.contains(&address),
                 Err(_) => leaf.is_for_host(name),
-            },
+            }),
         })
     }
 
