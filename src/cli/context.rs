@@ -18,7 +18,8 @@ use crate::heartbeat::export::ServiceListFormat;
 const STORE_UNAVAILABLE_MESSAGE_PREFIX: &str = "no store endpoint is available";
 
 /// Parts of the client's error message when the server has no v2 API.
-const NO_V2_API_ERROR_SUBSTRINGS: [&str; 2] = ["not an etcd v2 API response", "404 page not found"];
+pub(super) const NO_V2_API_ERROR_SUBSTRINGS: [&str; 2] =
+    ["not an etcd v2 API response", "404 page not found"];
 
 /// Flags that every command takes.
 #[derive(Args, Clone, Debug)]

@@ -147,6 +147,9 @@ fn notify_systemd(phase: store::StoreNodePhase) {
 
 /// Runs a node until SIGTERM or SIGINT. Logging must already be initialized.
 pub(super) fn run_node(settings: StoreSettings) -> Result<(), Failure> {
+    for (setting, maximum) in &settings.capped {
+        tracing::warn!(setting, %maximum, "a setting exceeds the supported maximum; using the maximum");
+    }
     let limits = ClientLimits::from_open_file_limit(settings.max_connections)?;
     let dashboard = create_dashboard(&settings)?;
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get);

@@ -40,8 +40,9 @@ pub use rebootd::{RebootStrategy, RebootdFragment, RebootdSettings};
 pub use store::urls::{ipv6_syntax_hint, parse_url};
 pub use store::{
     AuditScope, AuthTokenSettings, AuthorityFiles, AuthorityFragment, AutoCompaction, BootstrapMethod,
-    DiscoveryFallback, EtcdFlagValueKind, EtcdVersion, JournalLimits, JwtSettings, STORE_SETTINGS,
-    SettingDeclaration, SrvDiscovery, StoreFragment, StoreSettings, StoreTlsFlags, UrlDiscovery, V3Settings,
+    ClientApiSettings, DiscoveryFallback, EtcdFlagValueKind, EtcdVersion, JournalLimits, JwtSettings,
+    MAX_HTTP2_STREAMS, STORE_SETTINGS, SettingDeclaration, SrvDiscovery, StoreFragment, StoreSettings,
+    StoreTlsFlags, UrlDiscovery, V3Settings,
 };
 pub use tls::{
     AllowedCertificateName, CertificateSource, ClientCertAuth, ClientTls, ClientTlsFragment, KeyPairFiles,

@@ -41,6 +41,10 @@ const RESPONSE_BUDGET_BYTES: usize = 96 << 20;
 /// Maximum number of excess connections that are kept open at a time to send them a "too many connections" response.
 const MAX_CONNECTIONS_BEING_REFUSED: usize = 128;
 
+/// Limit on connections to `listen_metrics_urls`. They are counted apart, so that a node at `max_connections` still
+/// passes its liveness probe, and so that these unauthenticated ports cannot lock out clients.
+const MAX_METRICS_CONNECTIONS: usize = 64;
+
 /// Divisor of the connection limit that gives the limit for clients without a certificate: 2 allows them half of all
 /// connections. Applies only if the cluster has its own CA.
 const ANONYMOUS_LIMIT_DIVISOR: usize = 2;
@@ -76,6 +80,7 @@ pub struct ClientLimits {
     request_body_memory: [Arc<Semaphore>; 3],
     response_memory: Arc<Semaphore>,
     refusal_permits: Arc<Semaphore>,
+    metrics_connection_permits: Arc<Semaphore>,
 }
 
 /// Permit for a new client connection. The variant says whether the connection is served or refused.
@@ -126,18 +131,28 @@ impl ClientLimits {
             request_body_memory: std::array::from_fn(|_| Arc::new(Semaphore::new(MAX_BUFFERED_BODY_BYTES))),
             response_memory: Arc::new(Semaphore::new(RESPONSE_BUDGET_BYTES)),
             refusal_permits: Arc::new(Semaphore::new(MAX_CONNECTIONS_BEING_REFUSED)),
+            metrics_connection_permits: Arc::new(Semaphore::new(MAX_METRICS_CONNECTIONS)),
         })
     }
 
     /// Acquires a permit to serve a new connection. At the connection limit, acquires a permit to send a refusal
     /// instead. Waits if neither kind is available.
     pub async fn acquire_connection(&self) -> ClientConnectionPermit {
+        self.acquire_or_refuse(&self.connection_permits).await
+    }
+
+    /// Like [`Self::acquire_connection`], for a connection to one of `listen_metrics_urls`.
+    pub async fn acquire_metrics_connection(&self) -> ClientConnectionPermit {
+        self.acquire_or_refuse(&self.metrics_connection_permits).await
+    }
+
+    async fn acquire_or_refuse(&self, permits: &Arc<Semaphore>) -> ClientConnectionPermit {
         let into_permit = |permit: Result<_, AcquireError>| {
             ResourcePermit(permit.expect("the semaphores are never closed"))
         };
         tokio::select! {
             biased;
-            permit = self.connection_permits.clone().acquire_owned() => ClientConnectionPermit::Client(into_permit(permit)),
+            permit = permits.clone().acquire_owned() => ClientConnectionPermit::Client(into_permit(permit)),
             permit = self.refusal_permits.clone().acquire_owned() => ClientConnectionPermit::Refusal(into_permit(permit)),
         }
     }

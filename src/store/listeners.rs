@@ -8,6 +8,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::Handle;
 use url::Url;
 
+use super::http::scope::ListenerScope;
 use super::run_error::StoreNodeError;
 use crate::config::{ClientTls, ListenerKind, ListenerTls, StoreSettings, is_remote_plain_http};
 use crate::raft::{Dialer, PeerListener};
@@ -19,7 +20,7 @@ const LISTEN_BACKLOG: u32 = 65_535;
 /// A node's sockets, bound but not yet served.
 pub struct StoreListeners {
     /// Client listeners, with TLS for `https` URLs.
-    pub clients: Vec<(TcpListener, Option<trust::TlsServer>)>,
+    pub clients: Vec<(TcpListener, Option<trust::TlsServer>, ListenerScope)>,
     pub peers: Vec<Arc<PeerListener>>,
     pub dialer: Dialer,
     /// TLS servers whose certificates are monitored for expiry.
@@ -29,8 +30,11 @@ pub struct StoreListeners {
 impl StoreListeners {
     /// Binds all addresses and loads the certificates.
     pub async fn open(settings: &StoreSettings) -> Result<Self, StoreNodeError> {
-        let clients_tls =
-            tls_server(settings.tls.as_ref(), ListenerKind::Clients, &settings.listen_client_urls)?;
+        // Plain HTTP is usual for metrics, so it gets no warning.
+        let tls_urls = client_urls(settings)
+            .filter(|(url, scope)| *scope != ListenerScope::Metrics || url.scheme() == "https");
+        let tls_urls: Vec<Url> = tls_urls.map(|(url, _)| url.clone()).collect();
+        let clients_tls = tls_server(settings.tls.as_ref(), ListenerKind::Clients, &tls_urls)?;
         let peers_tls =
             tls_server(settings.peer_tls.as_ref(), ListenerKind::Peers, &settings.listen_peer_urls)?;
         let dialer_tls = settings.peer_tls.as_ref().map_or_else(ClientTls::default, ListenerTls::client_tls);
@@ -38,14 +42,15 @@ impl StoreListeners {
             .map_err(|cause| StoreNodeError::Trust { table: ListenerKind::Peers.table(), cause })?;
         let tls_for =
             |url: &Url, tls: &Option<trust::TlsServer>| tls.clone().filter(|_| url.scheme() == "https");
-        let clients = bind(&settings.listen_client_urls).await?.into_iter().zip(&settings.listen_client_urls);
+        let urls: Vec<Url> = client_urls(settings).map(|(url, _)| url.clone()).collect();
+        let clients = bind(&urls).await?.into_iter().zip(client_urls(settings));
         let peers = bind(&settings.listen_peer_urls).await?.into_iter().zip(&settings.listen_peer_urls);
         let servers =
             [(ListenerKind::Clients, clients_tls.clone()), (ListenerKind::Peers, peers_tls.clone())];
         warn_of_plaintext_urls(settings);
         Ok(Self {
             tls_servers: servers.into_iter().filter_map(|(listener, tls)| Some((listener, tls?))).collect(),
-            clients: clients.map(|(tcp, url)| (tcp, tls_for(url, &clients_tls))).collect(),
+            clients: clients.map(|(tcp, (url, scope))| (tcp, tls_for(url, &clients_tls), scope)).collect(),
             peers: peers
                 .map(|(tcp, url)| Arc::new(PeerListener::new(tcp, tls_for(url, &peers_tls))))
                 .collect(),
@@ -54,9 +59,25 @@ impl StoreListeners {
     }
 }
 
+/// Returns all URLs on which the node listens for clients, with what each serves.
+fn client_urls(settings: &StoreSettings) -> impl Iterator<Item = (&Url, ListenerScope)> {
+    let api = &settings.client_api;
+    let main_scope = if api.listen_http_urls.is_empty() { ListenerScope::All } else { ListenerScope::Grpc };
+    let lists = [
+        (&settings.listen_client_urls, main_scope),
+        (&api.listen_http_urls, ListenerScope::Http),
+        (&api.listen_metrics_urls, ListenerScope::Metrics),
+    ];
+    lists.into_iter().flat_map(|(urls, scope)| urls.iter().map(move |url| (url, scope)))
+}
+
 /// Logs one warning for all URLs that are reachable from the network without TLS.
 fn warn_of_plaintext_urls(settings: &StoreSettings) {
-    let all = settings.listen_client_urls.iter().chain(&settings.listen_peer_urls);
+    let all = settings
+        .listen_client_urls
+        .iter()
+        .chain(&settings.client_api.listen_http_urls)
+        .chain(&settings.listen_peer_urls);
     let plaintext: Vec<&str> = all.filter(|url| is_remote_plain_http(url)).map(Url::as_str).collect();
     if !plaintext.is_empty() {
         tracing::warn!(

@@ -77,7 +77,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch as watched};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::wall_time;
-use crate::config::{AuditScope, AuthorityFiles, StoreSettings, V3Settings};
+use crate::config::{AuditScope, AuthorityFiles, ClientApiSettings, StoreSettings, V3Settings};
 use crate::keyspace::auth::AuthState;
 use crate::keyspace::{Command, CommandError, Key, KeyspaceHistory, OperationCount, OperationCounters};
 use crate::raft::metrics::GaugeGuard;
@@ -124,6 +124,7 @@ pub struct Store {
     ca_files: AuthorityFiles,
     v3_settings: V3Settings,
     v3: v3::V3NodeState,
+    client_api: ClientApiSettings,
 }
 
 struct StoreOptions {
@@ -132,6 +133,7 @@ struct StoreOptions {
     audit: AuditScope,
     v3_settings: V3Settings,
     max_watchers: u64,
+    client_api: ClientApiSettings,
     tokens: v3::TokenProvider,
 }
 
@@ -145,6 +147,7 @@ impl StoreOptions {
             v3_settings: settings.v3,
             tokens,
             max_watchers: *max_watchers,
+            client_api: settings.client_api.clone(),
         }
     }
 }
@@ -166,7 +169,7 @@ impl Store {
         runtimes: RuntimeHandles,
         stop: &CancellationToken,
     ) -> io::Result<Arc<Self>> {
-        let StoreOptions { v3_settings, name, authority, audit, max_watchers, tokens } = options;
+        let StoreOptions { v3_settings, name, authority, audit, max_watchers, tokens, client_api } = options;
         let commands = batcher::CommandQueue::start(node.clone(), pending.clone());
         let (reads, read_queue) = mpsc::channel(read_barrier::MAX_QUEUED_READS);
         node.spawn_supervised("the read batcher", read_barrier::run(node.clone(), read_queue));
@@ -200,6 +203,7 @@ impl Store {
             ca_files: authority,
             v3_settings,
             v3: v3::V3NodeState::new(max_watchers),
+            client_api,
         });
         store.node.spawn_supervised("key expiry", expire::run_expiry_loop(store.clone(), stop.clone()));
         store.node.spawn_supervised(

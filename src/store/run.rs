@@ -104,11 +104,11 @@ pub async fn run(
     }
     let client_stop = CancellationToken::new();
     let connections = TaskTracker::new();
-    for (listener, tls) in listeners.clients {
+    for (listener, tls, scope) in listeners.clients {
         let listener = move_to_runtime(listener, &runtimes.clients)
             .map_err(|cause| StoreNodeError::Failed(cause.to_string()))?;
         let (stop, tracker) = (client_stop.clone(), connections.clone());
-        let serving = http::serve(store.clone(), listener, tls, stop, tracker, dashboard.clone());
+        let serving = http::serve(store.clone(), listener, tls, scope, stop, tracker, dashboard.clone());
         connections.spawn_on(serving, &runtimes.clients);
     }
 

@@ -31,6 +31,8 @@ pub struct EnrolledCluster {
     pub machines: Vec<Machine>,
     /// The CA that signs the initial certificates.
     pub authority: CertificateAuthority,
+    /// Further flags for the next start of each node.
+    pub flags: Vec<&'static str>,
     temp_dir: tempfile::TempDir,
 }
 
@@ -57,7 +59,8 @@ impl EnrolledCluster {
             node: None,
             peer: format!("https://127.0.0.1:{}", ports[count + i]),
         };
-        let mut cluster = Self { machines: (0..count).map(machine).collect(), authority, temp_dir };
+        let mut cluster =
+            Self { machines: (0..count).map(machine).collect(), authority, flags: Vec::new(), temp_dir };
         for machine in &cluster.machines {
             machine.directory.write(EnrollmentFile::Authority, cluster.authority.pem()).expect("a file");
             let keys = PrivateKey::all_from_pem(&cluster.authority.key_pem()).expect("a key");
@@ -101,6 +104,7 @@ impl EnrolledCluster {
         for i in 0..self.machines.len() {
             if self.machines[i].node.is_none() {
                 let mut command = node_command(self.temp_dir.path(), &self.machines[i], i, &initial_cluster);
+                command.args(&self.flags);
                 if let Some(clock) = clock {
                     set_clock(&mut command, clock);
                 }

@@ -82,7 +82,8 @@ pub(super) fn flags_by_heading() -> impl Iterator<Item = (&'static str, &'static
 /// if [`FLAG_GROUPS`] defines the flag explicitly.
 fn flag_for_setting(setting: &SettingDeclaration) -> Option<EtcdFlag> {
     let kind = match setting.etcd_syntax? {
-        EtcdFlagValueKind::Switch => Switch("false"),
+        EtcdFlagValueKind::Switch if setting.default.is_empty() => Switch("false"),
+        EtcdFlagValueKind::Switch => Switch(setting.default),
         EtcdFlagValueKind::Text => Text(setting.default),
         EtcdFlagValueKind::Number => Number(setting.default),
         EtcdFlagValueKind::Urls => Urls(setting.default),
@@ -142,12 +143,6 @@ const MEMBER_FLAGS: &[EtcdFlag] = &[
         "Kind of free list in the v3 database",
     ),
     flag(
-        "max-concurrent-streams",
-        Number("4294967295"),
-        Ignored(HTTP2_NOT_TUNABLE_MESSAGE),
-        "v3 streams of one client",
-    ),
-    flag(
         "grpc-keepalive-min-time",
         Text("5s"),
         Ignored(HTTP2_NOT_TUNABLE_MESSAGE),
@@ -193,12 +188,6 @@ const CLUSTERING_FLAGS: &[EtcdFlag] = &[
         "Run Raft's pre-vote phase before an election",
     ),
     flag(
-        "enable-v2",
-        Switch("true"),
-        Restricted(&["true"], "the v2 API is always enabled"),
-        "Serve the v2 API",
-    ),
-    flag(
         "v2-deprecation",
         Text("not-yet"),
         Restricted(&["not-yet"], "the v2 API is always enabled"),
@@ -238,12 +227,6 @@ const MONITORING_FLAGS: &[EtcdFlag] = &[
         "Serve profiles",
     ),
     flag("metrics", Text("basic"), Ignored("all metrics are always exported"), "Level of detail of metrics"),
-    flag(
-        "listen-metrics-urls",
-        Urls(""),
-        Restricted(&[], "/metrics and /health are served on the client URLs"),
-        "Separate listen URLs for metrics",
-    ),
 ];
 
 const LOGGING_FLAGS: &[EtcdFlag] = &[

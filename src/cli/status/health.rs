@@ -5,6 +5,7 @@ use serde::Serialize;
 
 use super::report::{MemberReport, ReportPart, StatusReport};
 use crate::cli::cluster::MACHINE_REMOVED_MESSAGE;
+use crate::cli::context::NO_V2_API_ERROR_SUBSTRINGS;
 use crate::overview::problems::{
     format_affected_summary, stuck_reboot_problems, unavailable_machines_problem, units_not_running_problem,
     unknown_units_problem,
@@ -38,9 +39,13 @@ impl OverallHealth {
 
 /// Returns the overall health and one sentence per problem.
 pub(super) fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHealth, Vec<String>) {
-    if report.key_read_error().is_some() {
+    if let Some(error) = report.key_read_error() {
         return match report.is_access_denied {
             _ if report.removed => (OverallHealth::Refused, vec![MACHINE_REMOVED_MESSAGE.into()]),
+            _ if NO_V2_API_ERROR_SUBSTRINGS.iter().all(|part| error.contains(part)) => {
+                let reason = "the store serves no v2 API; set `api = 3` in [client], or MUSTER_CLIENT_API=3";
+                (OverallHealth::Refused, vec![reason.into()])
+            }
             true => {
                 let reason = "cannot read keys from the store: wrong user or password, or no permission for /muster (root has a \
                  certificate with this permission only on store members)";

@@ -23,6 +23,15 @@ declare_store_settings! {
 
         #[arg(value_name = "URLS", value_delimiter = ',')]
         #[serde(default, deserialize_with = "deserialize_string_list")]
+        listen_client_http_urls: Vec<String>,
+            "URLs to listen on for HTTP clients; --listen-client-urls then serves only gRPC", etcd: Urls;
+
+        #[arg(value_name = "URLS", value_delimiter = ',')]
+        #[serde(default, deserialize_with = "deserialize_string_list")]
+        listen_metrics_urls: Vec<String>, "Further URLs that serve only /metrics and the probes", etcd: Urls;
+
+        #[arg(value_name = "URLS", value_delimiter = ',')]
+        #[serde(default, deserialize_with = "deserialize_string_list")]
         advertise_client_urls: Vec<String> = "http://localhost:2379", "URLs to advertise to clients", etcd: Urls;
 
         #[arg(value_name = "URLS", value_delimiter = ',')]
@@ -122,6 +131,17 @@ declare_store_settings! {
 
         #[arg(value_name = "N")]
         max_connections: u64 = "20000", "Maximum number of client connections; further clients get status 503";
+
+        #[arg(value_name = "N")]
+        max_concurrent_streams: u64 = "16384", "Maximum number of v3 calls on one connection", etcd: Number;
+
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        #[arg(value_name = "BOOL", value_parser = parse_bool)]
+        enable_v2: bool = "true", "Serve the v2 API to clients", etcd: Switch;
+
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        #[arg(value_name = "BOOL", value_parser = parse_bool)]
+        enable_grpc_gateway: bool = "true", "Serve the v3 API as JSON below /v3/", etcd: Switch;
 
         #[arg(value_name = "N")]
         max_watchers: u64 = "100000", "Maximum number of concurrent watches; further ones are rejected";

@@ -10,7 +10,10 @@ use super::bootstrap::{self, BootstrapMethod};
 use super::fragment::setting_default;
 use super::journal::{JournalLimits, parse_journal_limits};
 use super::urls::{format_urls, parse_urls, setting_error, url_lists_match};
-use super::{AuditScope, AuthTokenSettings, AuthorityFiles, StoreFragment, V3Settings, join, legacy};
+use super::{
+    AuditScope, AuthTokenSettings, AuthorityFiles, ClientApiSettings, StoreFragment, V3Settings, join,
+    legacy, v3,
+};
 use crate::config::{
     ClientTls, ConfigError, Credentials, ListenerKind, ListenerTls, ListenerTlsFragment, MillisDuration,
 };
@@ -62,6 +65,9 @@ pub struct StoreSettings {
     pub dashboard: bool,
     pub auth_token: AuthTokenSettings,
     pub v3: V3Settings,
+    pub client_api: ClientApiSettings,
+    /// Settings that exceed a limit, each with the value that applies instead.
+    pub capped: Vec<(&'static str, String)>,
     /// TLS for `https` client listeners.
     pub tls: Option<ListenerTls>,
     /// TLS for `https` peer listeners and for connections to peers.
@@ -78,8 +84,8 @@ impl TryFrom<StoreFragment> for StoreSettings {
     fn try_from(f: StoreFragment) -> Result<Self, ConfigError> {
         let f = legacy::translate_legacy_settings(f)?;
         let bootstrap = bootstrap::parse_bootstrap_method(&f)?;
-        let v3 = V3Settings::parse(&f)?;
-        let journal = parse_journal_limits(&f)?;
+        let (v3, capped) = (V3Settings::parse(&f)?, v3::capped_settings(&f));
+        let (journal, client_api) = (parse_journal_limits(&f)?, ClientApiSettings::parse(&f)?);
         let name = validate_name(f.name)?;
         let data_dir = f.data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.muster")));
         let urls = |key, given: Option<Vec<String>>| {
@@ -100,11 +106,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
         };
         check_self_in_initial_cluster(&name, &advertise_peer, &initial_cluster)?;
         let (join, credentials) = f.join.map(join::parse_join_urls).transpose()?.unzip();
-        let read_replica = f.read_replica.unwrap_or_default();
-        if read_replica && join.is_none() {
-            let reason = "only a node that joins a cluster can be a read replica: set join";
-            return Err(setting_error("read_replica", reason));
-        }
+        let read_replica = validate_read_replica(f.read_replica, join.is_some())?;
         let tls = listener_tls(f.tls, ListenerKind::Clients, &data_dir, &listen_client)?;
         let peer_tls = listener_tls(f.peer_tls, ListenerKind::Peers, &data_dir, &listen_peer)?;
         let peer_tls = peer_tls.map(|tls| with_required_peer_domain(tls, f.discovery_srv));
@@ -140,11 +142,21 @@ impl TryFrom<StoreFragment> for StoreSettings {
             dashboard: f.dashboard.unwrap_or(true),
             auth_token: AuthTokenSettings::parse(f.auth_token.as_deref(), f.auth_token_ttl)?,
             v3,
+            client_api,
+            capped,
             tls,
             peer_tls,
             authority: f.authority.unwrap_or_default().into(),
         })
     }
+}
+
+fn validate_read_replica(given: Option<bool>, joins_a_cluster: bool) -> Result<bool, ConfigError> {
+    if given == Some(true) && !joins_a_cluster {
+        let reason = "only a node that joins a cluster can be a read replica: set join";
+        return Err(setting_error("read_replica", reason));
+    }
+    Ok(given.unwrap_or_default())
 }
 
 fn validate_name(name: Option<String>) -> Result<String, ConfigError> {

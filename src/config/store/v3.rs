@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::fragment::setting_default;
 use super::retention::RawCompactionRetention;
 use super::urls::setting_error;
-use super::{EtcdVersion, StoreFragment};
+use super::{EtcdVersion, MAX_HTTP2_STREAMS, StoreFragment};
 use crate::config::{ConfigError, MillisDuration};
 
 /// Upper bound for the `max_request_bytes` setting. A larger v3 request would not fit in a log entry, a snapshot or a
@@ -44,13 +44,6 @@ impl V3Settings {
         let nonzero = |given: Option<u64>| given.filter(|number| *number > 0);
         let limit = |key, given| nonzero(given).unwrap_or_else(|| setting_default(key));
         let max_request_bytes = limit("max_request_bytes", fragment.max_request_bytes);
-        if max_request_bytes > MAX_V3_REQUEST_BYTES {
-            // Warn instead of failing: etcd accepts a larger limit, so an existing etcd configuration must still start.
-            tracing::warn!(
-                max_request_bytes,
-                "max_request_bytes exceeds the supported maximum; v3 requests are limited to 10 MiB"
-            );
-        }
         let progress_interval = fragment.watch_progress_interval.filter(|interval| !interval.0.is_zero());
         let MillisDuration(progress_interval) =
             progress_interval.unwrap_or_else(|| setting_default("watch_progress_interval"));
@@ -72,6 +65,19 @@ impl V3Settings {
             etcd_version: EtcdVersion::from_settings(fragment)?,
         })
     }
+}
+
+/// Returns the settings that exceed a limit, each with the value that applies instead. They are not errors, because a
+/// configuration that etcd accepts must still start.
+pub(super) fn capped_settings(f: &StoreFragment) -> Vec<(&'static str, String)> {
+    let numbers = [
+        ("max_request_bytes", f.max_request_bytes, MAX_V3_REQUEST_BYTES),
+        ("max_concurrent_streams", f.max_concurrent_streams, MAX_HTTP2_STREAMS.into()),
+    ];
+    let numbers = numbers.into_iter().filter(|(_, given, max)| *given > Some(*max));
+    let interval = f.watch_progress_interval.filter(|given| given.0 > MAX_WATCH_PROGRESS_INTERVAL);
+    let interval = interval.map(|_| ("watch_progress_interval", format!("{MAX_WATCH_PROGRESS_INTERVAL:?}")));
+    numbers.map(|(key, _, max)| (key, max.to_string())).chain(interval).collect()
 }
 
 fn parse_auto_compaction(fragment: &StoreFragment) -> Result<Option<AutoCompaction>, ConfigError> {

@@ -2,6 +2,7 @@
 //!
 //! - `server` drives connections with hyper, and streams watches and large responses.
 //! - `routes` is the routing table, as warp filters. `router` feeds it; only `/v2/keys`, the hot path, skips warp.
+//! - `scope` says which requests each listener serves.
 //! - `handlers` implement the endpoints, using `authorization`, `audit`, `body` and `response`.
 //! - `v3` carries gRPC and the JSON gateway to the v3 services.
 //! - `dashboard` hands `/ui/` to the dashboard, and lets it call this API as a user.
@@ -22,6 +23,7 @@ pub(super) mod origin;
 mod response;
 mod router;
 mod routes;
+pub(super) mod scope;
 mod server;
 mod v3;
 
@@ -46,6 +48,7 @@ use super::limits::{ClientConnectionPermit, ResourcePermit};
 use crate::repeats::LogThrottle;
 use crate::trust;
 use router::Router;
+use scope::ListenerScope;
 use server::connection::serve_connection;
 use server::open::open;
 use server::refusals;
@@ -65,6 +68,9 @@ const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// TLS handshake timeout for a client that will only receive a "too many connections" response.
 const REFUSED_CLIENT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Time after which a connection to a metrics URL ends, so that idle ones do not use up the few that are allowed.
+const METRICS_CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
+
 /// Logs each accept error once a minute, keyed by errno.
 static ACCEPT_ERROR_LOG_THROTTLE: LogThrottle<Option<i32>> = LogThrottle::new();
 
@@ -74,12 +80,14 @@ pub async fn serve(
     store: Arc<Store>,
     listener: TcpListener,
     tls: Option<trust::TlsServer>,
+    scope: ListenerScope,
     stop: CancellationToken,
     connections: TaskTracker,
     dashboard: Option<Arc<dyn dashboard::DashboardHandler>>,
 ) {
     let _guard = store.node().state().panic_signal().guard("the client listener");
-    let router = Arc::new(Router::new(store.clone(), stop.clone()).with_dashboard(dashboard));
+    let router = Arc::new(Router::new(store.clone(), stop.clone(), scope).with_dashboard(dashboard));
+    let is_metrics = scope == ListenerScope::Metrics;
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
@@ -92,16 +100,19 @@ pub async fn serve(
                     continue;
                 }
                 // Until a permit is free, new clients wait in the listen backlog instead of being disconnected.
-                match stop.run_until_cancelled(store.limits().acquire_connection()).await {
+                let permit = match is_metrics {
+                    true => stop.run_until_cancelled(store.limits().acquire_metrics_connection()).await,
+                    false => stop.run_until_cancelled(store.limits().acquire_connection()).await,
+                };
+                match permit {
                     Some(ClientConnectionPermit::Client(permit)) => {
-                        connections.spawn(serve_connection(
-                            stream,
-                            peer,
-                            permit,
-                            tls.clone(),
-                            router.clone(),
-                            stop.clone(),
-                        ));
+                        let stop = if is_metrics { stop.child_token() } else { stop.clone() };
+                        let serving =
+                            serve_connection(stream, peer, permit, tls.clone(), router.clone(), stop.clone());
+                        match is_metrics {
+                            true => connections.spawn(limit_lifetime(serving, stop)),
+                            false => connections.spawn(serving),
+                        };
                     }
                     Some(ClientConnectionPermit::Refusal(permit)) => {
                         store.metrics().http.connections_refused.inc();
@@ -124,6 +135,15 @@ pub async fn serve(
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
+    }
+}
+
+/// Runs a connection for [`METRICS_CONNECTION_LIFETIME`], then gives its current request equally long to finish.
+async fn limit_lifetime(serving: impl Future<Output = ()>, stop: CancellationToken) {
+    let mut serving = std::pin::pin!(serving);
+    if tokio::time::timeout(METRICS_CONNECTION_LIFETIME, &mut serving).await.is_err() {
+        stop.cancel();
+        let _ = tokio::time::timeout(METRICS_CONNECTION_LIFETIME, serving).await;
     }
 }
 

@@ -10,6 +10,7 @@ use hyper::Request;
 use hyper::body::Incoming;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use warp::Reply;
 use warp::http::header::AUTHORIZATION;
@@ -25,8 +26,10 @@ use super::go_compat::path;
 use super::handlers::keys;
 use super::head::RequestHead;
 use super::origin::{ClientConnectionInfo, is_cross_site};
-use super::response::{message_response, not_found, with_cors};
+use super::response::{message_response, not_found, plain_text_error_response, with_cors};
 use super::routes::routes;
+use super::scope::{ListenerScope, belongs_to_v2_api};
+use crate::config::MAX_HTTP2_STREAMS;
 use crate::store::Store;
 
 const KEYS_PREFIX: &[u8] = b"/v2/keys";
@@ -37,11 +40,18 @@ pub struct Router {
     filters: Box<dyn Fn(Request<SharedBody>) -> BoxFuture<'static, Response> + Send + Sync>,
     dashboard: Option<Arc<dyn DashboardHandler>>,
     ignores_header_credentials: bool,
+    scope: ListenerScope,
+    /// Limits the JSON gateway's calls if `max_concurrent_streams` is lowered. etcd's gateway sends all calls of a
+    /// listener over one connection, so they share that limit.
+    gateway_streams: Option<Arc<Semaphore>>,
 }
 
 impl Router {
     /// Creates the router. `stop` cancels backup downloads.
-    pub fn new(store: Arc<Store>, stop: CancellationToken) -> Self {
+    pub fn new(store: Arc<Store>, stop: CancellationToken, scope: ListenerScope) -> Self {
+        let max_streams = store.client_api.max_streams;
+        let gateway_streams =
+            (max_streams < MAX_HTTP2_STREAMS).then(|| Arc::new(Semaphore::new(max_streams as usize)));
         let api = Arc::new(HandlerContext { store, stop });
         let service = TowerToHyperService::new(warp::service(routes(&api)));
         let filters = move |request| -> BoxFuture<'static, Response> {
@@ -53,7 +63,14 @@ impl Router {
                 }
             })
         };
-        Self { api, filters: Box::new(filters), dashboard: None, ignores_header_credentials: false }
+        Self {
+            api,
+            filters: Box::new(filters),
+            dashboard: None,
+            ignores_header_credentials: false,
+            scope,
+            gateway_streams,
+        }
     }
 
     pub fn with_dashboard(self, dashboard: Option<Arc<dyn DashboardHandler>>) -> Self {
@@ -69,9 +86,39 @@ impl Router {
         &self.api.store
     }
 
+    pub fn scope(&self) -> ListenerScope {
+        self.scope
+    }
+
+    pub fn serves_gateway(&self) -> bool {
+        self.scope.serves_http_api() && self.store().client_api.is_gateway_enabled
+    }
+
+    pub fn gateway_streams(&self) -> Option<Arc<Semaphore>> {
+        self.gateway_streams.clone()
+    }
+
+    /// Returns the body of the 404 response if the settings close the canonical `path` to this client.
+    pub fn refusal(&self, path: &[u8], origin: &ClientConnectionInfo) -> Option<&'static str> {
+        let store = self.store();
+        // Muster's own services keep the v2 API, but only if their certificates and roles restrict it.
+        let is_cluster_user = || {
+            origin.certificate.is_some()
+                && store.node().revocations().has_cluster_ca()
+                && store.auth().borrow().is_enabled()
+        };
+        if !store.client_api.is_v2_enabled && belongs_to_v2_api(path) && !is_cluster_user() {
+            Some("404 page not found: the v2 API is switched off (enable_v2); use the v3 API\n")
+        } else if !store.client_api.is_gateway_enabled && path.starts_with(b"/v3") {
+            Some("404 page not found\n")
+        } else {
+            self.scope.refusal(path)
+        }
+    }
+
     pub async fn handle(&self, request: Request<Incoming>, origin: &Arc<ClientConnectionInfo>) -> Response {
         // The dashboard's responses must not carry CORS headers.
-        if dashboard::is_dashboard_path(request.uri().path()) {
+        if self.scope.serves_http_api() && dashboard::is_dashboard_path(request.uri().path()) {
             return Box::pin(dashboard::serve(self.dashboard.clone(), &self.api, request, origin)).await;
         }
         let (mut parts, body) = request.into_parts();
@@ -91,6 +138,14 @@ impl Router {
         } else {
             path::canonical_path_or_redirect(path, parts.uri.query().unwrap_or_default(), &parts.method)
         };
+        if !self.store().client_api.is_v2_enabled && path.as_ref().is_ok_and(|path| belongs_to_v2_api(path)) {
+            // A node that has just started may not know the cluster's CA and users yet.
+            Box::pin(self.store().wait_for_startup_catch_up()).await;
+        }
+        let path = path.and_then(|path| match self.refusal(&path, origin) {
+            Some(text) => Err(Box::new(plain_text_error_response(StatusCode::NOT_FOUND, text))),
+            None => Ok(path),
+        });
         let response = match path {
             Ok(path) => {
                 let query = parts.uri.query().unwrap_or_default();

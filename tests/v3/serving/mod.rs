@@ -5,6 +5,7 @@ mod cost;
 mod gateway;
 mod grpc_frames;
 mod limits;
+mod listeners;
 mod monitoring;
 mod watches;
 

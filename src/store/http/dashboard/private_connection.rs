@@ -21,6 +21,7 @@ use crate::client::Client;
 use crate::config::{ClientFragment, ClientSettings, Credentials};
 use crate::store::http::origin::ClientConnectionInfo;
 use crate::store::http::router::Router;
+use crate::store::http::scope::ListenerScope;
 use crate::store::http::server::connection::serve_requests;
 use crate::trust::{Certificate, MaybeTlsStream};
 
@@ -56,8 +57,8 @@ impl PrivateConnection {
         let settings =
             ClientSettings { credentials: Some(credentials), ..settings.map_err(io::Error::other)? };
         let client = Client::new(&settings).map_err(io::Error::other)?;
-        let router =
-            Router::new(caller.store.clone(), CancellationToken::new()).ignore_authorization_header();
+        let router = Router::new(caller.store.clone(), CancellationToken::new(), ListenerScope::All)
+            .ignore_authorization_header();
         let serving =
             accept_connections(listener, Arc::new(router), ticket.into(), user.clone(), caller.address());
         Ok(Self { client, _server: AbortOnDropHandle::new(tokio::spawn(serving)) })

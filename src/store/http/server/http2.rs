@@ -19,14 +19,12 @@ use tokio::sync::Notify;
 use super::authority::AuthorityHeaderRewriter;
 use super::service::StoreResponseBody;
 use super::streams::ConnectionStreams;
+use crate::config::MAX_HTTP2_STREAMS;
 use crate::store::http::deferred_body::DeferredBodySlot;
 use crate::store::http::go_compat::path::percent_decode;
 use crate::store::http::response::message_response;
 use crate::store::http::router::Router;
 use crate::store::http::v3::{V3Connection, gateway, grpc};
-
-/// Limit on the calls in progress on one connection. Some clients open a stream for each watch.
-const MAX_STREAMS: u32 = 16_384;
 
 /// HTTP/2 flow control window for the request data of one stream.
 ///
@@ -34,7 +32,7 @@ const MAX_STREAMS: u32 = 16_384;
 /// of [`CONNECTION_WINDOW_BYTES`]. The two window sizes are chosen so that neither of these cases reaches that limit:
 ///
 /// - One stream fills its window with small messages.
-/// - Each of [`MAX_STREAMS`] streams sends one request.
+/// - Each of [`MAX_HTTP2_STREAMS`] streams sends one request.
 const STREAM_WINDOW_BYTES: u32 = 192 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
@@ -69,9 +67,9 @@ pub async fn serve(
         http2::Builder::new(streams.executor())
             .timer(TokioTimer::new())
             .auto_date_header(false)
-            .max_concurrent_streams(MAX_STREAMS)
+            .max_concurrent_streams(router.store().client_api.max_streams)
             // A client that closes thousands of watches at once must not lose its connection.
-            .max_pending_accept_reset_streams(MAX_STREAMS as usize)
+            .max_pending_accept_reset_streams(MAX_HTTP2_STREAMS as usize)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_send_buf_size(MAX_SEND_BUFFER_BYTES)
@@ -104,13 +102,17 @@ fn respond(
     request: Request<Incoming>,
 ) -> BoxFuture<'static, Result<Response<StoreResponseBody>, Infallible>> {
     if grpc::is_grpc_request(&request) {
+        if !router.scope().serves_grpc() {
+            return Box::pin(async { Ok(grpc::wrong_port_response().map(StoreResponseBody::Grpc)) });
+        }
         return Box::pin(async { Ok(grpc::handle(connection, request).await.map(StoreResponseBody::Grpc)) });
     }
     let router = router.clone();
     Box::pin(async move {
-        let response = match gateway::requested_method(&request) {
-            Some(method) => gateway::handle(connection, method, request).await,
-            None if needs_http1(request.uri().path()) => http1_required(),
+        let serves_keys = || router.refusal(b"/v2/keys", &connection.client).is_none();
+        let response = match gateway::requested_method(&request).filter(|_| router.serves_gateway()) {
+            Some(method) => gateway::handle(connection, method, request, router.gateway_streams()).await,
+            None if needs_http1(request.uri().path()) && serves_keys() => http1_required(),
             None => router.handle(request, &connection.client).await,
         };
         let is_deferred = response.extensions().get::<DeferredBodySlot>().is_some();

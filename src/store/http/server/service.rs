@@ -132,7 +132,7 @@ impl hyper::service::Service<Request<Incoming>> for RouterService {
         let framing = BodyFraming::for_request(&request);
         let route = RouteLabel::from_path(request.uri().path());
         let method = request.method().clone();
-        let v3_method = gateway::requested_method(&request);
+        let v3_method = gateway::requested_method(&request).filter(|_| self.router.serves_gateway());
         let is_long_running = v3_method.is_some_and(|method| method.is_long_running());
         self.progress.ends_on_disconnect.0.store(is_long_running, Ordering::Relaxed);
         let (router, connection, progress) =
@@ -143,7 +143,8 @@ impl hyper::service::Service<Request<Incoming>> for RouterService {
                 // Boxed, to keep the future of v2 requests small.
                 Some(method) => {
                     request.extensions_mut().insert(progress.ends_on_disconnect.clone());
-                    Box::pin(gateway::handle(V3Connection::clone(&connection), method, request)).await
+                    let connection = V3Connection::clone(&connection);
+                    Box::pin(gateway::handle(connection, method, request, router.gateway_streams())).await
                 }
                 None => router.handle(request, origin).await,
             };

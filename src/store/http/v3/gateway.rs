@@ -1,11 +1,14 @@
 //! etcd's JSON gateway: each v3 method as a POST below `/v3`, `/v3beta` or `/v3alpha`.
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::task::{Poll, ready};
+use std::time::Duration;
 
 use futures_util::{Stream, stream};
 use hyper::Request;
 use hyper::body::Incoming;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use warp::Reply as _;
 use warp::http::header::{CONTENT_TYPE, HeaderValue};
 use warp::http::{self, StatusCode};
@@ -18,6 +21,9 @@ use crate::store::http::response::{plain_text_error_response, with_content_type,
 use crate::store::v3::{CallMetricsGuard, Encoding, Method, MethodKind, Reply, ReplyStream, dispatch};
 
 const JSON_CONTENT_TYPE: &str = "application/json";
+
+/// Time that a call waits for others to end once `max_concurrent_streams` is reached.
+const STREAM_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Strips the gateway prefix (`/v3`, `/v3beta` or `/v3alpha`) from `path`. Returns `None` if it has none.
 fn route(path: &str) -> Option<&str> {
@@ -40,16 +46,31 @@ pub fn invalid_request_response(path: &str) -> Option<Response> {
     })
 }
 
+async fn acquire_stream(streams: Arc<Semaphore>) -> Result<OwnedSemaphorePermit, V3Error> {
+    let acquired = tokio::time::timeout(STREAM_WAIT_TIMEOUT, streams.acquire_owned()).await;
+    let text = "too many calls: the gateway has reached max_concurrent_streams";
+    acquired.ok().and_then(Result::ok).ok_or_else(|| V3Error::Other(Code::ResourceExhausted, text.into()))
+}
+
+/// Runs one call. It holds a permit of `streams` until its response has ended.
 pub async fn handle(
     connection: V3Connection,
     method: &'static Method,
     request: Request<Incoming>,
+    streams: Option<Arc<Semaphore>>,
 ) -> Response {
     let record =
         CallMetricsGuard::begin(connection.store.metrics().v3.clone(), method.labels(), method.class());
     let (call, mut reader) = connection.into_call(method, Encoding::Json, request);
     let is_stream = method.kind != MethodKind::Unary;
-    let error = match dispatch(method, call, &mut reader).await {
+    let mut permit = None;
+    let running = async {
+        if let Some(streams) = streams {
+            permit = Some(acquire_stream(streams).await?);
+        }
+        dispatch(method, call, &mut reader).await
+    };
+    let error = match running.await {
         Ok(Reply::Whole(body)) => {
             record.count_sent(body.len());
             record.finish(Code::Ok);
@@ -59,7 +80,8 @@ pub async fn handle(
         Ok(Reply::Stream(mut rest)) => match poll_fn(|context| rest.poll_chunk(context)).await {
             Ok(first) => {
                 let mut response =
-                    warp::reply::stream(response_body_stream(first, rest, record, is_stream)).into_response();
+                    warp::reply::stream(response_body_stream(first, rest, record, permit, is_stream))
+                        .into_response();
                 response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON_CONTENT_TYPE));
                 return with_cors(response);
             }
@@ -82,10 +104,12 @@ fn response_body_stream(
     mut first: Option<Bytes>,
     mut rest: ReplyStream,
     record: CallMetricsGuard,
+    permit: Option<OwnedSemaphorePermit>,
     is_stream: bool,
 ) -> impl Stream<Item = Result<Bytes, V3Error>> {
     let mut record = Some(record);
     stream::poll_fn(move |context| {
+        let _held_by_the_stream = &permit;
         let next = match first.take() {
             Some(piece) => Ok(Some(piece)),
             None => ready!(rest.poll_chunk(context)),

@@ -20,6 +20,10 @@ pub fn is_grpc_request(request: &Request<Incoming>) -> bool {
         && content_type.is_some_and(|value| value.as_bytes().starts_with(GRPC_CONTENT_TYPE.as_bytes()))
 }
 
+pub fn wrong_port_response() -> Response<GrpcBody> {
+    Status::unimplemented("this port does not serve gRPC; use one of listen_client_urls").into_http()
+}
+
 pub async fn handle(connection: V3Connection, request: Request<Incoming>) -> Response<GrpcBody> {
     let Some(method) = Method::from_grpc_path(request.uri().path()) else {
         return Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http();
