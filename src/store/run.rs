@@ -221,7 +221,8 @@ async fn start_raft_node(
     let data_dir_error =
         |cause: io::Error| StoreNodeError::DataDir { folder: settings.data_dir.display().to_string(), cause };
     let directory = settings.data_dir.clone();
-    if directory.join("member").join("wal").exists() {
+    // An etcd with `--wal-dir` keeps only its database here.
+    if ["member/wal", "member/snap/db"].iter().any(|path| directory.join(path).exists()) {
         return Err(StoreNodeError::EtcdData { folder: directory.display().to_string() });
     }
     let open = move || raft::check_free_space(&directory).and_then(|()| Storage::open(&directory));

@@ -5,6 +5,7 @@ mod common;
 
 mod calendar;
 mod demo;
+mod etcd_current_flags;
 mod etcd_link;
 mod etcdctl_link;
 mod etcdctl_pairs;

@@ -15,7 +15,7 @@ pub(super) enum EtcdInvocation {
     Serve(Vec<ParsedFlag>),
 }
 
-/// An etcd flag as set by the user, on the command line or in an environment variable.
+/// An etcd flag as set by the user, on the command line, in an environment variable or in a file.
 #[derive(Clone, Debug)]
 pub(super) struct ParsedFlag {
     pub flag: &'static EtcdFlag,
@@ -29,6 +29,8 @@ pub(super) enum FlagSource {
     CommandLine(&'static str),
     /// The flag was set by the environment variable with this name.
     EnvironmentVariable(String),
+    /// The flag was set in the configuration file. The text names the file, the line and the key.
+    ConfigFile(String),
 }
 
 impl fmt::Display for FlagSource {
@@ -36,6 +38,7 @@ impl fmt::Display for FlagSource {
         match self {
             Self::CommandLine(name) => write!(f, "--{name}"),
             Self::EnvironmentVariable(name) => write!(f, "environment variable {name}"),
+            Self::ConfigFile(place) => f.write_str(place),
         }
     }
 }
@@ -114,7 +117,7 @@ pub(super) fn flags_from_environment(
 }
 
 /// Validates `text` against the flag's type and normalizes booleans.
-fn parse_value(flag: &EtcdFlag, text: &str) -> Result<String, String> {
+pub(super) fn parse_value(flag: &EtcdFlag, text: &str) -> Result<String, String> {
     match flag.kind {
         EtcdFlagType::Switch(_) => {
             parse_bool(text).map(|on| on.to_string()).map_err(|_| "parse error".into())

@@ -33,7 +33,10 @@ pub(super) fn help_text() -> String {
                 | EtcdFlagType::Choice(_, default) => default,
             };
             let remark = match flag.handling {
-                FlagHandling::Sets(_) | FlagHandling::Logging | FlagHandling::PrintsText => String::new(),
+                FlagHandling::Sets(_)
+                | FlagHandling::Logging
+                | FlagHandling::ReadsFile
+                | FlagHandling::PrintsText => String::new(),
                 FlagHandling::Ignored(reason) => format!(" Ignored: {reason}."),
                 FlagHandling::Restricted(_, reason) => format!(" Not configurable: {reason}."),
             };

@@ -1,11 +1,13 @@
 //! Runs the store with etcd's flags and environment variables, when invoked through a link named `etcd`.
 //!
-//! Every flag of etcd 0.4, 2.3 and 3.4 is recognized. It is either applied, ignored with a warning, or rejected with a
-//! reason.
+//! Every flag of etcd 0.4, 2.3 and 3.4 to 3.6 is recognized. It is applied, or ignored with a warning if it is only
+//! tuning, or rejected with a reason if ignoring it would be unsafe.
 
 mod args;
+mod config_file;
 mod flags;
 mod help;
+mod yaml;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -105,22 +107,22 @@ impl EtcdStartOptions {
     /// Builds the start options from etcd's command-line flags and environment variables. A flag takes precedence over a
     /// variable.
     fn from_flags_and_env(
-        mut flag_settings: Vec<ParsedFlag>,
+        command_line: Vec<ParsedFlag>,
         environment: &[(String, String)],
     ) -> Result<Self, EtcdStartError> {
-        let (from_environment, mut warnings) = args::flags_from_environment(environment, &flag_settings)?;
-        flag_settings.extend(from_environment);
+        let (flag_settings, mut warnings) = collect_flags(command_line, environment)?;
         let mut assignments = settings_from_muster_env(environment);
         let (mut level, mut output) = (LevelFilter::INFO, LogOutput::Journal);
         for ParsedFlag { flag, text, source } in &flag_settings {
             match flag.handling {
-                // As in etcd, an empty value counts as unset.
-                FlagHandling::Sets(_) if text.is_empty() => {}
-                FlagHandling::Sets(keys) => assignments.extend(keys.iter().map(|key| SettingAssignment {
-                    origin: source.to_string(),
-                    key: key.to_string(),
-                    text: text.clone(),
-                })),
+                FlagHandling::Sets(keys) => {
+                    let Some(text) = setting_text(flag, text) else { continue };
+                    assignments.extend(keys.iter().map(|key| SettingAssignment {
+                        origin: source.to_string(),
+                        key: key.to_string(),
+                        text: text.clone(),
+                    }));
+                }
                 FlagHandling::Ignored(reason) => warnings.push(format!("{source} is ignored: {reason}")),
                 FlagHandling::Restricted(values, reason) => {
                     require_supported_value(values, flag, text, source, reason)?
@@ -128,12 +130,48 @@ impl EtcdStartOptions {
                 FlagHandling::Logging => {
                     apply_log_flag(flag, text, source, &mut level, &mut output, &mut warnings)?
                 }
-                // `--version` was handled earlier.
-                FlagHandling::PrintsText => {}
+                // `--version` and `--config-file` were handled earlier.
+                FlagHandling::PrintsText | FlagHandling::ReadsFile => {}
             }
         }
         let settings = build_store_settings(&assignments, &flag_settings)?;
         Ok(Self { settings, log_level: level, log_output: output, warnings })
+    }
+}
+
+/// Returns the flags that apply, and warnings about those that do not. As in etcd, a configuration file replaces the
+/// command line and the `ETCD_*` variables.
+fn collect_flags(
+    command_line: Vec<ParsedFlag>,
+    environment: &[(String, String)],
+) -> Result<(Vec<ParsedFlag>, Vec<String>), EtcdStartError> {
+    let (file_flag, flags): (Vec<_>, Vec<_>) =
+        command_line.into_iter().partition(|parsed| parsed.flag.name == "config-file");
+    let variables = environment.iter().filter(|(name, text)| name.starts_with("ETCD_") && !text.is_empty());
+    let (file_variable, variables): (Vec<_>, Vec<_>) =
+        variables.cloned().partition(|(name, _)| name == "ETCD_CONFIG_FILE");
+    let mut paths =
+        file_flag.iter().map(|parsed| &parsed.text).chain(file_variable.iter().map(|(_, path)| path));
+    let Some(path) = paths.find(|path| !path.is_empty()) else {
+        let (from_environment, warnings) = args::flags_from_environment(&variables, &flags)?;
+        return Ok(([flags, from_environment].concat(), warnings));
+    };
+    let (from_file, mut warnings) = config_file::read(path).map_err(EtcdStartError::muster_specific_error)?;
+    let replaced = flags
+        .iter()
+        .map(|parsed| parsed.source.to_string())
+        .chain(variables.into_iter().map(|(name, _)| name));
+    warnings.extend(replaced.map(|name| format!("{name} is ignored: the settings come from {path}")));
+    Ok((from_file, warnings))
+}
+
+/// Converts a flag's value to that of its setting. Returns `None` for a value that etcd treats as unset.
+fn setting_text(flag: &EtcdFlag, text: &str) -> Option<String> {
+    match (flag.name, text) {
+        (_, "") | ("snapshot-count", "0") | ("v2-deprecation", "not-yet") => None,
+        ("v2-deprecation", _) => Some("false".into()),
+        ("quota-backend-bytes", _) if text.parse().is_ok_and(i64::is_negative) => Some(i64::MAX.to_string()),
+        _ => Some(text.into()),
     }
 }
 
@@ -173,14 +211,14 @@ fn apply_log_flag(
         ("debug", "true") | ("log-level", "debug") => *level = LevelFilter::DEBUG,
         ("debug", _) | ("log-level", "" | "info") => {}
         ("log-level", "warn") => *level = LevelFilter::WARN,
-        ("log-level", "error" | "panic" | "fatal") => *level = LevelFilter::ERROR,
+        ("log-level", "error" | "dpanic" | "panic" | "fatal") => *level = LevelFilter::ERROR,
         ("log-level", other) => {
             let message = format!(
                 "{source}: invalid level \"{other}\": expected debug, info, warn, error, panic or fatal"
             );
             return Err(EtcdStartError::muster_specific_error(message));
         }
-        (_, "" | "default") => {}
+        (_, "" | "default" | "systemd/journal") => {}
         (_, "stderr") => *output = LogOutput::Stderr,
         (_, "stdout") => *output = LogOutput::Stdout,
         (_, other) => {
@@ -198,19 +236,23 @@ fn build_store_settings(
 ) -> Result<StoreSettings, EtcdStartError> {
     let mut fragment: StoreFragment =
         section_from_assignments(assignments).map_err(EtcdStartError::muster_specific_error)?;
-    let has_flag = |name: &str| {
-        flag_settings
-            .iter()
-            .any(|flag_settings| flag_settings.flag.name == name && !flag_settings.text.is_empty())
-    };
+    let given =
+        |name: &str| flag_settings.iter().find(|parsed| parsed.flag.name == name && !parsed.text.is_empty());
+    if let Some(stage) = given("v2-deprecation").filter(|stage| stage.text != "not-yet")
+        && let Some(enabled) = given("enable-v2").filter(|enabled| enabled.text == "true")
+    {
+        let message = format!("{} \"{}\" contradicts {}", stage.source, stage.text, enabled.source);
+        return Err(EtcdStartError::muster_specific_error(message));
+    }
     let uses_legacy_flags = fragment.addr.is_some() || fragment.peer_addr.is_some();
     if fragment.name.is_none() && !uses_legacy_flags {
         fragment.name = Some("default".into());
     }
-    // etcd requires no advertised client URLs if the node may fall back to proxy mode after discovery.
+    // etcd requires no advertised client URLs if the node may fall back to proxy mode after discovery, or
+    // if it reads a configuration file.
     let may_replicate =
         fragment.discovery.is_some() && fragment.discovery_fallback.as_deref() != Some("exit");
-    if has_flag("listen-client-urls")
+    if given("listen-client-urls").is_some_and(|urls| !matches!(urls.source, FlagSource::ConfigFile(_)))
         && fragment.advertise_client_urls.is_none()
         && !uses_legacy_flags
         && !may_replicate
@@ -265,6 +307,15 @@ mod tests {
     }
 
     #[test]
+    fn special_values_mean_what_they_mean_in_etcd() {
+        let line = "--quota-backend-bytes=-1 --snapshot-count=0 --v2-deprecation=write-only --max-concurrent-streams=0";
+        let s = plan(line, &[("ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL", "1.5s")]).unwrap().settings;
+        assert_eq!((s.v3.quota_bytes, s.snapshot_count), (u64::MAX / 2, None));
+        assert_eq!((s.client_api.is_v2_enabled, s.client_api.max_streams), (false, 16_384));
+        assert_eq!(s.v3.watch_progress_interval.as_millis(), 1500);
+    }
+
+    #[test]
     fn defaults_match_etcd() {
         let plan = plan("", &[]).unwrap();
         assert_eq!(plan.settings.data_dir, PathBuf::from("default.etcd"));
@@ -290,8 +341,8 @@ mod tests {
             ("--proxy readonly", "--join"),
             ("--auth-token jwt", "jwt"),
             ("--cors http://a", "cors"),
-            ("--enable-pprof", "pprof"),
-            ("--wal-dir /x", "wal-dir"),
+            ("--discovery-token t", "its own cluster"),
+            ("--v2-deprecation gone --enable-v2", "contradicts"),
             ("--config-file /etc/x.yml", "config-file"),
             ("-peers 10.0.0.1:7001", "--join"),
             ("--listen-metrics-urls https://127.0.0.1:1", "--cert-file"),

@@ -1,10 +1,12 @@
-//! All flags of etcd 0.4, 2.3 and 3.4, and how Muster handles each (etcd `etcdmain/config.go`, `etcdmain/help.go`).
+//! All flags of etcd 0.4, 2.3 and 3.4 to 3.6, and how Muster handles each (etcd `etcdmain/config.go`, `embed/config.go`).
+
+mod features;
 
 use std::sync::LazyLock;
 
 use crate::config::{EtcdFlagValueKind, STORE_SETTINGS, SettingDeclaration};
 use EtcdFlagType::{Choice, Number, Switch, Text, Urls};
-use FlagHandling::{Ignored, Logging, PrintsText, Restricted, Sets};
+use FlagHandling::{Ignored, Logging, PrintsText, ReadsFile, Restricted, Sets};
 
 #[derive(Debug)]
 pub(super) struct EtcdFlag {
@@ -39,6 +41,8 @@ pub(super) enum FlagHandling {
     /// The flag accepts only the listed values or an empty value. The string is the error message for any other value.
     Restricted(&'static [&'static str], &'static str),
     Logging,
+    /// The flag names a file that replaces all other flags and variables.
+    ReadsFile,
     /// The flag prints information instead of starting the store, as `--version` does.
     PrintsText,
 }
@@ -63,10 +67,13 @@ const fn flag(
     EtcdFlag { name, kind, handling, help }
 }
 
-const HTTP2_NOT_TUNABLE_MESSAGE: &str = "the limits and pings of HTTP/2 connections are fixed";
+const HTTP2_NOT_TUNABLE_MESSAGE: &str = "the pings of HTTP/2 connections are fixed";
 const NO_BBOLT_DATABASE_MESSAGE: &str = "the store keeps its keys in memory, not in a bbolt database";
 const NO_PROXY_MODE_MESSAGE: &str =
     "there is no proxy mode; use a read replica instead (see `muster store --join`)";
+const PEER_TIMEOUTS_MESSAGE: &str = "timeouts between members follow their round-trip time";
+const NO_GATEWAY_CONNECTION_MESSAGE: &str =
+    "the JSON gateway opens no connection, so it needs no client certificate";
 const REMOVED_IN_ETCD_2_MESSAGE: &str = "etcd removed it in 2.0";
 const NO_RETENTION_SETTINGS_MESSAGE: &str =
     "the store keeps one log and one snapshot, and removes old data automatically";
@@ -75,7 +82,15 @@ const NO_RETENTION_SETTINGS_MESSAGE: &str =
 pub(super) fn flags_by_heading() -> impl Iterator<Item = (&'static str, &'static [EtcdFlag])> {
     static STORE_SETTING_FLAGS: LazyLock<Vec<EtcdFlag>> =
         LazyLock::new(|| STORE_SETTINGS.iter().filter_map(flag_for_setting).collect());
-    [("Store settings", STORE_SETTING_FLAGS.as_slice())].into_iter().chain(FLAG_GROUPS.iter().copied())
+    static EXPERIMENTAL_NAMES: LazyLock<Vec<EtcdFlag>> = LazyLock::new(|| {
+        let rename =
+            |flag: &EtcdFlag| EtcdFlag { name: format!("experimental-{}", flag.name).leak(), ..*flag };
+        features::GRADUATED_FLAGS.iter().map(rename).collect()
+    });
+    [("Store settings", STORE_SETTING_FLAGS.as_slice())]
+        .into_iter()
+        .chain(FLAG_GROUPS.iter().copied())
+        .chain([("Their names before etcd 3.6", EXPERIMENTAL_NAMES.as_slice())])
 }
 
 /// Derives the definition of an etcd flag from a store setting. Returns `None` if etcd has no flag for the setting, or
@@ -103,19 +118,30 @@ const FLAG_GROUPS: &[(&str, &[EtcdFlag])] = &[
     ("Profiling and monitoring", MONITORING_FLAGS),
     ("Logging", LOGGING_FLAGS),
     ("Proxy", PROXY_FLAGS),
-    ("Experimental", EXPERIMENTAL_FLAGS),
+    ("Discovery over the v3 API", features::V3_DISCOVERY_FLAGS),
+    ("Features", features::FEATURE_FLAGS),
+    ("Stable since etcd 3.6", features::GRADUATED_FLAGS),
     ("Unsafe", UNSAFE_FLAGS),
     ("etcd 0.4 and earlier", ETCD_0_4_FLAGS),
 ];
 
 const MEMBER_FLAGS: &[EtcdFlag] = &[
-    flag("data-dir", Text("${name}.etcd"), Sets(&["data_dir"]), "Data directory"),
     flag(
-        "wal-dir",
+        "config-file",
         Text(""),
-        Restricted(&[], "the log is always stored in the data directory"),
-        "Log directory",
+        ReadsFile,
+        "YAML file to use instead of all other flags and ETCD_* variables",
     ),
+    flag(
+        "quota-backend-bytes",
+        Text("0"),
+        Sets(&["quota_backend_bytes"]),
+        "Size of v3 data at which writes stop; 0 means 2 GiB, and a negative size no limit",
+    ),
+    flag("raft-read-timeout", Text("5s"), Ignored(PEER_TIMEOUTS_MESSAGE), "Read timeout for peers"),
+    flag("raft-write-timeout", Text("5s"), Ignored(PEER_TIMEOUTS_MESSAGE), "Write timeout for peers"),
+    flag("data-dir", Text("${name}.etcd"), Sets(&["data_dir"]), "Data directory"),
+    flag("wal-dir", Text(""), Ignored("the log is always stored in the data directory"), "Log directory"),
     flag(
         "initial-election-tick-advance",
         Switch("true"),
@@ -153,7 +179,7 @@ const MEMBER_FLAGS: &[EtcdFlag] = &[
     flag(
         "socket-reuse-port",
         Switch("false"),
-        Restricted(&["false"], "listeners cannot share a port"),
+        Ignored("listeners cannot share a port"),
         "Set SO_REUSEPORT on listeners",
     ),
     flag(
@@ -162,19 +188,18 @@ const MEMBER_FLAGS: &[EtcdFlag] = &[
         Ignored("address reuse is always enabled"),
         "Set SO_REUSEADDR on listeners",
     ),
-    flag(
-        "config-file",
-        Text(""),
-        Restricted(
-            &[],
-            "Muster does not read etcd's YAML; use flags, ETCD_* variables, or `muster store --config` with a TOML \
-             file",
-        ),
-        "Configuration file",
-    ),
 ];
 
 const CLUSTERING_FLAGS: &[EtcdFlag] = &[
+    flag(
+        "v2-deprecation",
+        Choice(
+            &["", "not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"],
+            "not-yet",
+        ),
+        Sets(&["enable_v2"]),
+        "Any stage after 'not-yet' means --enable-v2=false; no data is dropped",
+    ),
     flag(
         "strict-reconfig-check",
         Switch("true"),
@@ -187,15 +212,13 @@ const CLUSTERING_FLAGS: &[EtcdFlag] = &[
         Ignored("pre-vote is always enabled"),
         "Run Raft's pre-vote phase before an election",
     ),
-    flag(
-        "v2-deprecation",
-        Text("not-yet"),
-        Restricted(&["not-yet"], "the v2 API is always enabled"),
-        "Deprecation stage of the v2 API",
-    ),
 ];
 
 const SECURITY_FLAGS: &[EtcdFlag] = &[
+    // etcd has this one only in its configuration file.
+    flag("client-cert-allowed-cn", Text(""), Sets(&["tls.allowed_cn"]), "Common names allowed for clients"),
+    flag("client-cert-file", Text(""), Ignored(NO_GATEWAY_CONNECTION_MESSAGE), "Certificate of the gateway"),
+    flag("client-key-file", Text(""), Ignored(NO_GATEWAY_CONNECTION_MESSAGE), "Private key of the gateway"),
     flag("ca-file", Text(""), Sets(&["tls.trusted_ca_file"]), "CA for verifying client certificates"),
     flag("peer-ca-file", Text(""), Sets(&["peer_tls.trusted_ca_file"]), "CA for verifying peer certificates"),
     flag(
@@ -220,16 +243,14 @@ const AUTH_FLAGS: &[EtcdFlag] = &[flag(
 )];
 
 const MONITORING_FLAGS: &[EtcdFlag] = &[
-    flag(
-        "enable-pprof",
-        Switch("false"),
-        Restricted(&["false"], "pprof is specific to Go"),
-        "Serve profiles",
-    ),
+    flag("enable-pprof", Switch("false"), Ignored("pprof is specific to Go"), "Serve profiles"),
     flag("metrics", Text("basic"), Ignored("all metrics are always exported"), "Level of detail of metrics"),
 ];
 
 const LOGGING_FLAGS: &[EtcdFlag] = &[
+    flag("log-format", Text("json"), Ignored("there is only one log format"), "Log encoding"),
+    flag("enable-log-rotation", Switch("false"), Ignored("no log file is written"), "Rotate the log file"),
+    flag("log-rotation-config-json", Text(""), Ignored("no log file is written"), "Settings of log rotation"),
     flag("logger", Text("capnslog"), Ignored("there is only one log format"), "Log format"),
     flag(
         "log-outputs",
@@ -272,68 +293,11 @@ const PROXY_FLAGS: &[EtcdFlag] = &[
     flag("proxy-read-timeout", Number("0"), Ignored("there is no proxy mode"), "Read timeout"),
 ];
 
-const EXPERIMENTAL_FLAGS: &[EtcdFlag] = &[
-    flag(
-        "experimental-initial-corrupt-check",
-        Switch("false"),
-        Ignored("data read from disk is always verified"),
-        "Check for data corruption at startup",
-    ),
-    flag(
-        "experimental-corrupt-check-time",
-        Text("0s"),
-        Ignored("stored data is protected by checksums"),
-        "Interval between corruption checks",
-    ),
-    flag(
-        "experimental-enable-v2v3",
-        Text(""),
-        Restricted(&[], "the v2 API has a keyspace of its own"),
-        "Emulate the v2 API on the v3 store",
-    ),
-    flag(
-        "experimental-backend-bbolt-freelist-type",
-        Text("array"),
-        Ignored(NO_BBOLT_DATABASE_MESSAGE),
-        "Kind of free list in the v3 database",
-    ),
-    flag(
-        "experimental-enable-lease-checkpoint",
-        Switch("false"),
-        Ignored("the remaining TTL of a lease is always replicated"),
-        "Persist the remaining TTL of v3 leases",
-    ),
-    flag(
-        "experimental-compaction-batch-limit",
-        Number("1000"),
-        Ignored(NO_BBOLT_DATABASE_MESSAGE),
-        "v3 revisions to remove at once",
-    ),
-    flag(
-        "experimental-peer-skip-client-san-verification",
-        Switch("false"),
-        Sets(&["peer_tls.skip_client_san_verification"]),
-        "Do not verify a peer's address against its certificate",
-    ),
-    flag(
-        "experimental-watch-progress-notify-interval",
-        Text("10m"),
-        Sets(&["watch_progress_interval"]),
-        "Time between v3 progress messages",
-    ),
-    flag(
-        "experimental-warning-apply-duration",
-        Text("100ms"),
-        Ignored("slow applies are not logged"),
-        "Apply duration above which a warning is logged",
-    ),
-];
-
 const UNSAFE_FLAGS: &[EtcdFlag] = &[
     flag(
         "unsafe-no-fsync",
         Switch("false"),
-        Restricted(&["false"], "writes are always synced to disk before they are acknowledged"),
+        Ignored("writes are always synced to disk before they are acknowledged"),
         "Disable fsync",
     ),
     flag("version", Switch("false"), PrintsText, "Print the version"),
