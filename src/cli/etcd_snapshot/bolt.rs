@@ -33,7 +33,7 @@ struct MetaPage {
 }
 
 pub(super) fn corruption_error(reason: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the etcd snapshot is damaged: {reason}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("the snapshot is damaged: {reason}"))
 }
 
 fn page_slice(page: &[u8], offset: usize, length: usize) -> io::Result<&[u8]> {

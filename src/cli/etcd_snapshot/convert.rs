@@ -116,6 +116,10 @@ fn read_v3_data(database: &BoltFile) -> io::Result<V3Importer> {
         Ok(())
     })?;
     let has_keys = read_bucket(database, "key", &mut |key, value| {
+        // A restore with `--bump-revision --mark-compacted` leaves an empty record at the new revision.
+        if value.is_empty() && parse_main_revision(key)? <= compact_revision {
+            return Ok(());
+        }
         let mut pair = KeyValue::decode(value).map_err(corruption_error)?;
         if key.len() > REVISION_KEY_BYTES {
             pair = KeyValue { key: pair.key, mod_revision: parse_main_revision(key)?, ..KeyValue::default() };

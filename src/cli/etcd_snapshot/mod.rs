@@ -10,12 +10,13 @@ pub(super) use convert::RestoreSource;
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use sha2::{Digest, Sha256};
 
 use super::Failure;
-use super::backup::open_backup;
+use super::backup::{format_checksum, open_backup};
 use bolt::{BoltFile, corruption_error};
 
 const SHA256_BYTES: u64 = 32;
@@ -42,6 +43,10 @@ impl EtcdSnapshot {
     pub fn open(path: &Path) -> Result<Option<Self>, Failure> {
         let file = open_backup(path)?;
         if !bolt::has_magic(&file) {
+            // A checksum tells a snapshot with a damaged start from a file of another kind.
+            if !starts_like_backup(&file) {
+                verify_checksum_if_present(&file).map_err(|error| file_failure(path, &error))?;
+            }
             return Ok(None);
         }
         let open = || {
@@ -74,6 +79,11 @@ pub(super) fn file_failure(path: &Path, error: &io::Error) -> Failure {
     Failure::new(format!("{}: {error}", path.display()))
 }
 
+fn starts_like_backup(file: &File) -> bool {
+    let mut start = [0; 6];
+    file.read_exact_at(&mut start, 0).is_ok() && start == *b"muster"
+}
+
 /// Returns whether a SHA-256 is appended to the database. Fails if the checksum does not match.
 fn verify_checksum_if_present(mut file: &File) -> io::Result<bool> {
     let length = file.metadata()?.len();
@@ -87,11 +97,13 @@ fn verify_checksum_if_present(mut file: &File) -> io::Result<bool> {
     }
     let mut expected = [0; SHA256_BYTES as usize];
     file.read_exact(&mut expected)?;
-    if hash.finalize()[..] == expected {
-        Ok(true)
-    } else {
-        Err(corruption_error("its SHA-256 does not match"))
+    let (expected, found) = (format_checksum(&expected), format_checksum(&hash.finalize()));
+    if found != expected {
+        return Err(corruption_error(format!(
+            "its SHA-256 does not match (expected sha256 {expected}, got {found})"
+        )));
     }
+    Ok(true)
 }
 
 /// Parses the first 8 bytes of an etcd revision key, which hold the main revision in big-endian order.

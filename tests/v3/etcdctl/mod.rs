@@ -3,11 +3,17 @@
 mod comparison;
 mod moving;
 mod native;
+mod snapshots;
 
 use std::io::Write;
+use std::os::unix::process::CommandExt;
 use std::process::{Command, Output, Stdio};
 
+use crate::common::lab::binary;
 use crate::common::store::Node;
+
+/// Endpoint for commands that must not need a server.
+const NO_SERVER: &str = "127.0.0.1:1";
 
 /// Returns a command for `muster kv --api 3` with `words`. Its timeout is long enough for a busy machine.
 fn kv(url: &str, words: &[&str]) -> Command {
@@ -17,8 +23,24 @@ fn kv(url: &str, words: &[&str]) -> Command {
 }
 
 fn muster(url: &str, words: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
+    let mut command = Command::new(binary());
     command.args(["--config", "/dev/null", "--timeout", "30s", "--endpoints", url]).args(words);
+    command
+}
+
+/// Returns a command that starts Muster under the first word of `line`, with no API selected.
+fn link(url: &str, line: &str) -> Command {
+    let (mut command, mut words) = (Command::new(binary()), line.split(' '));
+    command.arg0(words.next().expect("a program")).args(words).env_remove("ETCDCTL_API");
+    command.env("MUSTER_CONFIG", "/dev/null").env("ETCDCTL_ENDPOINTS", url);
+    command.env("ETCDCTL_COMMAND_TIMEOUT", "60s").env("ETCDCTL_DIAL_TIMEOUT", "60s");
+    command
+}
+
+/// Returns a command for Muster's etcdctl with `ETCDCTL_API=3`.
+fn v3_link(url: &str, line: &str) -> Command {
+    let mut command = link(url, &format!("etcdctl {line}"));
+    command.env("ETCDCTL_API", "3");
     command
 }
 
