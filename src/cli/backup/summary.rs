@@ -103,6 +103,7 @@ mod tests {
             index: 4,
             counts,
             v3: None,
+            access: Default::default(),
             bytes: 5,
             sha256,
             chunks: 1,

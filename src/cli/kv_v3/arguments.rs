@@ -107,6 +107,11 @@ impl V3CommandArgs {
         self.string_flag_value(name).parse().unwrap_or(0)
     }
 
+    pub fn unsigned_flag_value<T: TryFrom<i64>>(&self, name: &str) -> Result<T, Failure> {
+        T::try_from(self.integer_flag_value(name))
+            .map_err(|_| bad_arguments(format!("--{name} must not be negative")))
+    }
+
     pub fn duration_flag_value(&self, name: &str) -> Duration {
         humantime::parse_duration(self.string_flag_value(name)).unwrap_or_default()
     }

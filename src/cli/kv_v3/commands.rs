@@ -159,6 +159,9 @@ const RESTORE_FLAGS: &[Flag] = &[
     string_flag("initial-cluster-token", "TOKEN", "Token that distinguishes clusters")
         .with_default("etcd-cluster"),
     bool_flag("skip-hash-check", "Accept a database that was copied from etcd's data directory"),
+    integer_flag("bump-revision", "Add this number to the revision; needs --mark-compacted"),
+    bool_flag("mark-compacted", "Discard the history before the bumped revision"),
+    integer_flag("initial-memory-map-size", "Ignored: Muster maps no database file"),
     string_flag("wal-dir", "DIR", "Not supported: the log is in the data directory"),
 ];
 const USER_ADD_FLAGS: &[Flag] = &[

@@ -15,6 +15,7 @@ use super::output::{
 use crate::cli::Failure;
 use crate::cli::backup::{BackupTarget, open_backup, verify_backup_file};
 use crate::cli::etcd_snapshot::{EtcdSnapshot, RestoreSource, SnapshotStatus, file_failure};
+use crate::cli::restore::warnings::warn_about_new_cluster;
 use crate::config::{StoreFragment, StoreSettings};
 use crate::proto::SnapshotRequest;
 use crate::store;
@@ -126,6 +127,10 @@ pub(super) fn restore(
     if !args.string_flag_value("wal-dir").is_empty() {
         return Err(unsupported_error("Muster has no separate WAL directory: omit --wal-dir"));
     }
+    let bump: u64 = args.unsigned_flag_value("bump-revision")?;
+    if (bump > 0) != args.is_flag_enabled("mark-compacted") {
+        return Err(bad_arguments("--mark-compacted required if --bump-revision > 0, and only then"));
+    }
     let given = |name: &str| args.has_flag(name).then(|| args.string_flag_value(name).to_string());
     let name = given("name").or(configured.name).unwrap_or_else(|| args.string_flag_value("name").into());
     let peer_urls =
@@ -144,15 +149,20 @@ pub(super) fn restore(
     }
     let source = RestoreSource::open(&path, args.is_flag_enabled("skip-hash-check"))?;
     let summary = verify_backup_file(&source.path)?;
-    let restored = store::restore_data_dir(&settings, &summary, &mut open_backup(&source.path)?)?;
+    let restored = store::restore_data_dir(&settings, &summary, bump, &mut open_backup(&source.path)?)?;
+    warn_about_new_cluster(&summary, bump);
     let (member, cluster) = (format!("{:x}", restored.member_id), format!("{:x}", restored.cluster_id));
     let (v3, data_dir) = (summary.v3.unwrap_or_default(), settings.data_dir.display().to_string());
     let document = serde_json::json!({
-        "data_dir": data_dir, "member": member, "cluster": cluster, "revision": v3.revision.max(1), "keys": v3.keys,
+        "data_dir": data_dir, "member": member, "cluster": cluster, "revision": restored.revision, "keys": v3.keys,
     });
     if printer.has_format(OutputFormat::Json) {
         return print_json(&document.to_string());
     }
-    errln!("Restored {} v3 keys into {data_dir} for member {member} of cluster {cluster}", v3.keys);
+    errln!(
+        "Restored {} v3 keys into {data_dir} at revision {}, and added member {member} to the new cluster {cluster}",
+        v3.keys,
+        restored.revision
+    );
     Ok(())
 }

@@ -11,6 +11,7 @@ use super::super::backup::{
     render_v3_counts, verify_backup_file,
 };
 use super::super::{Context, Failure, Format, block_on};
+use super::warnings::warn_of_open_apis;
 use crate::client::{BackupTransferError, Client, RestoreUpload};
 use crate::store::{BackupReader, BackupSummary, V3Counts};
 
@@ -32,7 +33,14 @@ pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<
     if !is_confirmed {
         confirm_restore(path, &summary, &client)?;
     }
-    let index = block_on(upload_and_commit(path, &summary, &client))?;
+    let index = block_on(async {
+        let index = upload_and_commit(path, &summary, &client).await?;
+        // A cluster with its own CA keeps access control on, whatever the backup says. If in doubt, warn.
+        if summary.access.is_v2_enabled || !client.is_auth_enabled().await.unwrap_or(false) {
+            warn_of_open_apis(&summary);
+        }
+        Ok(index)
+    })?;
     let counts = summary.counts;
     let sha256 = format_checksum(&summary.sha256);
     match context.output {

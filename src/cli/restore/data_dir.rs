@@ -9,6 +9,7 @@ use super::super::backup::{
 };
 use super::super::{Context, Failure, Format};
 use super::NewMemberArgs;
+use super::warnings::warn_about_new_cluster;
 use crate::config::{StoreFragment, StoreSettings};
 use crate::store::{self, OfflineBackupError, V3Counts};
 
@@ -25,19 +26,26 @@ struct RestoredMemberDocument<'a> {
 }
 
 pub(super) fn run(path: &Path, args: NewMemberArgs, context: &Context) -> Result<(), Failure> {
+    let bump = args.bump_revision.unwrap_or(0);
     let settings = build_store_settings(args, context.section()?)?;
     require_empty_dir(&settings.data_dir)?;
-    let summary = verify_backup_file(path)?;
-    let restored = store::restore_data_dir(&settings, &summary, &mut open_backup(path)?).map_err(
-        |error| match &error {
-            OfflineBackupError::CreateDataDir { .. } | OfflineBackupError::ReadDataDir { .. } => {
-                Failure::new(error)
+    let mut summary = verify_backup_file(path)?;
+    let restored =
+        store::restore_data_dir(&settings, &summary, bump, &mut open_backup(path)?).map_err(|error| {
+            match &error {
+                OfflineBackupError::CreateDataDir { .. } | OfflineBackupError::ReadDataDir { .. } => {
+                    Failure::new(error)
+                }
+                OfflineBackupError::RevisionBumpTooLarge => Failure::usage(error),
+                OfflineBackupError::Backup(_) | OfflineBackupError::Read(_) => {
+                    Failure::new(format!("{}: {error}", display_name(path)))
+                }
             }
-            OfflineBackupError::Backup(_) | OfflineBackupError::Read(_) => {
-                Failure::new(format!("{}: {error}", display_name(path)))
-            }
-        },
-    )?;
+        })?;
+    warn_about_new_cluster(&summary, bump);
+    if restored.revision > 1 {
+        summary.v3.get_or_insert_default().revision = restored.revision;
+    }
     let (member, cluster) = (format!("{:x}", restored.member_id), format!("{:x}", restored.cluster_id));
     let (index, keys, sha256) = (restored.index, summary.counts.keys, format_checksum(&summary.sha256));
     let data_dir = settings.data_dir.as_path();

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod data_dir;
+pub(super) mod warnings;
 
 use std::path::PathBuf;
 
@@ -23,7 +24,7 @@ pub struct Args {
     file: PathBuf,
 
     /// Replace all keys without asking for confirmation
-    #[arg(long, short, conflicts_with = "data_dir")]
+    #[arg(long, short, conflicts_with_all = ["data_dir", "bump_revision"])]
     yes: bool,
 
     /// Accept an etcd database without a checksum, as copied from etcd's data directory
@@ -57,6 +58,15 @@ struct NewMemberArgs {
     /// Token that distinguishes clusters with the same URLs [default: etcd-cluster]
     #[arg(long, value_name = "TOKEN", requires = "data_dir")]
     initial_cluster_token: Option<String>,
+
+    /// Add this number to the v3 revision and the v2 index; it must exceed the number of writes since the backup
+    #[arg(long, value_name = "NUMBER", requires_all = ["data_dir", "mark_compacted"])]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    bump_revision: Option<u64>,
+
+    /// Discard the history before the bumped revision, so that watchers read the keys again
+    #[arg(long, requires = "bump_revision")]
+    mark_compacted: bool,
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {

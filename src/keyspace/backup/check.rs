@@ -1,7 +1,8 @@
 //! Validates that a sequence of records forms a keyspace. Checksums only prove that the bytes are unchanged, not that
 //! the writer was correct.
 
-use crate::keyspace::v3::{V3Counts, V3RecordValidator};
+use crate::keyspace::auth::GUEST_ROLE;
+use crate::keyspace::v3::{V3Counts, V3Record, V3RecordValidator};
 use crate::keyspace::{Key, KeyspaceRecord, NodeKind, TreeNode};
 
 /// Exclusive upper bound on the store index in a backup, so that incrementing it cannot overflow.
@@ -22,6 +23,7 @@ pub struct BackupValidator {
     ancestors: Vec<Key>,
     last_key: Option<Key>,
     has_auth: bool,
+    access: BackupAccessControl,
     counts: KeyCounts,
     v3: V3RecordValidator,
 }
@@ -34,6 +36,14 @@ pub struct KeyCounts {
     pub directories: u64,
     /// Number of keys and directories with a TTL.
     pub expiring: u64,
+}
+
+/// The parts of a backup that decide what anonymous clients may do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BackupAccessControl {
+    pub is_v2_enabled: bool,
+    pub is_v3_enabled: bool,
+    pub has_guest_permissions: bool,
 }
 
 /// A backup record is invalid or out of order.
@@ -55,6 +65,10 @@ impl BackupValidator {
 
     pub fn counts(&self) -> KeyCounts {
         self.counts
+    }
+
+    pub fn access(&self) -> BackupAccessControl {
+        self.access
     }
 
     /// Returns the backup's v3 revision, key count and lease count; `None` if it has no v3 data.
@@ -85,9 +99,17 @@ impl BackupValidator {
             (KeyspaceRecord::Head { .. }, Some(_)) => Err(InvalidRecordError("duplicate header record")),
             (_, None) => Err(InvalidRecordError("the first record is not the header")),
             (KeyspaceRecord::Node(node), Some((index, _))) => self.validate_node(node, index),
-            (KeyspaceRecord::V3(record), Some(_)) => self.v3.validate(record).map_err(InvalidRecordError),
-            (KeyspaceRecord::Auth(_), Some(_)) if !self.has_auth => {
+            (KeyspaceRecord::V3(record), Some(_)) => {
+                if let V3Record::Auth(auth) = record {
+                    self.access.is_v3_enabled = auth.is_enabled();
+                }
+                self.v3.validate(record).map_err(InvalidRecordError)
+            }
+            (KeyspaceRecord::Auth(auth), Some(_)) if !self.has_auth => {
                 self.has_auth = true;
+                self.access.is_v2_enabled = auth.is_enabled();
+                self.access.has_guest_permissions =
+                    auth.role(GUEST_ROLE.as_bytes()).is_some_and(|role| !role.permissions.is_empty());
                 Ok(())
             }
             (

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio_util::bytes::{Buf, Bytes, BytesMut};
 
-use super::check::{BackupValidator, InvalidRecordError, KeyCounts};
+use super::check::{BackupAccessControl, BackupValidator, InvalidRecordError, KeyCounts};
 use super::form1;
 use super::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use super::step::Digest;
@@ -73,6 +73,7 @@ pub struct BackupSummary {
     pub counts: KeyCounts,
     /// Revision, key count and lease count of the v3 keyspace; `None` if the cluster never used the v3 API.
     pub v3: Option<V3Counts>,
+    pub access: BackupAccessControl,
     /// File size.
     pub bytes: u64,
     /// The SHA-256 of the whole file, as `sha256sum` prints it.
@@ -314,6 +315,7 @@ impl BackupReader {
             index,
             counts: validator.counts(),
             v3: validator.v3_counts(),
+            access: validator.access(),
             bytes,
             sha256,
             chunks,

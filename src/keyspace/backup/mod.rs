@@ -11,7 +11,7 @@ mod step;
 
 #[cfg(any(test, fuzzing))]
 pub use check::RESTORABLE_STORE_INDEX_LIMIT;
-pub use check::{BackupValidator, InvalidRecordError, KeyCounts};
+pub use check::{BackupAccessControl, BackupValidator, InvalidRecordError, KeyCounts};
 pub use deferred_drop::DeferredDrops;
 pub use format::{
     BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, MAX_FRAME_BYTES,

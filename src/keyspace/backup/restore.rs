@@ -6,13 +6,13 @@
 use std::mem;
 use std::sync::Arc;
 
-use super::check::{BackupValidator, KeyCounts};
+use super::check::{BackupValidator, KeyCounts, RESTORABLE_STORE_INDEX_LIMIT};
 use super::format::{BackupError, extend_checksum, for_each_record};
 use super::step::{
     CompletedRestore, Digest, MAX_RESTORE_BYTES, RestoreError, RestoreStep, StagedRestoreHeader,
 };
 use crate::clock::NANOS_PER_SECOND;
-use crate::format::Version;
+use crate::format::{VERSION_0_2, Version};
 use crate::keyspace::{AppliedCommand, Deadline, Keyspace, KeyspaceRecord, TreeNode};
 
 /// An unfinished restore is discarded if no chunk arrives for this long, as measured by the cluster clock.
@@ -94,6 +94,18 @@ impl Keyspace {
         keyspace.backup_clock = Some(backup_clock);
         keyspace.version = version;
         Ok(keyspace)
+    }
+
+    /// Adds `amount` to the v3 revision and the store index of a keyspace from [`Self::from_backup`], so that a watch
+    /// that resumes from the old cluster fails instead of missing writes. Returns `None` if `amount` is too large.
+    pub fn with_bumped_revision(mut self, amount: u64) -> Option<Self> {
+        self.index = self.index.checked_add(amount).filter(|index| *index < RESTORABLE_STORE_INDEX_LIMIT)?;
+        self.history.clear(self.index);
+        // Older formats cannot hold a v3 revision.
+        if self.version >= VERSION_0_2 {
+            self.v3.bump_revision(amount)?;
+        }
+        Some(self)
     }
 
     /// Returns the last completed restore.

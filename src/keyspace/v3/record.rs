@@ -212,12 +212,21 @@ impl V3State {
     pub(in crate::keyspace) fn replace_with_restored(&mut self, restored: Self) -> [Self; 2] {
         let mut next = restored.clone();
         if self.revision() > 1 {
-            let revision = self.revision().max(restored.revision()) + 1;
-            (next.current.revision, next.current.compact_revision) = (revision, revision);
-            next.current.history = SharedList::default();
+            next.skip_to_revision(self.revision().max(restored.revision()) + 1);
         }
         next.last_lease_id = restored.last_lease_id.max(self.last_lease_id);
         [std::mem::replace(self, next), restored]
+    }
+
+    /// Adds `amount` to the revision and drops the history. Returns `None` if too few revisions would be left.
+    pub(in crate::keyspace) fn bump_revision(&mut self, amount: u64) -> Option<()> {
+        let revision = self.revision().checked_add_unsigned(amount)?;
+        (revision < REVISION_LIMIT / 2).then(|| self.skip_to_revision(revision))
+    }
+
+    fn skip_to_revision(&mut self, revision: i64) {
+        (self.current.revision, self.current.compact_revision) = (revision, revision);
+        self.current.history = SharedList::default();
     }
 
     /// Adds `nanos` to every lease deadline. A restore uses this to give each lease the remaining TTL that it had in

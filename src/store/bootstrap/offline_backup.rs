@@ -26,6 +26,8 @@ pub enum OfflineBackupError {
     ReadDataDir { folder: PathBuf, cause: io::Error },
     #[error("cannot create the data directory {folder}: {cause}")]
     CreateDataDir { folder: PathBuf, cause: io::Error },
+    #[error("--bump-revision is too large: the new revision must be below 2^61")]
+    RevisionBumpTooLarge,
 }
 
 /// Member id and cluster id of a data directory created from a backup.
@@ -35,6 +37,8 @@ pub struct RestoredDataDir {
     pub cluster_id: u64,
     /// Store index at which the new cluster starts.
     pub index: u64,
+    /// v3 revision at which the new cluster starts.
+    pub revision: i64,
 }
 
 /// Reads a whole backup and calls `on_chunk` on every chunk of records. On error the caller must discard the chunks it has
@@ -90,15 +94,17 @@ pub fn backup_data_dir<E: From<OfflineBackupError>>(
 /// Creates the data directory for one initial member of a new cluster from a backup. `summary` must come from an earlier
 /// read of the same backup.
 ///
-/// The member ids and the cluster id are derived from the backup's checksum. As a result, only members restored from the
-/// same backup accept each other as peers.
+/// The member ids and the cluster id are derived from the backup's checksum and from `revision_bump`, which is 0 to keep
+/// the revision. As a result, only members that start with the same state accept each other as peers.
 pub fn restore_data_dir(
     settings: &StoreSettings,
     summary: &BackupSummary,
+    revision_bump: u64,
     input: &mut impl Read,
 ) -> Result<RestoredDataDir, OfflineBackupError> {
     let checksum: String = summary.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
-    let token = format!("{}/{checksum}", settings.cluster_token);
+    let suffix = if revision_bump == 0 { String::new() } else { format!("+{revision_bump}") };
+    let token = format!("{}/{checksum}{suffix}", settings.cluster_token);
     let mut members = BTreeMap::new();
     for (name, peer_urls) in &settings.initial_cluster {
         let peer = Peer { name: name.clone(), peer_urls: peer_urls.clone() };
@@ -106,7 +112,7 @@ pub fn restore_data_dir(
     }
     let member = member_id(&settings.initial_cluster[&settings.name], &token);
     let identity = MemberIdentity { member, cluster: cluster_id(members.keys()) };
-    let keyspace = Keyspace::from_backup::<OfflineBackupError>(
+    let mut keyspace = Keyspace::from_backup::<OfflineBackupError>(
         settings.history_events,
         summary.required_version,
         |add_chunk| {
@@ -115,8 +121,12 @@ pub fn restore_data_dir(
             (read == *summary).then_some(()).ok_or_else(|| changed().into())
         },
     )?;
-    let index = keyspace.index();
+    if revision_bump > 0 {
+        keyspace =
+            keyspace.with_bumped_revision(revision_bump).ok_or(OfflineBackupError::RevisionBumpTooLarge)?;
+    }
+    let (index, revision) = (keyspace.index(), keyspace.v3().revision());
     raft::create_data_dir(&settings.data_dir, &identity, members, &keyspace)
         .map_err(|cause| OfflineBackupError::CreateDataDir { folder: settings.data_dir.clone(), cause })?;
-    Ok(RestoredDataDir { member_id: member, cluster_id: identity.cluster, index })
+    Ok(RestoredDataDir { member_id: member, cluster_id: identity.cluster, index, revision })
 }

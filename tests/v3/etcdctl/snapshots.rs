@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use super::{NO_SERVER, fail, link, succeed, v3_link};
+use super::{NO_SERVER, fail, link, muster, succeed, v3_link};
 use crate::common::store::Cluster;
 
 /// Starts a node whose data directory the command line `restore` creates.
@@ -43,4 +43,68 @@ fn a_snapshot_without_its_start_is_called_damaged() {
     bytes[..512].fill(0);
     std::fs::write(&file, bytes).expect("a file");
     assert!(fail(v3_link(NO_SERVER, &format!("snapshot status {file}")), 1).contains("expected sha256"));
+}
+
+#[test]
+fn a_bumped_revision_cancels_the_watches_of_the_old_cluster() {
+    let (_cluster, _, file) = start_and_save();
+    for restore in ["muster restore", "muster kv --api 3 snapshot restore"] {
+        let restored = start_restored(&format!("{restore} {file} --bump-revision 1000 --mark-compacted"));
+        let (node, url) = (&restored.nodes[0], restored.nodes[0].url());
+        assert!(succeed(v3_link(&url, "put b 1 -w json")).contains(r#""revision":1004,"#));
+        assert!(succeed(v3_link(&url, "get a -w json")).contains(r#""mod_revision":3,"#));
+        for revision in [3, 10, 1002] {
+            assert!(fail(v3_link(&url, &format!("watch a --rev {revision}")), 5).contains("compacted"));
+        }
+        assert_eq!(node.request("GET", "/v2/keys/a?wait=true&waitIndex=500", None).status, 400);
+    }
+}
+
+#[test]
+fn a_bump_needs_both_flags_and_the_same_number_on_all_members() {
+    let (_cluster, _, file) = start_and_save();
+    let restore =
+        |flags: &str| v3_link(NO_SERVER, &format!("snapshot restore {file} --data-dir {file}.d {flags}"));
+    for flags in ["--bump-revision=5", "--mark-compacted", "--bump-revision=-5 --mark-compacted"] {
+        fail(restore(flags), 128);
+        fail(link(NO_SERVER, &format!("muster restore {file} --data-dir {file}.d {flags}")), 64);
+    }
+    fail(muster(NO_SERVER, &["restore", &file, "--yes", "--bump-revision=5", "--mark-compacted"]), 64);
+    for bump in [(1 << 61) - 3, i64::MAX] {
+        assert!(fail(restore(&format!("--mark-compacted --bump-revision {bump}")), 1).contains("too large"));
+    }
+    let [first, same, other] = [5, 5, 6].map(|bump| {
+        let output = succeed(restore(&format!("-w json --mark-compacted --bump-revision {bump}")));
+        std::fs::remove_dir_all(format!("{file}.d")).expect("the data directory");
+        serde_json::from_str::<serde_json::Value>(&output).expect("JSON")["cluster"].take()
+    });
+    assert!(first == same && first != other);
+}
+
+#[test]
+fn a_restore_says_which_apis_are_open() {
+    let (_cluster, url, file) = start_and_save();
+    let run = |line: &str| muster(&url, &line.split(' ').chain(["-u", "root:pw"]).collect::<Vec<_>>());
+    let stages: [(&[&str], _); 4] = [
+        (&["kv user add root:pw"], Some("v2 and v3 APIs are open")),
+        (&["kv --api 3 user add root:pw", "kv --api 3 auth enable"], Some("--enable-v2=false")),
+        (&["kv auth enable"], Some("role guest")),
+        (&["kv role revoke guest --path /* --readwrite"], None),
+    ];
+    for (stage, (changes, warning)) in stages.into_iter().enumerate() {
+        for line in changes.iter().copied().chain([&*format!("backup --force {file}")]) {
+            succeed(run(line));
+        }
+        for line in [
+            format!("restore {file} --yes"),
+            format!("restore {file} --data-dir {file}.a{stage}"),
+            format!("kv --api 3 snapshot restore {file} --data-dir {file}.b{stage}"),
+        ] {
+            let errors = fail(run(&line), 0);
+            assert!(
+                warning.map_or(!errors.contains(" open"), |text| errors.contains(text)),
+                "{line}: {errors}"
+            );
+        }
+    }
 }

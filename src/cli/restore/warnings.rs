@@ -1,0 +1,34 @@
+//! What an operator must know after a restore: which APIs need no credentials, and that revisions repeat.
+
+use crate::store::BackupSummary;
+
+/// Warns of what anonymous clients may do in a cluster with the backup's users and roles.
+pub(super) fn warn_of_open_apis(summary: &BackupSummary) {
+    let access = summary.access;
+    let warning = match (access.is_v2_enabled, access.is_v3_enabled) {
+        (false, false) => {
+            "the v2 and v3 APIs are open: every client that can connect may read and write all keys; see `muster help \
+             auth`"
+        }
+        (false, true) => {
+            "the v3 API needs a login, but the v2 API is open: every client that can connect may read and write v2 \
+             keys; start every member with --enable-v2=false, or enable v2 authentication (`muster help auth`)"
+        }
+        (true, _) if access.has_guest_permissions => {
+            "the backup's role guest leaves v2 keys open to anonymous clients; check `muster role get guest`"
+        }
+        (true, _) => return,
+    };
+    errln!("muster: {warning}");
+}
+
+pub(in crate::cli) fn warn_about_new_cluster(summary: &BackupSummary, revision_bump: u64) {
+    warn_of_open_apis(summary);
+    if let (Some(v3), 0) = (summary.v3, revision_bump) {
+        errln!(
+            "muster: a client that has seen a revision after {} will miss writes; restart such clients, or restore \
+             with --bump-revision 1000000000 --mark-compacted",
+            v3.revision
+        );
+    }
+}
