@@ -194,6 +194,9 @@ fn exit_code(outcome: Result<(), Failure>) -> ExitCode {
 
 fn run(cli: Cli) -> Result<(), Failure> {
     let context = Context::load(cli.global)?;
+    if context.output == Format::Json {
+        terminal::say::hide_progress();
+    }
     if context.service_format.is_some()
         && !matches!(&cli.command, Command::Heartbeat(args) if args.is_list_command())
     {

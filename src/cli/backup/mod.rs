@@ -6,7 +6,6 @@ mod summary;
 pub(super) use file::{BackupTarget, display_name, open_backup};
 pub(super) use summary::{format_checksum, render_key_count, render_summary, render_v3_counts};
 
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -168,7 +167,7 @@ pub(super) struct ProgressLine {
 
 impl ProgressLine {
     pub fn new(label: &'static str) -> Self {
-        Self { label, last_drawn: None, visible: std::io::stderr().is_terminal() }
+        Self { label, last_drawn: None, visible: say::shows_progress() }
     }
 
     /// Updates the progress line, at most five times per second.

@@ -7,6 +7,7 @@ use super::context::V3Context;
 use super::output::{OutputFormat, ResponsePrinter, print_json, unsupported_error};
 use super::{access, check, copy, endpoints, keys, leases, locks, members, snapshot, txn, watch};
 use crate::cli::Failure;
+use crate::cli::terminal::say;
 use crate::config::StoreFragment;
 
 /// Commands that need no connection.
@@ -19,6 +20,8 @@ pub(super) fn run_offline(
     printer: ResponsePrinter,
     store: StoreFragment,
 ) -> Result<(), Failure> {
+    // Scripts parse every format of these commands, and etcd's tools draw no progress.
+    say::hide_progress();
     match path {
         "snapshot status" => snapshot::print_status(args, printer),
         "snapshot restore" => snapshot::restore(args, printer, store),

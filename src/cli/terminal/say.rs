@@ -14,6 +14,7 @@ use crate::cli::Failure;
 const BROKEN_PIPE_STATUS: u8 = 141;
 
 static REDIRECT_TEXT_TO_STDERR: AtomicBool = AtomicBool::new(false);
+static IS_PROGRESS_HIDDEN: AtomicBool = AtomicBool::new(false);
 
 /// Output format selected by `--output`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,6 +71,16 @@ pub(in crate::cli) fn strip_controls_per_line(text: &str) -> String {
 /// Prints text to standard error, with terminal control sequences removed.
 pub(in crate::cli) fn print_error(text: Arguments<'_>) {
     write_stderr(&strip_controls_per_line(&text.to_string()));
+}
+
+/// Turns off progress lines. A program that reads JSON from a terminal would find them in front of the document.
+pub(in crate::cli) fn hide_progress() {
+    IS_PROGRESS_HIDDEN.store(true, Ordering::Relaxed);
+}
+
+/// Returns whether to draw progress lines on standard error.
+pub(in crate::cli) fn shows_progress() -> bool {
+    !IS_PROGRESS_HIDDEN.load(Ordering::Relaxed) && std::io::stderr().is_terminal()
 }
 
 /// Erases the current terminal line and the given number of lines above it. Standard error must be a terminal.

@@ -1,7 +1,5 @@
 //! Status lines that are redrawn in place while a command waits.
 
-use std::io::IsTerminal;
-
 use super::say::{self, strip_controls};
 
 /// Columns and rows assumed if the terminal reports no size.
@@ -9,20 +7,20 @@ const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
 
 /// Redrawable lines on standard error, shown only on a terminal.
 pub(in crate::cli) struct StatusLines {
-    is_terminal: bool,
+    is_enabled: bool,
     /// Number of lines currently displayed.
     visible_lines: usize,
 }
 
 impl StatusLines {
     pub fn new() -> Self {
-        Self { is_terminal: std::io::stderr().is_terminal(), visible_lines: 0 }
+        Self { is_enabled: say::shows_progress(), visible_lines: 0 }
     }
 
     /// Replaces the displayed lines with as many of `lines` as fit.
     pub fn show(&mut self, lines: impl Iterator<Item = String>) {
         self.clear();
-        if !self.is_terminal {
+        if !self.is_enabled {
             return;
         }
         let size = rustix::termios::tcgetwinsize(std::io::stderr())

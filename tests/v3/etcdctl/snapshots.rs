@@ -108,3 +108,15 @@ fn a_restore_says_which_apis_are_open() {
         }
     }
 }
+
+#[test]
+fn a_terminal_gets_json_without_progress_text() {
+    let (_cluster, _, file) = start_and_save();
+    for line in ["kv --api 3 snapshot status -w json", "-o json backup --verify"] {
+        let line = format!("'{}' --config /dev/null {line} {file}", super::binary());
+        let mut terminal = Command::new("script");
+        terminal.args(["-qec", &line, "/dev/null"]);
+        let output = succeed(terminal);
+        assert!(serde_json::from_str::<serde_json::Value>(&output).is_ok(), "{output:?}");
+    }
+}
