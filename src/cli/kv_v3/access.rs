@@ -28,6 +28,12 @@ pub(super) async fn run_auth_command(
     context: &V3Context,
 ) -> Result<(), Failure> {
     args.require_operands(0..=0, &format!("auth {command} command does not accept any arguments"))?;
+    if command == "status" {
+        let status = context.call(proto::AuthStatusRequest {}).await?;
+        let text =
+            format!("Authentication Status: {}\nAuthRevision: {}\n", status.enabled, status.auth_revision);
+        return context.printer.print_text(&status, &text);
+    }
     if command == "disable" {
         return context.print_confirmation(
             &context.call(proto::AuthDisableRequest {}).await?,
@@ -78,7 +84,8 @@ pub(super) async fn run_user_command(
             )
         }
         "passwd" => {
-            let password = read_password(&name, args, context)?;
+            let password =
+                read_password(&name, args, context)?.ok_or_else(|| bad_arguments("empty password"))?;
             let request = proto::AuthUserChangePasswordRequest { name, password, ..Default::default() };
             call_and_print!(context, request, "Password updated")
         }
@@ -95,19 +102,27 @@ pub(super) async fn run_user_command(
 }
 
 fn user_add_request(args: &V3CommandArgs, context: &V3Context) -> Result<proto::AuthUserAddRequest, Failure> {
-    let (operand, no_password) = (args.operand_text(0), args.is_flag_enabled("no-password"));
+    let (operand, mut no_password) = (args.operand_text(0), args.is_flag_enabled("no-password"));
     let (name, password) = match (args.string_flag_value("new-user-password"), operand.split_once(':')) {
         _ if no_password => (&*operand, String::new()),
         ("", Some(("", _))) => return Err(bad_arguments("empty user name is not allowed")),
         ("", Some((name, password))) => (name, password.into()),
-        ("", None) => (&*operand, read_password(&operand, args, context)?),
+        ("", None) => match read_password(&operand, args, context)? {
+            Some(password) => (&*operand, password),
+            None => {
+                context.warn("the password is empty, so the user can authenticate only with a certificate");
+                no_password = true;
+                (&*operand, String::new())
+            }
+        },
         (password, _) => (&*operand, password.into()),
     };
     let options = Some(proto::UserAddOptions { no_password });
     Ok(proto::AuthUserAddRequest { name: name.into(), password, options, ..Default::default() })
 }
 
-fn read_password(name: &str, args: &V3CommandArgs, context: &V3Context) -> Result<String, Failure> {
+/// Returns `None` if `etcdctl --interactive=false` reads an empty line. Any other empty password is an error.
+fn read_password(name: &str, args: &V3CommandArgs, context: &V3Context) -> Result<Option<String>, Failure> {
     let password = if args.is_flag_enabled("interactive") {
         let first = password::prompt(&format!("Password of {name}: "), context.style)?;
         let again = format!("Type password of {name} again for confirmation: ");
@@ -118,9 +133,12 @@ fn read_password(name: &str, args: &V3CommandArgs, context: &V3Context) -> Resul
     } else {
         let mut line = String::new();
         std::io::stdin().lock().take(MAX_PASSWORD_BYTES).read_line(&mut line)?;
+        if line == "\n" && context.is_etcdctl() {
+            return Ok(None);
+        }
         line.trim_end_matches(['\r', '\n']).into()
     };
-    if password.is_empty() { Err(bad_arguments("empty password")) } else { Ok(password) }
+    if password.is_empty() { Err(bad_arguments("empty password")) } else { Ok(Some(password)) }
 }
 
 async fn print_user(name: String, with_permissions: bool, context: &V3Context) -> Result<(), Failure> {

@@ -98,6 +98,9 @@ pub(super) const CONNECTION_FLAGS: &[Flag] = &[
     string_flag("key", "FILE", "Private key of the client certificate"),
     string_flag("user", "NAME[:PASSWORD]", "User to authenticate as; prompts if there is no password"),
     string_flag("password", "PASSWORD", "Password of --user"),
+    string_flag("auth-jwt-token", "TOKEN", "Token to send instead of logging in with --user"),
+    integer_flag("max-request-bytes", "Largest request to send [default: the server decides]"),
+    integer_flag("max-recv-bytes", "Largest response to accept [default: 2 GiB]"),
     duration_flag("command-timeout", "5s", "Timeout of one request"),
     duration_flag("dial-timeout", "2s", "Timeout for connecting"),
     duration_flag("keepalive-time", "2s", "Interval of pings; at least 10s is used"),
@@ -114,6 +117,8 @@ pub(super) const CONNECTION_FLAGS: &[Flag] = &[
 const PREFIX_FLAG: Flag = bool_flag("prefix", "Select all keys that start with the key");
 const FROM_KEY_FLAG: Flag = bool_flag("from-key", "Select the key and all keys that sort after it");
 const PREV_KV_FLAG: Flag = bool_flag("prev-kv", "Also print the previous keys and values");
+const CONSISTENCY_FLAG: Flag =
+    string_flag("consistency", "l|s", "Linearizable (l), or from the member's own copy (s)");
 const CLUSTER_FLAG: Flag = bool_flag("cluster", "Use the endpoints of all members");
 const PEER_URLS_FLAG: Flag = string_flag("peer-urls", "URLS", "Peer URLs of the member");
 const PASSWORD_PROMPT_FLAG: Flag =
@@ -137,8 +142,11 @@ const GET_FLAGS: &[Flag] = &[
     integer_flag("limit", "Maximum number of keys"),
     string_flag("sort-by", "FIELD", "Sort by CREATE, KEY, MODIFY, VALUE or VERSION"),
     string_flag("order", "ORDER", "ASCEND or DESCEND"),
-    string_flag("consistency", "l|s", "Linearizable (l), or from the member's own copy (s)")
-        .with_default("l"),
+    CONSISTENCY_FLAG.with_default("l"),
+    integer_flag("min-create-rev", "Omit keys created before this revision"),
+    integer_flag("max-create-rev", "Omit keys created after this revision"),
+    integer_flag("min-mod-rev", "Omit keys last changed before this revision"),
+    integer_flag("max-mod-rev", "Omit keys last changed after this revision"),
     bool_flag("keys-only", "Read no values"),
     bool_flag("count-only", "Read only the number of keys"),
     bool_flag("print-value-only", "Print no keys"),
@@ -177,6 +185,9 @@ const MIRROR_FLAGS: &[Flag] = &[
     string_flag("dest-cert", "FILE", "Client certificate for the destination"),
     string_flag("dest-key", "FILE", "Private key of --dest-cert"),
     string_flag("dest-user", "NAME[:PASSWORD]", "User at the destination; prompts if there is no password"),
+    string_flag("dest-password", "PASSWORD", "Password of --dest-user"),
+    integer_flag("rev", "Skip the initial copy, and mirror the changes from this revision on"),
+    integer_flag("max-txn-ops", "Most operations in one transaction at the destination").with_default("128"),
     bool_flag("dest-insecure-transport", "Use no TLS unless a certificate or an https URL is given")
         .with_default("true"),
 ];
@@ -198,7 +209,8 @@ const MIGRATE_FLAGS: &[Flag] = &[
 pub(super) const COMMANDS: &[CommandSpec] = &[
     command("put", "KEY [VALUE]", "Write a key; without VALUE, read the value from standard input", PUT_FLAGS),
     command("get", "KEY [RANGE_END]", "Print a key or a range of keys", GET_FLAGS),
-    command("del", "KEY [RANGE_END]", "Delete a key or a range of keys", &[PREFIX_FLAG, FROM_KEY_FLAG, PREV_KV_FLAG]),
+    command("del", "KEY [RANGE_END]", "Delete a key or a range of keys",
+        &[PREFIX_FLAG, FROM_KEY_FLAG, PREV_KV_FLAG, bool_flag("range", "Ignored: a range is deleted without delay")]),
     command("txn", "", "Run a transaction that is read from standard input",
         &[bool_flag("interactive", "Prompt for each part").short('i')]),
     command("watch", "KEY [RANGE_END] [-- COMMAND...]", "Print changes, and run COMMAND for each", WATCH_FLAGS),
@@ -213,12 +225,12 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
         &[integer_flag("ttl", "Seconds after which the lock of a dead client is released").with_default("10")]),
     command("elect", "NAME [PROPOSAL]", "Campaign in an election, or observe it",
         &[bool_flag("listen", "Print each leader").short('l')]),
-    command("member list", "", "List the members", &[]),
+    command("member list", "", "List the members", &[CONSISTENCY_FLAG.with_default("s")]),
     command("member add", "NAME", "Add a member", &[PEER_URLS_FLAG, bool_flag("learner", "Add it without a vote")]),
     command("member update", "ID", "Change a member's peer URLs", &[PEER_URLS_FLAG]),
     command("member promote", "ID", "Make a learner a voter", &[]),
     command("member remove", "ID", "Remove a member", &[]),
-    command("endpoint health", "", "Check that each endpoint serves a linearizable read", &[CLUSTER_FLAG]),
+    command("endpoint health", "", "Check that each endpoint serves a linearizable read and has no alarm", &[CLUSTER_FLAG]),
     command("endpoint status", "", "Print the version, size and Raft state of each endpoint", &[CLUSTER_FLAG]),
     command("endpoint hashkv", "", "Print a hash of each endpoint's keys",
         &[CLUSTER_FLAG, integer_flag("rev", "Hash up to this revision")]),
@@ -226,11 +238,15 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     command("alarm disarm", "", "Clear all alarms", &[]),
     command("defrag", "", "Defragment each endpoint", &[CLUSTER_FLAG, string_flag("data-dir", "DIR", "Not supported")]),
     command("move-leader", "ID", "Transfer leadership to a member", &[]),
+    command("downgrade validate", "VERSION", "Check that an etcd cluster can be downgraded", &[]),
+    command("downgrade enable", "VERSION", "Start the downgrade of an etcd cluster", &[]),
+    command("downgrade cancel", "", "Cancel the downgrade of an etcd cluster", &[]),
     command("snapshot save", "FILE", "Save a snapshot of one endpoint", &[]),
     command("snapshot status", "FILE", "Verify a snapshot of Muster or etcd, and print its summary", &[]),
     command("snapshot restore", "FILE", "Create a data directory from a snapshot of Muster or etcd", RESTORE_FLAGS),
     command("auth enable", "", "Turn authentication on", &[]),
     command("auth disable", "", "Turn authentication off", &[]),
+    command("auth status", "", "Print whether authentication is on", &[]),
     command("user add", "NAME[:PASSWORD]", "Create a user", USER_ADD_FLAGS),
     command("user get", "NAME", "Print a user's roles", &[bool_flag("detail", "Also print their permissions")]),
     command("user list", "", "List the users", &[]),
@@ -255,11 +271,12 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     command("version", "", "Print the version of etcdctl that these commands follow", &[]),
 ];
 
-const COMMAND_GROUPS: [(StaticStr, StaticStr); 9] = [
+const COMMAND_GROUPS: [(StaticStr, StaticStr); 10] = [
     ("lease", "Manage leases, which delete their keys when they expire"),
     ("member", "List and change the members"),
     ("endpoint", "Check each endpoint"),
     ("alarm", "List and clear alarms"),
+    ("downgrade", "Downgrade an etcd cluster; Muster's store refuses"),
     ("snapshot", "Save, inspect and restore snapshots"),
     ("auth", "Turn authentication on or off"),
     ("user", "Manage users"),

@@ -21,8 +21,6 @@ use crate::proto::{
 /// Number of keys per range request. At etcd's default limit of 1.5 MiB per value, a response is about 400 MB.
 const KEYS_PER_PAGE: i64 = 256;
 const MAX_CONCURRENT_WRITES: usize = 32;
-/// etcd's default limit for the operations of a transaction.
-const MAX_TXN_OPERATIONS: usize = 128;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Reads the keys with a prefix in pages, all at the revision of the first page.
@@ -158,7 +156,7 @@ pub(super) async fn make_mirror(args: &V3CommandArgs, context: &V3Context) -> Re
         Bytes::from([new_prefix.as_bytes(), key.get(prefix.len()..).unwrap_or_default()].concat())
     };
     let total = Cell::new(0);
-    let mut mirroring = Box::pin(mirror_keys(context, &destination, prefix.as_bytes(), rename, &total));
+    let mut mirroring = Box::pin(mirror_keys(args, context, &destination, prefix.as_bytes(), rename, &total));
     loop {
         match tokio::time::timeout(PROGRESS_INTERVAL, &mut mirroring).await {
             Ok(outcome) => return outcome,
@@ -170,6 +168,7 @@ pub(super) async fn make_mirror(args: &V3CommandArgs, context: &V3Context) -> Re
 /// Copies the keys, then replays each later revision at the destination as one transaction (several if it is too
 /// large). Leases are not copied; when a key expires at the source, its deletion is mirrored.
 async fn mirror_keys(
+    args: &V3CommandArgs,
     context: &V3Context,
     destination: &V3Client,
     prefix: &[u8],
@@ -181,12 +180,21 @@ async fn mirror_keys(
         value: pair.value.clone(),
         ..Default::default()
     };
-    let mut pages = PagedRangeReader::new(&context.client, prefix);
-    while let Some(page) = pages.next().await? {
-        put_all(destination, page.iter().map(put).collect()).await?;
-        total.set(total.get() + page.len());
+    let max_operations = match args.unsigned_flag_value("max-txn-ops")? {
+        0 => usize::MAX,
+        count => count,
+    };
+    let mut start_revision = args.integer_flag_value("rev");
+    // As in etcdctl, `--rev 1` also starts with a full copy.
+    if start_revision <= 1 {
+        let mut pages = PagedRangeReader::new(&context.client, prefix);
+        while let Some(page) = pages.next().await? {
+            put_all(destination, page.iter().map(put).collect()).await?;
+            total.set(total.get() + page.len());
+        }
+        start_revision = pages.request.revision + 1;
     }
-    let ((key, range_end), start_revision) = (prefix_range(prefix), pages.request.revision + 1);
+    let (key, range_end) = prefix_range(prefix);
     let mut watch =
         context.client.watch(WatchCreateRequest { key, range_end, start_revision, ..Default::default() });
     loop {
@@ -197,7 +205,7 @@ async fn mirror_keys(
         let changes: Vec<_> =
             response.events.iter().filter_map(|event| Some((event.kind(), event.kv.as_ref()?))).collect();
         let revisions = changes.chunk_by(|(_, one), (_, other)| one.mod_revision == other.mod_revision);
-        for batch in revisions.flat_map(|changes| changes.chunks(MAX_TXN_OPERATIONS)) {
+        for batch in revisions.flat_map(|changes| changes.chunks(max_operations)) {
             let operations = batch.iter().map(|(kind, pair)| match kind {
                 EventType::Put => TxnOperation::Put(put(pair)),
                 EventType::Delete => TxnOperation::DeleteRange(DeleteRangeRequest {

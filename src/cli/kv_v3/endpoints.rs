@@ -57,18 +57,27 @@ fn print_reports(
     }
 }
 
+/// Fails with the reason why the endpoint is unhealthy.
+async fn probe_health(url: Url, context: &V3Context) -> Result<(), String> {
+    let client = context.client.with_endpoint(url);
+    let read = client.call(RangeRequest { key: "health".into(), ..RangeRequest::default() }).await;
+    // A denied read still went through Raft.
+    if let Some(error) = read.err().filter(|error| !error.is(&V3Error::PermissionDenied)) {
+        return Err(context.error_text(&error));
+    }
+    let alarms = match client.call_idempotent(AlarmRequest::default()).await {
+        Err(error) if error.is(&V3Error::PermissionDenied) => return Ok(()),
+        outcome => outcome.map_err(|error| context.error_text(&error))?.alarms,
+    };
+    let names: String = alarms.iter().map(|alarm| format!("{} ", alarm.alarm().name())).collect();
+    if names.is_empty() { Ok(()) } else { Err(format!("Active Alarm(s): {names}")) }
+}
+
 pub(super) async fn check_health(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let probes = selected_endpoints(args, context).await?.into_iter().map(|(name, url)| async move {
-        let (start, request) =
-            (Instant::now(), RangeRequest { key: "health".into(), ..RangeRequest::default() });
-        let outcome = context.client.with_endpoint(url).call(request).await;
-        // A denied read still went through Raft, so the endpoint is healthy.
-        let error = outcome.err().filter(|error| !error.is(&V3Error::PermissionDenied));
-        (
-            name,
-            format!("{:?}", start.elapsed()),
-            error.map(|error| context.error_text(&error)).unwrap_or_default(),
-        )
+        let start = Instant::now();
+        let error = probe_health(url, context).await.err().unwrap_or_default();
+        (name, format!("{:?}", start.elapsed()), error)
     });
     let (mut reports, mut is_healthy) = (Vec::new(), true);
     for (name, took, error) in join_all(probes).await {
@@ -79,7 +88,7 @@ pub(super) async fn check_health(args: &V3CommandArgs, context: &V3Context) -> R
                 true => format!("healthy: successfully committed proposal: took = {took}"),
                 false => format!("unhealthy: failed to commit proposal: {error}"),
             };
-            if context.is_etcdctl() {
+            if context.is_etcdctl() && !is_up {
                 errln!("{name} is {verdict}")
             } else {
                 outln!("{name} is {verdict}")

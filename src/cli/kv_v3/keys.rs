@@ -63,13 +63,17 @@ pub(super) fn put_request(args: &V3CommandArgs, input: impl Read) -> Result<PutR
     Ok(PutRequest { key: args.operand(0), value, lease, prev_kv, ignore_value, ignore_lease })
 }
 
+pub(super) fn is_serializable(args: &V3CommandArgs) -> Result<bool, Failure> {
+    match args.string_flag_value("consistency") {
+        "l" => Ok(false),
+        "s" => Ok(true),
+        other => Err(unsupported_error(format!("unknown consistency flag {other:?}"))),
+    }
+}
+
 pub(super) fn range_request(args: &V3CommandArgs) -> Result<RangeRequest, Failure> {
     let (key, range_end) = key_range_from_args(args, "get")?;
-    let serializable = match args.string_flag_value("consistency") {
-        "l" => false,
-        "s" => true,
-        other => return Err(unsupported_error(format!("unknown consistency flag {other:?}"))),
-    };
+    let serializable = is_serializable(args)?;
     let order = match &*args.string_flag_value("order").to_uppercase() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
@@ -96,7 +100,10 @@ pub(super) fn range_request(args: &V3CommandArgs) -> Result<RangeRequest, Failur
         serializable,
         keys_only: args.is_flag_enabled("keys-only"),
         count_only: args.is_flag_enabled("count-only"),
-        ..RangeRequest::default()
+        min_create_revision: args.integer_flag_value("min-create-rev"),
+        max_create_revision: args.integer_flag_value("max-create-rev"),
+        min_mod_revision: args.integer_flag_value("min-mod-rev"),
+        max_mod_revision: args.integer_flag_value("max-mod-rev"),
     })
 }
 

@@ -125,9 +125,18 @@ async fn connect(args: &V3CommandArgs, printer: ResponsePrinter) -> Result<V3Con
         ping_interval: args.duration_flag_value("keepalive-time").max(MIN_PING_INTERVAL),
         ping_timeout: args.duration_flag_value("keepalive-timeout").max(Duration::from_secs(1)),
     };
-    let client = V3Client::with_options(&settings, options)
+    let mut client = V3Client::with_options(&settings, options)
         .map_err(|error| Failure::with_code(CONNECTION_ERROR_EXIT_STATUS, error))?
+        .with_message_limits(
+            args.unsigned_flag_value("max-request-bytes")?,
+            args.unsigned_flag_value("max-recv-bytes")?,
+        )
         .with_retry_until_timeout();
+    match (args.string_flag_value("auth-jwt-token"), &settings.credentials) {
+        ("", _) => {}
+        (token, None) => client = client.with_token(token).map_err(bad_arguments)?,
+        _ => return Err(bad_arguments("--auth-jwt-token and --user cannot be set at the same time")),
+    }
     let endpoints = names.into_iter().zip(settings.endpoints.clone()).collect();
     Ok(V3Context { client, settings, endpoints, printer, style })
 }

@@ -1,19 +1,24 @@
-//! The `member` commands and `move-leader`.
+//! The `member` and `downgrade` commands, and `move-leader`.
 
 use url::Url;
 
 use super::arguments::V3CommandArgs;
 use super::context::V3Context;
 use super::go_text::{self, quote};
-use super::output::{OutputFormat, bad_arguments};
+use super::keys::is_serializable;
+use super::output::{OutputFormat, bad_arguments, json, print_json};
 use crate::cli::Failure;
 use crate::proto::{
-    MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
-    MoveLeaderRequest, ResponseHeader, StatusRequest,
+    DowngradeAction, DowngradeRequest, MemberAddRequest, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, ResponseHeader,
+    StatusRequest,
 };
 
-pub(super) async fn list(context: &V3Context) -> Result<(), Failure> {
-    let response = context.call(MemberListRequest::default()).await?;
+pub(super) async fn list(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
+    let response = context.call(MemberListRequest { linearizable: !is_serializable(args)? }).await?;
+    if context.printer.is_hex && context.printer.has_format(OutputFormat::Json) {
+        return print_json(&json_with_hex_ids(&response));
+    }
     if matches!(context.printer.format, OutputFormat::Simple | OutputFormat::Table) {
         let rows = response.members.into_iter().map(|member| {
             let status = if member.name.is_empty() { "unstarted" } else { "started" };
@@ -45,6 +50,15 @@ pub(super) async fn list(context: &V3Context) -> Result<(), Failure> {
             }
         },
     )
+}
+
+fn json_with_hex_ids(response: &MemberListResponse) -> String {
+    let header = response.header.clone().unwrap_or_default();
+    let members = response.members.iter().map(|member| ("ID", member.id));
+    let ids = [("cluster_id", header.cluster_id), ("member_id", header.member_id)].into_iter().chain(members);
+    ids.fold(json(response), |text, (name, id)| {
+        text.replacen(&format!(r#""{name}":{id}"#), &format!(r#""{name}":"{id:x}""#), 1)
+    })
 }
 
 fn peer_urls(args: &V3CommandArgs) -> Result<Vec<String>, Failure> {
@@ -149,4 +163,19 @@ pub(super) async fn move_leader(args: &V3CommandArgs, context: &V3Context) -> Re
             .print_text(&response, &format!("Leadership transferred from {leader:x} to {target_id:x}\n"));
     }
     Err(failure)
+}
+
+/// Runs `downgrade validate`, `downgrade enable` or `downgrade cancel`.
+pub(super) async fn downgrade(name: &str, args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
+    let (action, operands) = match name {
+        "validate" => (DowngradeAction::Validate, 1),
+        "enable" => (DowngradeAction::Enable, 1),
+        _ => (DowngradeAction::Cancel, 0),
+    };
+    args.require_operands(operands.., "TARGET_VERSION not provided")?;
+    args.require_operands(..=operands, "too many arguments")?;
+    let response =
+        context.call(DowngradeRequest { action: action.into(), version: args.operand_text(0) }).await?;
+    let text = format!("Downgrade {name} success, cluster version {}\n", response.version);
+    context.printer.print_text(&response, &text)
 }

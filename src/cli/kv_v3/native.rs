@@ -16,7 +16,7 @@ use crate::cli::{Context, EX_USAGE, Failure, Format, GlobalArgs, block_on};
 use crate::client::V3Client;
 use crate::config::{ClientApi, ClientFragment};
 
-const AFTER_HELP: &str = "These are the commands of etcdctl 3.4. The v2 keys are separate: use --api 2 for them.\n\n\
+const AFTER_HELP: &str = "These are the commands of etcdctl. The v2 keys are separate: use --api 2 for them.\n\n\
     Exit status: 0 success; 1 the store rejected the request or is unreachable; 2 authentication failed; 3 invalid \
     input; 4 unsupported option; 5 the store canceled the watch; 64 usage error.\n\n\
     Examples:\n  muster kv --api 3 put /app/greeting 'hello world'\n  muster kv --api 3 get --prefix /app/\n  \
@@ -127,8 +127,9 @@ fn run_in_context(matches: &ArgMatches, context: &Context) -> Result<(), Failure
     if format == OutputFormat::Table && !supports_table_output(&path) {
         return Err(format.unsupported_format_error());
     }
-    let lacks_fields =
-        matches!(&*path, "user get" | "user list" | "move-leader") || path.starts_with("member ");
+    let lacks_fields = matches!(&*path, "user get" | "user list" | "move-leader" | "auth status")
+        || path.starts_with("member ")
+        || path.starts_with("downgrade ");
     let is_replaced = format == OutputFormat::Fields && lacks_fields && path != "member list";
     let printer = ResponsePrinter {
         format: if is_replaced { OutputFormat::Simple } else { format },

@@ -148,7 +148,8 @@ fn write_txn_fields(lines: &mut OutputBuffer, response: &TxnResponse) {
     }
 }
 
-/// Formats `response` as etcdctl's JSON. Unlike the gRPC gateway, etcdctl names oneof variants after their Go types.
+/// Formats `response` as etcdctl's JSON. Each result appears under its name in etcdctl 3.4 and under that of later
+/// versions, because scripts exist for both.
 fn to_json(response: &TxnResponse) -> String {
     let summary = json(&TxnResponse {
         header: response.header.clone(),
@@ -159,13 +160,13 @@ fn to_json(response: &TxnResponse) -> String {
         return summary;
     };
     let list = json_list(operation_results(response).map(|result| {
-        let (name, body) = match result {
-            TxnResult::Range(range) => ("Range", json(range)),
-            TxnResult::Put(put) => ("Put", json(put)),
-            TxnResult::DeleteRange(delete) => ("DeleteRange", json(delete)),
-            TxnResult::Txn(nested) => ("Txn", to_json(nested)),
+        let (old_name, name, body) = match result {
+            TxnResult::Range(range) => ("Range", "range", json(range)),
+            TxnResult::Put(put) => ("Put", "put", json(put)),
+            TxnResult::DeleteRange(delete) => ("DeleteRange", "delete_range", json(delete)),
+            TxnResult::Txn(nested) => ("Txn", "txn", to_json(nested)),
         };
-        format!(r#"{{"Response":{{"Response{name}":{body}}}}}"#)
+        format!(r#"{{"Response":{{"Response{old_name}":{body},"response_{name}":{body}}}}}"#)
     }));
     format!(r#"{start}{}"responses":{list}}}"#, if start == "{" { "" } else { "," })
 }

@@ -28,7 +28,7 @@ use crate::proto::{
     AuthenticateRequest, AuthenticateResponse, Bytes, LeaderRequest, Message, OBSERVE_PATH, Rpc, V3Error,
 };
 use crate::trust;
-use transport::{CallKind, GrpcCall, RawResponseStream};
+use transport::{CallKind, GrpcCall, MAX_RESPONSE_BYTES, RawResponseStream};
 
 /// Practically infinite timeout, for calls that block until another client acts, such as acquiring a lock.
 pub const NO_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -90,6 +90,8 @@ pub struct V3Client {
     waits_for_server: bool,
     credentials: Option<Arc<Credentials>>,
     token: Arc<tokio::sync::Mutex<AuthTokenState>>,
+    max_request_bytes: usize,
+    max_response_bytes: usize,
 }
 
 impl V3Client {
@@ -140,6 +142,8 @@ impl V3Client {
             waits_for_server: false,
             credentials: settings.credentials.clone().map(Arc::new),
             token: Arc::new(tokio::sync::Mutex::new(AuthTokenState::Missing)),
+            max_request_bytes: usize::MAX,
+            max_response_bytes: MAX_RESPONSE_BYTES,
         })
     }
 
@@ -162,6 +166,24 @@ impl V3Client {
     /// Makes calls try unreachable endpoints again until the timeout, as etcd's own client does.
     pub fn with_retry_until_timeout(self) -> Self {
         Self { waits_for_server: true, ..self }
+    }
+
+    /// Limits the size of a call's first request and of each response. 0 leaves a limit unchanged.
+    pub fn with_message_limits(self, request_bytes: usize, response_bytes: usize) -> Self {
+        let choose = |new, old| if new == 0 { old } else { new };
+        Self {
+            max_request_bytes: choose(request_bytes, self.max_request_bytes),
+            max_response_bytes: choose(response_bytes, self.max_response_bytes),
+            ..self
+        }
+    }
+
+    /// Makes the client send `token` instead of logging in.
+    pub fn with_token(self, token: &str) -> Result<Self, V3ClientError> {
+        let mut value = HeaderValue::from_str(token)
+            .map_err(|_| V3ClientError::Setup { problem: "the token has invalid characters".into() })?;
+        value.set_sensitive(true);
+        Ok(Self { credentials: None, token: Arc::new(AuthTokenState::Issued(value).into()), ..self })
     }
 
     pub fn endpoints(&self) -> Vec<Url> {
@@ -203,6 +225,8 @@ impl V3Client {
     /// for writes, because the server checks the token before it applies anything.
     async fn send_with_auth(&self, mut call: GrpcCall) -> Result<RawResponseStream, V3ClientError> {
         use V3Error::{AuthOldRevision, InvalidAuthToken, UserEmpty};
+        call.check_request_size(self.max_request_bytes).map_err(V3ClientError::Server)?;
+        call.max_response_bytes = self.max_response_bytes;
         call.token = self.token().await?;
         match Box::pin(self.send_with_failover(&call)).await {
             Err(V3ClientError::Server(InvalidAuthToken | AuthOldRevision | UserEmpty))
@@ -217,14 +241,15 @@ impl V3Client {
     }
 
     async fn discard_token(&self) {
-        *self.token.lock().await = AuthTokenState::Missing;
+        if self.credentials.is_some() {
+            *self.token.lock().await = AuthTokenState::Missing;
+        }
     }
 
     /// Returns the token to send, and authenticates if there is none yet.
     async fn token(&self) -> Result<Option<HeaderValue>, V3ClientError> {
-        let Some(credentials) = &self.credentials else { return Ok(None) };
         let mut token = self.token.lock().await;
-        if matches!(*token, AuthTokenState::Missing) {
+        if let (AuthTokenState::Missing, Some(credentials)) = (&*token, &self.credentials) {
             *token = Box::pin(self.authenticate(credentials)).await?;
         }
         Ok(match &*token {

@@ -18,7 +18,7 @@ use crate::proto::{Bytes, Code, Message, V3Error};
 /// Size of a gRPC frame header: a one-byte compression flag and a four-byte message length.
 const FRAME_HEADER_BYTES: usize = 5;
 /// Maximum size of a response message. etcd's own client has the same limit.
-const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
+pub(super) const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 const MAX_QUEUED_REQUESTS: usize = 16;
 /// etcd's error for a write that did not enter the Raft log, as during a leadership transfer.
 pub(super) const PROPOSAL_DROPPED_MESSAGE: &str = "raft proposal dropped";
@@ -36,6 +36,7 @@ pub(super) struct GrpcCall {
     frame: Bytes,
     pub kind: CallKind,
     pub token: Option<HeaderValue>,
+    pub max_response_bytes: usize,
 }
 
 pub(super) enum CallFailure {
@@ -80,7 +81,17 @@ impl CallFailure {
 
 impl GrpcCall {
     pub fn new(path: &'static str, request: &impl Message, kind: CallKind) -> Self {
-        Self { path, frame: encode_frame(&request.encode_to_vec()), kind, token: None }
+        Self {
+            path,
+            frame: encode_frame(&request.encode_to_vec()),
+            kind,
+            token: None,
+            max_response_bytes: MAX_RESPONSE_BYTES,
+        }
+    }
+
+    pub fn check_request_size(&self, max_bytes: usize) -> Result<(), V3Error> {
+        check_size("trying to send", self.frame.len() - FRAME_HEADER_BYTES, max_bytes)
     }
 
     /// Sends the call and waits for its first response. With `requires_leader`, a member that has no leader rejects the
@@ -130,8 +141,15 @@ impl GrpcCall {
             )));
         }
         let (endpoint, buffer) = (endpoint.clone(), BytesMut::new());
-        let mut stream =
-            RawResponseStream { endpoint, body: response.into(), buffer, first: None, has_ended, requests };
+        let mut stream = RawResponseStream {
+            endpoint,
+            body: response.into(),
+            buffer,
+            first: None,
+            has_ended,
+            requests,
+            max_message_bytes: self.max_response_bytes,
+        };
         let first =
             stream.next().await?.ok_or_else(|| CallFailure::protocol_error("the response is empty"))?;
         if matches!(self.kind, CallKind::Read | CallKind::Write) && stream.next().await?.is_some() {
@@ -140,6 +158,15 @@ impl GrpcCall {
         stream.first = Some(first);
         Ok(stream)
     }
+}
+
+/// Fails with the error of Go's gRPC client if a message exceeds a limit of this client.
+fn check_size(action: &str, bytes: usize, max_bytes: usize) -> Result<(), V3Error> {
+    if bytes <= max_bytes {
+        return Ok(());
+    }
+    let text = format!("{action} message larger than max ({bytes} vs. {max_bytes})");
+    Err(V3Error::Other(Code::ResourceExhausted, text))
 }
 
 fn transport_failure(error: reqwest::Error) -> CallFailure {
@@ -203,6 +230,7 @@ pub(super) struct RawResponseStream {
     /// First response message, which [`GrpcCall::send`] has already received; `None` once it has been consumed.
     first: Option<Bytes>,
     has_ended: bool,
+    max_message_bytes: usize,
     requests: Option<mpsc::Sender<Bytes>>,
 }
 
@@ -234,7 +262,7 @@ impl RawResponseStream {
             return Ok(Some(first));
         }
         loop {
-            if let Some(message) = take_complete_message(&mut self.buffer)? {
+            if let Some(message) = take_complete_message(&mut self.buffer, self.max_message_bytes)? {
                 return Ok(Some(message));
             }
             if self.has_ended && self.buffer.is_empty() {
@@ -253,7 +281,7 @@ impl RawResponseStream {
 }
 
 /// Removes the first message from `buffer` if it is complete.
-fn take_complete_message(buffer: &mut BytesMut) -> Result<Option<Bytes>, CallFailure> {
+fn take_complete_message(buffer: &mut BytesMut, max_bytes: usize) -> Result<Option<Bytes>, CallFailure> {
     let Some([is_compressed, length @ ..]) = buffer.first_chunk::<FRAME_HEADER_BYTES>().copied() else {
         return Ok(None);
     };
@@ -261,6 +289,7 @@ fn take_complete_message(buffer: &mut BytesMut) -> Result<Option<Bytes>, CallFai
     if is_compressed != 0 || length > MAX_RESPONSE_BYTES {
         return Err(CallFailure::protocol_error("the response is compressed, too large or not gRPC"));
     }
+    check_size("grpc: received", length, max_bytes).map_err(CallFailure::Status)?;
     if buffer.len() < FRAME_HEADER_BYTES + length {
         return Ok(None);
     }
@@ -277,10 +306,10 @@ mod tests {
         let (mut buffer, mut messages) = (BytesMut::new(), Vec::new());
         for byte in [encode_frame(b"one"), encode_frame(b""), encode_frame(b"three")].concat() {
             buffer.extend_from_slice(&[byte]);
-            messages.extend(take_complete_message(&mut buffer).ok().unwrap());
+            messages.extend(take_complete_message(&mut buffer, 5).ok().unwrap());
         }
         assert_eq!(messages, ["one", "", "three"]);
-        assert!(take_complete_message(&mut BytesMut::from("<html>")).is_err());
+        assert!(take_complete_message(&mut BytesMut::from("<html>"), usize::MAX).is_err());
     }
 
     #[test]

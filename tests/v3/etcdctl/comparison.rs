@@ -11,6 +11,10 @@ const CLIENT_DIFFERENCES: &[&str] = &[
     "xyzzy",
     // etcdctl panics.
     r#"txn <<< lease("a")"#,
+    // The link follows etcdctl 3.5 here; `current.rs` tests these steps.
+    "-w json txn",
+    "-w simple endpoint health",
+    "endpoint health --user",
 ];
 
 /// Steps whose transcript differs because of the server. `contrib/doc/etcdctl.md` gives the reasons.
