@@ -11,7 +11,7 @@ pub(super) fn run() -> Option<ExitCode> {
     let program = std::env::args_os().next()?;
     match Path::new(&program).file_name()?.to_str()? {
         "etcd" | "etcd2" => Some(etcd::main()),
-        "etcdctl" if kv_v3::link::is_v3_api_selected() => Some(kv_v3::link::main()),
+        "etcdctl" if etcdctl::api::is_v3_selected() => Some(kv_v3::link::main()),
         "etcdctl" => Some(etcdctl::main()),
         "fleetctl" => Some(fleetctl::main()),
         "locksmithctl" => Some(locksmithctl::main()),

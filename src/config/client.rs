@@ -44,6 +44,9 @@ pub struct ClientFragment {
     pub endpoints: Option<Vec<String>>,
     #[serde(default, deserialize_with = "deserialize_api_version")]
     pub api: Option<ClientApi>,
+    /// API that the link `etcdctl` uses if `ETCDCTL_API` is unset.
+    #[serde(default, deserialize_with = "deserialize_api_version")]
+    pub etcdctl_api: Option<ClientApi>,
     pub request_timeout: Option<HumanDuration>,
     pub username: Option<String>,
     pub password: Option<String>,

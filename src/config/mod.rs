@@ -96,7 +96,9 @@ impl Config {
             Ok(text) if !text.is_empty() => text.split(':').map(PathBuf::from).collect(),
             _ => DEFAULT_PATHS.iter().map(PathBuf::from).collect(),
         };
-        Self::load(&paths, std::env::vars())
+        // `env::vars` would panic if any variable is not UTF-8.
+        let text = |word: std::ffi::OsString| word.to_string_lossy().into_owned();
+        Self::load(&paths, std::env::vars_os().map(|(name, value)| (text(name), text(value))))
     }
 
     /// Loads the configuration from the files in `paths`, and then applies the variables in `environment`. Missing files

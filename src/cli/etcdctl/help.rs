@@ -10,7 +10,7 @@ pub(super) const VERSION_TEXT: &str = "etcdctl version: 3.4.23\nAPI version: 2\n
 pub(super) fn render_main_page() -> String {
     let mut text = String::from(
         "NAME:\n   etcdctl - reads and writes a store that speaks the etcd v2 API (a part of muster).\n   \
-         Set ETCDCTL_API=3 for the commands of the v3 API.\n\n\
+         ETCDCTL_API=3, or a command or flag that only v3 has, selects the v3 API.\n\n\
          USAGE:\n   etcdctl [global options] command [command options] [arguments...]\n\n\
          VERSION:\n   3.4.23\n\nCOMMANDS:\n",
     );

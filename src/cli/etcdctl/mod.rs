@@ -1,10 +1,11 @@
-//! Emulates etcdctl 3.4.23 when invoked through a link named `etcdctl`. This is the v2 API; with `ETCDCTL_API=3` the link
+//! Emulates etcdctl 3.4.23 when invoked through a link named `etcdctl`. This is the v2 API; `api` decides if the link
 //! runs `cli::kv_v3` instead.
 //!
 //! The commands share their implementation with `muster kv`, but have etcdctl's syntax, output and exit statuses.
 //! `contrib/doc/etcdctl.md` lists the intentional differences.
 
 mod admin;
+pub(super) mod api;
 mod commands;
 mod context;
 mod endpoints;

@@ -89,6 +89,10 @@ impl V3CommandArgs {
         Ok(())
     }
 
+    pub fn given_flag_names(&self) -> impl Iterator<Item = &'static str> {
+        self.given.keys().copied()
+    }
+
     pub fn has_flag(&self, name: &str) -> bool {
         self.given.contains_key(name)
     }

@@ -299,9 +299,9 @@ pub(super) fn is_command_group(name: &str) -> bool {
     COMMAND_GROUPS.iter().any(|(group, _)| *group == name)
 }
 
-/// Adds all v3 commands to `root` as subcommands. `program` is the program name shown in their usage lines.
-pub(super) fn add_v3_subcommands(mut root: Command, program: &str) -> Command {
-    for spec in COMMANDS {
+/// Adds `commands` to `root` as subcommands. `program` is the program name shown in their usage lines.
+pub(super) fn add_v3_subcommands(mut root: Command, program: &str, commands: &[CommandSpec]) -> Command {
+    for spec in commands {
         let (group, name) = spec.path.split_once(' ').unwrap_or(("", spec.path));
         let [before, after] =
             OPERAND_ARG_IDS.map(|id| Arg::new(id).num_args(1..).action(ArgAction::Append).hide(true));

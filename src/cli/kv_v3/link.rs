@@ -1,65 +1,43 @@
-//! Entry point when Muster runs as `etcdctl` with `ETCDCTL_API=3`: etcdctl's global flags, variables and error format.
+//! Entry point when Muster runs as `etcdctl` for the v3 API: etcdctl's global flags and variables.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Command;
-
-use super::arguments::{V3CommandArgs, lossy_text, os_string_to_bytes};
-use super::commands::{self, CONNECTION_FLAGS, FlagType, OUTPUT_FLAGS};
+use super::arguments::V3CommandArgs;
+use super::commands::{COMMANDS, CONNECTION_FLAGS, OUTPUT_FLAGS};
 use super::context::{V3Context, endpoint_name, settings_from_flags};
 use super::dispatch;
 use super::output::{CONNECTION_ERROR_EXIT_STATUS, OutputFormat, ResponsePrinter, bad_arguments};
+use super::program::{CommandLine, EmulatedProgram};
 use crate::cli::terminal::say::MessageStyle;
 use crate::cli::{Failure, block_on};
 use crate::client::v3::ConnectionOptions;
 use crate::client::{V3Client, srv};
 use crate::config::StoreFragment;
-use crate::proto::Bytes;
 
 /// Minimum interval between keepalive pings. Go's gRPC client has the same minimum, and servers rely on it.
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(in crate::cli) fn is_v3_api_selected() -> bool {
-    std::env::var_os("ETCDCTL_API").is_some_and(|version| version == "3")
+const ETCDCTL: EmulatedProgram = EmulatedProgram {
+    name: "etcdctl",
+    about: "Muster's etcdctl for the v3 API. Each global option can also be set as ETCDCTL_NAME.",
+    commands: COMMANDS,
+    global_flags: &[OUTPUT_FLAGS, CONNECTION_FLAGS],
+};
+
+/// Reads the process's arguments with the v3 syntax. Returns the command's full name, and the names of the given flags
+/// if the whole line is valid.
+pub(in crate::cli) fn command_and_flags() -> (String, Vec<&'static str>) {
+    let CommandLine { path, args } = ETCDCTL.parse_process_arguments();
+    (path, args.iter().flat_map(|args| args.given_flag_names()).collect())
 }
 
 pub(in crate::cli) fn main() -> ExitCode {
-    let Err(failure) = run(std::env::args_os().skip(1).map(os_string_to_bytes).collect()) else {
-        return ExitCode::SUCCESS;
-    };
-    if !failure.message.is_empty() {
-        errln!("Error: {}", failure.message);
-    }
-    ExitCode::from(failure.code)
+    ETCDCTL.main(run)
 }
 
-fn run(mut words: Vec<Bytes>) -> Result<(), Failure> {
-    let mut path = take_command_word(&mut words).unwrap_or_default();
-    let is_help = path == "help";
-    if is_help {
-        path = take_command_word(&mut words).unwrap_or_default();
-    }
-    if path == "completion" {
-        return print_completion(&take_command_word(&mut words).unwrap_or_default());
-    }
-    if commands::is_command_group(&path) {
-        let subcommand = take_command_word(&mut words).map(|name| format!("{path} {name}"));
-        path = subcommand.filter(|path| commands::find_command(path).is_some()).unwrap_or(path);
-    }
-    let command = commands::find_command(&path);
-    if command.is_none() && !path.is_empty() && !commands::is_command_group(&path) {
-        return Err(Failure::new(format!(
-            "unknown command {path:?} for \"etcdctl\"\nRun 'etcdctl --help' for usage."
-        )));
-    }
-    let flags = command.map_or(&[][..], |command| command.flags);
-    let mut args =
-        V3CommandArgs::parse(&[flags, OUTPUT_FLAGS, CONNECTION_FLAGS], &words).map_err(Failure::new)?;
-    if is_help || args.wants_help || command.is_none() {
-        return print_help(&path);
-    }
-    let is_offline = dispatch::OFFLINE_COMMANDS.contains(&path.as_str());
+fn run(path: &str, mut args: V3CommandArgs) -> Result<(), Failure> {
+    let is_offline = dispatch::OFFLINE_COMMANDS.contains(&path);
     if !is_offline {
         apply_environment_variables(&mut args)?;
     }
@@ -68,25 +46,9 @@ fn run(mut words: Vec<Bytes>) -> Result<(), Failure> {
         is_hex: args.is_flag_enabled("hex"),
     };
     if is_offline {
-        return dispatch::run_offline(&path, &args, printer, StoreFragment::default());
+        return dispatch::run_offline(path, &args, printer, StoreFragment::default());
     }
-    block_on(async { dispatch::run(&path, &args, &connect(&args, printer).await?).await })
-}
-
-/// Removes and returns the first word that is neither a flag nor a flag's value.
-fn take_command_word(words: &mut Vec<Bytes>) -> Option<String> {
-    let cluster_flag = commands::find_command("endpoint health")?.flags;
-    let known = V3CommandArgs::new(&[OUTPUT_FLAGS, CONNECTION_FLAGS, cluster_flag]);
-    let mut position = 0;
-    loop {
-        let word = lossy_text(words.get(position).filter(|word| *word != "--")?);
-        if !word.starts_with('-') {
-            words.remove(position);
-            return Some(word);
-        }
-        let takes_next = matches!(known.find_flag(&word), Ok((flag, None)) if flag.kind != FlagType::Boolean);
-        position += 1 + usize::from(takes_next);
-    }
+    block_on(async { dispatch::run(path, &args, &connect(&args, printer).await?).await })
 }
 
 /// Sets global flags from their `ETCDCTL_*` variables. As in etcdctl, a flag must not be given in both ways.
@@ -152,46 +114,4 @@ async fn discover_endpoints(domain: &str, args: &V3CommandArgs) -> Result<Vec<St
         }
     }
     Ok(names)
-}
-
-fn clap_command() -> Command {
-    let global = OUTPUT_FLAGS.iter().chain(CONNECTION_FLAGS);
-    let root = Command::new("etcdctl")
-        .about("Muster's etcdctl for the v3 API. Each global option can also be set as ETCDCTL_NAME.")
-        .max_term_width(100)
-        .args(global.map(|flag| flag.to_clap().global(true).help_heading("Global options")));
-    commands::add_v3_subcommands(root, "etcdctl")
-        .subcommand(Command::new("completion").about("Print a script for bash, fish, powershell or zsh"))
-}
-
-fn print_help(path: &str) -> Result<(), Failure> {
-    let mut command = clap_command();
-    command.build();
-    for name in path.split_whitespace() {
-        command = command.find_subcommand(name).cloned().unwrap_or(command);
-    }
-    out!("{}", command.render_help());
-    Ok(())
-}
-
-fn print_completion(shell: &str) -> Result<(), Failure> {
-    let shell: clap_complete::Shell =
-        shell.parse().map_err(|_| bad_arguments("completion needs bash, fish, powershell or zsh"))?;
-    let mut script = Vec::new();
-    clap_complete::generate(shell, &mut clap_command(), "etcdctl", &mut script);
-    out!("{}", lossy_text(&script));
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_command_may_follow_global_flags() {
-        let mut words = ["--endpoints", "get", "--hex", "-w", "json", "put", "a"].map(Bytes::from).to_vec();
-        assert_eq!(take_command_word(&mut words).unwrap(), "put");
-        assert_eq!(words.len(), 6);
-        clap_command().debug_assert();
-    }
 }

@@ -1,6 +1,6 @@
-//! The commands of etcdctl 3.4 for the v3 API, as `muster kv --api 3` and as the link `etcdctl` with `ETCDCTL_API=3`.
+//! The commands of etcdctl 3.4 to 3.6 for the v3 API, as `muster kv --api 3` and as the link `etcdctl`.
 //!
-//! - `commands` is the table of commands and flags; `arguments` parses a command line against it.
+//! - `commands` is the table of commands and flags; `program` and `arguments` parse a command line against it.
 //! - `native` and `link` are the two entry points. They differ in global flags, help and the form of errors.
 //! - `dispatch` runs a command. The other files hold one group of commands each, with its output in every format.
 //!
@@ -22,6 +22,7 @@ mod locks;
 mod members;
 pub(super) mod native;
 mod output;
+mod program;
 mod snapshot;
 mod txn;
 mod watch;

@@ -89,6 +89,7 @@ pub(in crate::cli) fn clap_command() -> Command {
     let kv = Command::new("kv")
         .about("Read, write and watch the keys of the v3 API")
         .after_help(AFTER_HELP)
+        .infer_subcommands(true)
         .subcommand_required(true)
         .arg(api.help("Version of etcd's API [default: the setting client.api, or 2]"))
         .args(OUTPUT_FLAGS.iter().map(|flag| flag.to_clap().global(true)));
@@ -98,7 +99,7 @@ pub(in crate::cli) fn clap_command() -> Command {
         .propagate_version(true)
         .max_term_width(100)
         .subcommand_required(true)
-        .subcommand(commands::add_v3_subcommands(kv, "muster kv --api 3"))
+        .subcommand(commands::add_v3_subcommands(kv, "muster kv --api 3", commands::COMMANDS))
 }
 
 pub(in crate::cli) fn run(matches: &ArgMatches) -> Result<(), Failure> {

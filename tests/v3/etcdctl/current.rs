@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
-use super::{fail, run_with_input, succeed, v3_link};
+use super::{NO_SERVER, fail, kv, link, run_with_input, succeed, v3_link};
 use crate::common::daemon::Daemon;
 use crate::common::store::Cluster;
 use crate::common::{TIMEOUT, wait_for};
@@ -80,4 +80,61 @@ fn the_auth_and_mirror_flags_of_newer_versions_work() {
     wait_for("the mirror", TIMEOUT, || !succeed(as_root("get m/4")).is_empty());
     let mirrored = parse(succeed(as_root("get m/ --prefix -w json")));
     assert!(mirrored["count"] == 3 && mirrored["header"]["revision"] == 7, "{mirrored}");
+}
+
+#[test]
+fn a_unique_abbreviation_runs_its_command() {
+    let cluster = Cluster::start(1, &[]);
+    let url = cluster.nodes[0].url();
+    for (line, output) in [
+        ("user a bob:pw", "User bob created\n"),
+        ("user del bob", "User bob deleted\n"),
+        ("u l", ""),
+        ("p get 1", "OK\n"),
+        ("--consistency s -w simple g get", "get\n1\n"),
+        ("compact 2", "compacted revision 2\n"),
+    ] {
+        assert_eq!(succeed(v3_link(&url, line)), output, "{line}");
+    }
+    assert_eq!(succeed(kv(&url, &["lea", "l"])), "found 0 leases\n");
+}
+
+#[test]
+fn an_unknown_or_ambiguous_subcommand_fails() {
+    let groups = "alarm auth check downgrade endpoint lease member role snapshot user help".split(' ');
+    let others = ["user g bob", "de a", "user -- delete bob", "-- put a 1", "", "lease ", "help user nope"];
+    for line in groups.map(|group| format!("{group} nope")).chain(others.map(String::from)) {
+        assert!(fail(v3_link(NO_SERVER, &line), 1).contains("unknown command"), "{line}");
+    }
+    fail(link(NO_SERVER, "etcdctl user nope"), 3);
+    fail(link(NO_SERVER, "etcdctl lease nope"), 1);
+    assert!(succeed(v3_link(NO_SERVER, "user")).contains("grant-role"));
+}
+
+#[test]
+fn the_api_follows_the_variable_the_command_line_and_the_setting() {
+    let cluster = Cluster::start(1, &[]);
+    let command = |line: &str| link(&cluster.nodes[0].url(), &format!("etcdctl {line}"));
+    let v2 = |line: &str| command(&format!("--timeout 60s --total-timeout 60s {line}"));
+    assert_eq!(succeed(command("put a three")), "OK\n");
+    succeed(v2("set a two"));
+    assert_eq!(succeed(v2("get a")), "two\n");
+    for line in ["get a --prefix", "get --prefix a", "-w simple get a"] {
+        assert_eq!(succeed(command(line)), "a\nthree\n", "{line}");
+    }
+    // Only the help of v2 has this heading.
+    let is_v2 = |command| succeed(command).contains("USAGE:");
+    for line in ["get", "user grant", "role revoke", "member list", "-u put get", "--debug watch", "auth"] {
+        assert!(is_v2(command(&format!("{line} -h"))), "{line}");
+    }
+    for line in ["user del -h", "auth status -h", "help put", "--cacert f member list -h", "snapshot"] {
+        assert!(!is_v2(command(line)), "{line}");
+    }
+    let file = cluster.directory().join("client.toml");
+    for (setting, variable, expects_v2) in [(3, "", false), (3, "2", true), (2, "3", false), (4, "", true)] {
+        std::fs::write(&file, format!("[client]\netcdctl_api = {setting}")).expect("a file");
+        let mut get = command("get -h");
+        get.env("MUSTER_CONFIG", &file).env("ETCDCTL_API", variable);
+        assert_eq!(is_v2(get), expects_v2, "{setting} {variable}");
+    }
 }
