@@ -4,7 +4,7 @@
 //! - `context` holds the global flags and the configuration.
 //! - `failure` defines the error type and its exit statuses.
 //! - `terminal` provides printing, tables, prompts and signal handling.
-//! - `multicall` dispatches to the emulations of `etcd`, `etcdctl`, `fleetctl` and `locksmithctl`.
+//! - `multicall` dispatches to the emulations of `etcd`, `etcdctl`, `etcdutl`, `fleetctl` and `locksmithctl`.
 //! - `logging` sets up the log of daemons.
 
 #[macro_use]

@@ -51,7 +51,7 @@ pub use backup::etcdctl_backup::{CopyDataDirError, copy_data_dir};
 pub use backup::imported::write_import_as_backup;
 pub use bootstrap::discovery::DiscoveryError;
 pub use bootstrap::offline_backup::{
-    OfflineBackupError, RestoredDataDir, backup_data_dir, read_backup, restore_data_dir,
+    OfflineBackupError, RestoredDataDir, backup_data_dir, load_v3_keys, read_backup, restore_data_dir,
 };
 pub use error::StoreError;
 pub use get::GetResponse;

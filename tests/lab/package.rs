@@ -169,7 +169,9 @@ fn tarball_install_and_removal_keep_foreign_files() {
         &format!("cd /root && tar xf {remote_path} && rm {remote_path} && mv muster-* unpacked"),
     ]);
     machine.write("/usr/bin/etcdctl", "#!/bin/sh\necho the host");
+    machine.ok(&["cp", "/bin/true", "/usr/sbin/etcdutl"]);
     machine.ok(&["/root/unpacked/install", "--links"]);
+    machine.ok(&["test", "!", "-e", "/usr/bin/etcdutl"]);
     machine.ok(&["muster", "init"]);
     machine.write("/root/web.service", WEB);
     machine.ok(&["fleetctl", "start", "/root/web.service"]);
@@ -201,6 +203,7 @@ grep -q ^muster: "$ROOT/etc/passwd"
 rpm --root "$ROOT" --verify --nodeps muster muster-etcd-compat
 chroot "$ROOT" muster --version
 chroot "$ROOT" etcdctl --version
+chroot "$ROOT" etcdutl version
 rpm --root "$ROOT" --erase --nodeps muster muster-etcd-compat muster-fleet-compat muster-locksmith-compat
 test ! -e "$ROOT/usr/bin/muster" -a ! -e "$ROOT/usr/lib/systemd/system/muster-agent.service"
 "#;
@@ -252,6 +255,7 @@ fn sysext_joins_at_first_boot_and_survives_reboot() {
     }
     let (one, two) = (lab.machine(1), lab.machine(2));
     one.ok(&["systemd-sysext", "merge"]);
+    one.ok(&["sh", "-c", "test ! -e /usr/bin/etcdutl && /usr/lib/muster/bin/etcdutl version"]);
     one.ok(&[
         "sh",
         "-c",

@@ -49,7 +49,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let path = args.file.ok_or_else(|| Failure::usage("missing output file for the backup"))?;
     let mut target = BackupTarget::open(&path, args.force)?;
     let result = match &args.data_dir {
-        Some(directory) => write_backup_from_data_dir(directory, &mut target),
+        Some(directory) => write_backup_from_data_dir(directory, |chunk| target.write(chunk)),
         None => {
             create_client(context).and_then(|client| block_on(download_with_failover(&client, &mut target)))
         }
@@ -139,12 +139,15 @@ async fn receive_backup(
 }
 
 /// Writes a backup from the data directory of a stopped node.
-fn write_backup_from_data_dir(directory: &Path, target: &mut BackupTarget) -> Result<BackupSummary, Failure> {
+pub(super) fn write_backup_from_data_dir(
+    directory: &Path,
+    mut write: impl FnMut(&[u8]) -> Result<(), Failure>,
+) -> Result<BackupSummary, Failure> {
     let mut reader = BackupReader::default();
     store::backup_data_dir(directory, |chunk| {
         reader.push(chunk);
         verify_available_chunks(&mut reader)?;
-        target.write(chunk)
+        write(chunk)
     })?;
     Ok(reader.finish()?)
 }

@@ -33,7 +33,7 @@ pub fn format_checksum(checksum: &[u8]) -> String {
 
 /// Returns the lines about the backup's v3 data; none if it has no such data.
 pub fn render_v3_counts(summary: &BackupSummary) -> String {
-    summary.v3.map_or_else(String::new, |V3Counts { revision, keys, leases }| {
+    summary.v3.map_or_else(String::new, |V3Counts { revision, keys, leases, .. }| {
         format!("V3 revision: {revision}\nV3 keys: {keys}\nV3 leases: {leases}\n")
     })
 }

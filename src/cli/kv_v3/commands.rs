@@ -170,7 +170,7 @@ const RESTORE_FLAGS: &[Flag] = &[
     integer_flag("bump-revision", "Add this number to the revision; needs --mark-compacted"),
     bool_flag("mark-compacted", "Discard the history before the bumped revision"),
     integer_flag("initial-memory-map-size", "Ignored: Muster maps no database file"),
-    string_flag("wal-dir", "DIR", "Not supported: the log is in the data directory"),
+    WAL_DIR_FLAG,
 ];
 const USER_ADD_FLAGS: &[Flag] = &[
     PASSWORD_PROMPT_FLAG,
@@ -203,6 +203,39 @@ const MIGRATE_FLAGS: &[Flag] = &[
     string_flag("wal-dir", "DIR", "Not supported"),
     string_flag("transformer", "FILE", "Not supported"),
     bool_flag("no-ttl", "Not supported"),
+];
+
+const DATA_DIR_FLAG: Flag = string_flag("data-dir", "DIR", "Data directory of a stopped node");
+const WAL_DIR_FLAG: Flag = string_flag("wal-dir", "DIR", "Not supported: the log is in the data directory");
+const BACKUP_FLAGS: &[Flag] = &[
+    DATA_DIR_FLAG,
+    string_flag("backup-dir", "DIR", "Destination directory"),
+    bool_flag("with-v3", "Ignored: the copy always has the v3 data"),
+    WAL_DIR_FLAG,
+    Flag { name: "backup-wal-dir", ..WAL_DIR_FLAG },
+];
+
+const SNAPSHOT_STATUS: CommandSpec =
+    command("snapshot status", "FILE", "Verify a snapshot of Muster or etcd, and print its summary", &[]);
+const SNAPSHOT_RESTORE: CommandSpec = command(
+    "snapshot restore",
+    "FILE",
+    "Create a data directory from a snapshot of Muster or etcd",
+    RESTORE_FLAGS,
+);
+const VERSION: CommandSpec = command("version", "", "Print the version of the emulated program", &[]);
+
+#[rustfmt::skip]
+pub(super) const ETCDUTL_COMMANDS: &[CommandSpec] = &[
+    SNAPSHOT_STATUS,
+    SNAPSHOT_RESTORE,
+    command("hashkv", "FILE", "Print a hash of a snapshot's keys", &[integer_flag("rev", "Hash up to this revision")]),
+    command("defrag", "", "Verify a data directory; it needs no defragmentation", &[DATA_DIR_FLAG]),
+    command("backup", "", "Copy a data directory for a new cluster", BACKUP_FLAGS),
+    command("check v2store", "", "Fail if a data directory has v2 keys", &[DATA_DIR_FLAG, WAL_DIR_FLAG]),
+    command("migrate", "", "Not supported: Muster upgrades its data by itself",
+        &[DATA_DIR_FLAG, string_flag("target-version", "VERSION", "Not supported"), bool_flag("force", "Not supported")]),
+    VERSION,
 ];
 
 #[rustfmt::skip]
@@ -242,8 +275,8 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     command("downgrade enable", "VERSION", "Start the downgrade of an etcd cluster", &[]),
     command("downgrade cancel", "", "Cancel the downgrade of an etcd cluster", &[]),
     command("snapshot save", "FILE", "Save a snapshot of one endpoint", &[]),
-    command("snapshot status", "FILE", "Verify a snapshot of Muster or etcd, and print its summary", &[]),
-    command("snapshot restore", "FILE", "Create a data directory from a snapshot of Muster or etcd", RESTORE_FLAGS),
+    SNAPSHOT_STATUS,
+    SNAPSHOT_RESTORE,
     command("auth enable", "", "Turn authentication on", &[]),
     command("auth disable", "", "Turn authentication off", &[]),
     command("auth status", "", "Print whether authentication is on", &[]),
@@ -268,7 +301,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     command("check datascale", "", "Measure the memory that a number of keys takes",
         &[WORKLOAD_SIZE_FLAG, BENCHMARK_PREFIX_FLAG.with_default("/etcdctl-check-datascale/"), AUTO_COMPACT_FLAG, AUTO_DEFRAG_FLAG]),
     command("migrate", "", "Not supported: Muster serves v2 keys as they are", MIGRATE_FLAGS),
-    command("version", "", "Print the version of etcdctl that these commands follow", &[]),
+    VERSION,
 ];
 
 const COMMAND_GROUPS: [(StaticStr, StaticStr); 10] = [
@@ -277,11 +310,11 @@ const COMMAND_GROUPS: [(StaticStr, StaticStr); 10] = [
     ("endpoint", "Check each endpoint"),
     ("alarm", "List and clear alarms"),
     ("downgrade", "Downgrade an etcd cluster; Muster's store refuses"),
-    ("snapshot", "Save, inspect and restore snapshots"),
+    ("snapshot", "Work with snapshot files"),
     ("auth", "Turn authentication on or off"),
     ("user", "Manage users"),
     ("role", "Manage roles and their permissions"),
-    ("check", "Put a test load on the cluster"),
+    ("check", "Run checks"),
 ];
 
 const TXN_HELP: StaticStr = "The input has three parts, each ended by an empty line: comparisons, the requests to run if all \

@@ -7,7 +7,7 @@ use super::context::V3Context;
 use super::output::{OutputFormat, ResponsePrinter, print_json, unsupported_error};
 use super::{access, check, copy, endpoints, keys, leases, locks, members, snapshot, txn, watch};
 use crate::cli::Failure;
-use crate::cli::terminal::say;
+use crate::cli::terminal::say::{self, MessageStyle};
 use crate::config::StoreFragment;
 
 /// Commands that need no connection.
@@ -18,12 +18,13 @@ pub(super) fn run_offline(
     path: &str,
     args: &V3CommandArgs,
     printer: ResponsePrinter,
+    style: MessageStyle,
     store: StoreFragment,
 ) -> Result<(), Failure> {
     // Scripts parse every format of these commands, and etcd's tools draw no progress.
     say::hide_progress();
     match path {
-        "snapshot status" => snapshot::print_status(args, printer),
+        "snapshot status" => snapshot::print_status(args, printer, style),
         "snapshot restore" => snapshot::restore(args, printer, store),
         "migrate" => Err(unsupported_error(
             "migrate is not supported: Muster serves v2 and v3 keys side by side, so v2 keys need no conversion; \

@@ -46,7 +46,7 @@ fn run(path: &str, mut args: V3CommandArgs) -> Result<(), Failure> {
         is_hex: args.is_flag_enabled("hex"),
     };
     if is_offline {
-        return dispatch::run_offline(path, &args, printer, StoreFragment::default());
+        return dispatch::run_offline(path, &args, printer, MessageStyle::Etcdctl, StoreFragment::default());
     }
     block_on(async { dispatch::run(path, &args, &connect(&args, printer).await?).await })
 }

@@ -2,6 +2,7 @@
 //!
 //! - `commands` is the table of commands and flags; `program` and `arguments` parse a command line against it.
 //! - `native` and `link` are the two entry points. They differ in global flags, help and the form of errors.
+//! - `etcdutl` is the link of that name, which works on files.
 //! - `dispatch` runs a command. The other files hold one group of commands each, with its output in every format.
 //!
 //! `contrib/doc/etcdctl.md` lists the intentional differences from etcdctl.
@@ -14,6 +15,7 @@ mod context;
 pub(super) mod copy;
 mod dispatch;
 mod endpoints;
+pub(super) mod etcdutl;
 mod go_text;
 mod keys;
 mod leases;

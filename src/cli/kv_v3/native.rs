@@ -137,7 +137,7 @@ fn run_in_context(matches: &ArgMatches, context: &Context) -> Result<(), Failure
         is_hex: args.is_flag_enabled("hex"),
     };
     if dispatch::OFFLINE_COMMANDS.contains(&path.as_str()) {
-        return dispatch::run_offline(&path, &args, printer, context.section()?);
+        return dispatch::run_offline(&path, &args, printer, MessageStyle::Muster, context.section()?);
     }
     let settings = context.client_settings()?;
     let endpoints = settings.endpoints.iter().map(|url| (endpoint_name(url), url.clone())).collect();

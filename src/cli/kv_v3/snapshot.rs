@@ -16,6 +16,7 @@ use crate::cli::Failure;
 use crate::cli::backup::{BackupTarget, open_backup, verify_backup_file};
 use crate::cli::etcd_snapshot::{EtcdSnapshot, RestoreSource, SnapshotStatus, file_failure};
 use crate::cli::restore::warnings::warn_about_new_cluster;
+use crate::cli::terminal::say::MessageStyle;
 use crate::config::{StoreFragment, StoreSettings};
 use crate::proto::SnapshotRequest;
 use crate::store;
@@ -24,7 +25,7 @@ use crate::store;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 const SHA256_BYTES: usize = 32;
 
-fn file_operand(args: &V3CommandArgs, message: &str) -> Result<PathBuf, Failure> {
+pub(super) fn file_operand(args: &V3CommandArgs, message: &str) -> Result<PathBuf, Failure> {
     args.require_operands(1..=1, message).map(|()| bytes_to_os_string(&args.operand(0)).into())
 }
 
@@ -76,13 +77,17 @@ async fn download(context: &V3Context, target: &mut BackupTarget) -> Result<(), 
     }
 }
 
-pub(super) fn print_status(args: &V3CommandArgs, printer: ResponsePrinter) -> Result<(), Failure> {
+pub(super) fn print_status(
+    args: &V3CommandArgs,
+    printer: ResponsePrinter,
+    style: MessageStyle,
+) -> Result<(), Failure> {
     let path = file_operand(args, "snapshot status requires exactly one argument")?;
     std::fs::metadata(&path)
         .map_err(|error| format!("stat {}: {}", path.display(), os_error_text(&error)))?;
     let SnapshotStatus { hash, revision, keys, bytes } = match EtcdSnapshot::open(&path)? {
         Some(snapshot) => snapshot.status().map_err(|error| file_failure(&path, &error))?,
-        None => backup_status(&path)?,
+        None => backup_status(&path, style)?,
     };
     match printer.format {
         OutputFormat::Simple | OutputFormat::Table => {
@@ -110,12 +115,21 @@ pub(super) fn print_status(args: &V3CommandArgs, printer: ResponsePrinter) -> Re
 }
 
 /// Summarizes a Muster backup. The hash is the first four bytes of its SHA-256; the key count includes v2 and v3 keys.
-fn backup_status(path: &Path) -> Result<SnapshotStatus, Failure> {
+/// The emulated programs count every stored revision of a v3 key, as they do for a snapshot of etcd.
+fn backup_status(path: &Path, style: MessageStyle) -> Result<SnapshotStatus, Failure> {
     let summary = verify_backup_file(path)?;
     let [a, b, c, d, ..] = summary.sha256;
     let v3 = summary.v3.unwrap_or_default();
-    let (revision, keys) = (v3.revision.max(1), v3.keys + summary.counts.keys);
+    let v3_keys = if style == MessageStyle::Etcdctl { v3.key_revisions } else { v3.keys };
+    let (revision, keys) = (v3.revision.max(1), v3_keys + summary.counts.keys);
     Ok(SnapshotStatus { hash: u32::from_be_bytes([a, b, c, d]), revision, keys, bytes: summary.bytes })
+}
+
+pub(super) fn reject_wal_flags(args: &V3CommandArgs) -> Result<(), Failure> {
+    match ["wal-dir", "backup-wal-dir"].into_iter().find(|name| !args.string_flag_value(name).is_empty()) {
+        Some(name) => Err(unsupported_error(format!("Muster has no separate WAL directory: omit --{name}"))),
+        None => Ok(()),
+    }
 }
 
 pub(super) fn restore(
@@ -124,9 +138,7 @@ pub(super) fn restore(
     configured: StoreFragment,
 ) -> Result<(), Failure> {
     let path = file_operand(args, "snapshot restore requires exactly one argument")?;
-    if !args.string_flag_value("wal-dir").is_empty() {
-        return Err(unsupported_error("Muster has no separate WAL directory: omit --wal-dir"));
-    }
+    reject_wal_flags(args)?;
     let bump: u64 = args.unsigned_flag_value("bump-revision")?;
     if (bump > 0) != args.is_flag_enabled("mark-compacted") {
         return Err(bad_arguments("--mark-compacted required if --bump-revision > 0, and only then"));

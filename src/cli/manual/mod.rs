@@ -68,13 +68,14 @@ const FILE_FORMAT_PAGES: [(&str, &str, DocSections); 2] = [
 
 /// Manual pages of the programs that Muster emulates, such as `etcdctl`. Each entry has the page's name, summary and
 /// content.
-const EMULATED_PROGRAM_PAGES: [(&str, &str, DocSections); 4] = [
+const EMULATED_PROGRAM_PAGES: [(&str, &str, DocSections); 5] = [
     (
         "etcd",
         "etcd-compatible command for running Muster's store",
         &[(STORE_DOC, &["Settings", "Differences from etcd"])],
     ),
     ("etcdctl", "etcdctl-compatible client for Muster's store", &[(ETCDCTL_DOC, &[])]),
+    ("etcdutl", "etcdutl-compatible tool for snapshots", &[(ETCDCTL_DOC, &["etcdutl"])]),
     ("fleetctl", "fleetctl-compatible client for Muster's units", &[(FLEET_DOC, &[])]),
     (
         "locksmithctl",

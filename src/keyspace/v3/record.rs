@@ -55,6 +55,9 @@ pub struct V3Counts {
     pub revision: i64,
     pub keys: u64,
     pub leases: u64,
+    /// Number of current and old values and of deletions.
+    #[serde(skip)]
+    pub key_revisions: u64,
 }
 
 /// Checks that the v3 records of a backup are in order and that their numbers are valid. Also counts keys and leases.
@@ -99,6 +102,7 @@ impl V3RecordValidator {
             V3Record::Auth(_) => return Ok(()),
             V3Record::Key(_) => {
                 counts.keys += 1;
+                counts.key_revisions += 1;
                 return Ok(());
             }
             V3Record::Put { entry, is_new_key } => {
@@ -113,6 +117,7 @@ impl V3RecordValidator {
         if !(self.last_change_revision..=counts.revision).contains(&change_revision) {
             return Err("its v3 history is not in order");
         }
+        counts.key_revisions += 1;
         self.last_change_revision = change_revision;
         Ok(())
     }

@@ -9,6 +9,7 @@ use crate::clock::wall_nanos;
 use crate::config::StoreSettings;
 use crate::keyspace::Keyspace;
 use crate::keyspace::backup::{BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary};
+use crate::keyspace::v3::V3View;
 use crate::raft;
 use crate::raft::{MemberIdentity, Peer};
 use crate::store::{cluster_id, member_id};
@@ -112,15 +113,7 @@ pub fn restore_data_dir(
     }
     let member = member_id(&settings.initial_cluster[&settings.name], &token);
     let identity = MemberIdentity { member, cluster: cluster_id(members.keys()) };
-    let mut keyspace = Keyspace::from_backup::<OfflineBackupError>(
-        settings.history_events,
-        summary.required_version,
-        |add_chunk| {
-            let read = read_backup(input, |chunk| add_chunk(chunk).map_err(OfflineBackupError::from))?;
-            let changed = || BackupError::Damaged { what: "the file changed while being read".into() };
-            (read == *summary).then_some(()).ok_or_else(|| changed().into())
-        },
-    )?;
+    let mut keyspace = load_keyspace(settings.history_events, summary, input)?;
     if revision_bump > 0 {
         keyspace =
             keyspace.with_bumped_revision(revision_bump).ok_or(OfflineBackupError::RevisionBumpTooLarge)?;
@@ -129,4 +122,21 @@ pub fn restore_data_dir(
     raft::create_data_dir(&settings.data_dir, &identity, members, &keyspace)
         .map_err(|cause| OfflineBackupError::CreateDataDir { folder: settings.data_dir.clone(), cause })?;
     Ok(RestoredDataDir { member_id: member, cluster_id: identity.cluster, index, revision })
+}
+
+/// Loads the v3 keys and history of a backup. `summary` must come from an earlier read of the same backup.
+pub fn load_v3_keys(summary: &BackupSummary, input: &mut impl Read) -> Result<V3View, OfflineBackupError> {
+    Ok(load_keyspace(1, summary, input)?.v3().view())
+}
+
+fn load_keyspace(
+    history_events: u64,
+    summary: &BackupSummary,
+    input: &mut impl Read,
+) -> Result<Keyspace, OfflineBackupError> {
+    Keyspace::from_backup(history_events, summary.required_version, |add_chunk| {
+        let read = read_backup(input, |chunk| add_chunk(chunk).map_err(OfflineBackupError::from))?;
+        let changed = || BackupError::Damaged { what: "the file changed while being read".into() };
+        (read == *summary).then_some(()).ok_or_else(|| changed().into())
+    })
 }

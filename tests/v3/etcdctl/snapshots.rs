@@ -120,3 +120,31 @@ fn a_terminal_gets_json_without_progress_text() {
         assert!(serde_json::from_str::<serde_json::Value>(&output).is_ok(), "{output:?}");
     }
 }
+
+#[test]
+fn etcdutl_works_on_snapshots_and_stopped_nodes() {
+    let (mut cluster, url, file) = start_and_save();
+    let etcdutl = |line: &str| link(NO_SERVER, &format!("etcdutl {line}"));
+    assert!(succeed(etcdutl(&format!("-w json snap stat {file}"))).contains(r#""revision":3,"totalKey":2,"#));
+    let live = succeed(v3_link(&url, "endpoint hashkv --rev 2"));
+    let (_, hash) = live.trim().split_once(", ").expect("two columns");
+    assert_eq!(succeed(etcdutl(&format!("hashkv {file} --rev 2"))), format!("{hash}, 2, -1\n"));
+    let mut restored = start_restored(&format!("etcdutl snapshot restore {file}"));
+    assert_eq!(succeed(v3_link(&restored.nodes[0].url(), "get a")), "a\n2\n");
+
+    succeed(muster(&url, &["kv", "set", "/a", "1"]));
+    let [with_v2, without_v2] = [&mut cluster, &mut restored].map(|cluster| {
+        let flag = format!("--data-dir={}", cluster.nodes[0].data_dir().display());
+        fail(etcdutl(&format!("defrag {flag}")), 1);
+        cluster.nodes[0].terminate();
+        flag
+    });
+    assert!(fail(etcdutl(&format!("check v2store {with_v2}")), 1).contains("custom content"));
+    succeed(etcdutl(&format!("check v2store {without_v2}")));
+    succeed(etcdutl(&format!("backup {with_v2} --backup-dir {file}.copy")));
+    succeed(etcdutl(&format!("defrag --data-dir {file}.copy")));
+    assert!(succeed(etcdutl("--help")).contains("hashkv"));
+    for (line, status) in [("snapshot save x", 1), ("put a 1", 1), ("defrag", 1), ("migrate", 4)] {
+        fail(etcdutl(line), status);
+    }
+}
