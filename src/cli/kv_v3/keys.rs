@@ -108,6 +108,10 @@ pub(super) fn range_request(args: &V3CommandArgs) -> Result<RangeRequest, Failur
 }
 
 pub(super) fn delete_request(args: &V3CommandArgs) -> Result<DeleteRangeRequest, Failure> {
+    args.require_operands(
+        ..=2,
+        "del command needs one argument as key and an optional argument as range_end",
+    )?;
     let (key, range_end) = key_range_from_args(args, "del")?;
     Ok(DeleteRangeRequest { key, range_end, prev_kv: args.is_flag_enabled("prev-kv") })
 }

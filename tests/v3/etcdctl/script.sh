@@ -112,6 +112,7 @@ keys() {
     pb del empty --prev-kv
     t del missing
     t del k --from-key --prev-kv --hex
+    t del a b c
     t del b c
     t del a b --prefix
     t del a --prefix --from-key
