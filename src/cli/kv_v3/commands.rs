@@ -90,6 +90,8 @@ pub(super) const OUTPUT_FLAGS: &[Flag] = &[
     bool_flag("hex", "Print keys and values in hexadecimal"),
 ];
 
+pub(super) const COMPLETION_FLAGS: &[Flag] = &[bool_flag("no-descriptions", "Ignored")];
+
 /// Global flags of the emulated `etcdctl`. `muster kv` does not accept them; it uses Muster's global flags.
 pub(super) const CONNECTION_FLAGS: &[Flag] = &[
     string_flag("endpoints", "URLS", "Client URLs of the members").with_default("127.0.0.1:2379"),

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Command;
 
 use super::arguments::{V3CommandArgs, lossy_text, os_string_to_bytes};
-use super::commands::{self, CommandSpec, Flag, FlagType};
+use super::commands::{self, COMPLETION_FLAGS, CommandSpec, Flag, FlagType};
 use super::output::bad_arguments;
 use crate::cli::Failure;
 use crate::proto::Bytes;
@@ -62,7 +62,8 @@ impl EmulatedProgram {
             format!("unknown command {word:?} for {parent:?}\nRun '{parent} --help' for usage.")
         };
         // A group accepts any flag, so that the error names a mistyped command and not that command's flags.
-        let flags = self.flags(|command| is_group || command.path == path);
+        let mut flags = self.flags(|command| is_group || command.path == path);
+        flags.extend((path == "completion").then_some(COMPLETION_FLAGS));
         let args = V3CommandArgs::parse(&flags, &words).and_then(|mut args| {
             args.wants_help |= is_help || is_group;
             match args.operands.first() {

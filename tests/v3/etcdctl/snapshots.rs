@@ -143,7 +143,7 @@ fn etcdutl_works_on_snapshots_and_stopped_nodes() {
     succeed(etcdutl(&format!("check v2store {without_v2}")));
     succeed(etcdutl(&format!("backup {with_v2} --backup-dir {file}.copy")));
     succeed(etcdutl(&format!("defrag --data-dir {file}.copy")));
-    assert!(succeed(etcdutl("--help")).contains("hashkv"));
+    assert!(succeed(etcdutl("completion bash --no-descriptions")).contains("hashkv"));
     for (line, status) in [("snapshot save x", 1), ("put a 1", 1), ("defrag", 1), ("migrate", 4)] {
         fail(etcdutl(line), status);
     }
