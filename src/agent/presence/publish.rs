@@ -58,7 +58,10 @@ impl StatePublisher {
         };
         let stored_info =
             stored.files.get(&model::machine_info_key(&info.id)).ok_or(PublishError::IdTaken)?;
-        if stored_info.modified_index != self.info_index && stored.index >= self.info_index {
+        let is_overwritten = stored_info.modified_index != self.info_index && stored.index >= self.info_index;
+        // `muster leave` sets `leaving`, which must stay.
+        if is_overwritten && !serde_json::from_str(&stored_info.value).is_ok_and(|it: MachineInfo| it.leaving)
+        {
             self.published_info = None;
         }
         self.write_states(plan_state_writes(&info.id, states, &stored), &mut stored).await?;
