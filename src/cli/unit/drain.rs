@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
 use crate::cli::Failure;
@@ -14,9 +14,12 @@ use crate::model::machine::MachineInfo;
 use crate::model::unit::{DesiredUnitState, PlacementRecord};
 use crate::overview::job_status::job_state;
 use crate::overview::{ClusterView, LiveClusterView};
+use crate::schedule::budget::{self, BudgetError};
 
 /// Timeout for the initial read of the cluster state.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+const NOT_PLACED: &str = "not placed elsewhere yet";
 
 /// Maximum number of compare-and-swap attempts to update a machine's record in the store.
 const MAX_CAS_ATTEMPTS: usize = 5;
@@ -51,10 +54,7 @@ pub(in crate::cli) async fn drain(
         if let Some(view) = live.view() {
             let first = open.is_none();
             let open = open.get_or_insert_with(|| {
-                units_to_drain(&view, machine)
-                    .into_iter()
-                    .map(|unit| (unit, "not placed elsewhere yet".into()))
-                    .collect()
+                units_to_drain(&view, machine).into_iter().map(|unit| (unit, NOT_PLACED.into())).collect()
             });
             if first {
                 if !open.is_empty() {
@@ -99,11 +99,28 @@ pub(in crate::cli) async fn drain(
         }
     }
     let Some(open) = open else { return Err(Failure::new("timed out waiting for the store")) };
-    for (unit, at) in open {
+    for (unit, at) in with_blocking_budgets(client, open).await {
         errln!("{unit}: timed out: {at}");
         drained.remaining.push((unit, at));
     }
     Ok(drained)
+}
+
+/// Names the budget in the status of each unit that it keeps from moving, as far as the store answers in time.
+async fn with_blocking_budgets(
+    client: &Client,
+    mut statuses: BTreeMap<UnitName, String>,
+) -> BTreeMap<UnitName, String> {
+    let deadline = Instant::now() + FIRST_READ_TIMEOUT;
+    for (unit, status) in statuses.iter_mut().filter(|(_, status)| *status == NOT_PLACED) {
+        let slots = budget::budget_slots_for_stop([unit], "drain");
+        match timeout_at(deadline, budget::check_slots(client, &slots)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(BudgetError::Store(_))) | Err(_) => break,
+            Ok(Err(refusal)) => *status = format!("blocked by {refusal}"),
+        }
+    }
+    statuses
 }
 
 /// Returns the started, non-global units on `machine`.
@@ -158,9 +175,7 @@ fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> Drai
     }
     if view.placed_on(unit) == Some(machine) {
         let is_mid_run = job_state(view, unit).is_some_and(|job| job.current.is_some());
-        return DrainState::Pending(
-            if is_mid_run { "still running its job" } else { "not placed elsewhere yet" }.into(),
-        );
+        return DrainState::Pending(if is_mid_run { "still running its job" } else { NOT_PLACED }.into());
     }
     let old_state = view.states.get(unit).and_then(|states| states.get(machine));
     if let Some((id, reason)) = view.placed_on(unit).and_then(|id| old_state?.failed_moves.get_key_value(id))
