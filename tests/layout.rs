@@ -232,7 +232,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 27] = [
     ("raft", &["clock", "format", "ids", "keyspace", "model", "repeats", "trust"]),
     ("keyspace", &["clock", "format", "proto"]),
     // Only tests use this module.
-    ("fuzzing", &["client", "config", "keyspace", "model", "raft", "schedule", "store", "trust"]),
+    ("fuzzing", &["cli", "client", "config", "keyspace", "model", "raft", "schedule", "store", "trust"]),
     ("client", &["clock", "config", "ids", "model", "proto", "random", "repeats", "trust"]),
     ("systemd", &["ids"]),
     ("trust", &["clock", "config", "ids"]),

@@ -22,7 +22,7 @@ mod context;
 mod demo;
 mod dns;
 mod doctor;
-mod etcd;
+pub(crate) mod etcd;
 mod etcd_snapshot;
 mod etcdctl;
 mod failure;

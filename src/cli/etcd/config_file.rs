@@ -21,7 +21,7 @@ pub(super) fn read(path: &str) -> Result<(Vec<ParsedFlag>, Vec<String>), String>
     parse(path, &text)
 }
 
-fn parse(path: &str, text: &str) -> Result<(Vec<ParsedFlag>, Vec<String>), String> {
+pub(super) fn parse(path: &str, text: &str) -> Result<(Vec<ParsedFlag>, Vec<String>), String> {
     // The parser would take a NUL for the end of the file.
     if text.contains('\0') {
         return Err(format!("{path}: contains a NUL byte; save the file as UTF-8"));

@@ -6,6 +6,8 @@
 mod args;
 mod config_file;
 mod flags;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz_test;
 mod help;
 mod yaml;
 
