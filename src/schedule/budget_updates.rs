@@ -12,6 +12,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
 use crate::model::budget::{Budget, BudgetMembers, BudgetSlot, DisruptionCause};
 use crate::model::run::RunId;
+use crate::model::unit::DesiredUnitState;
 
 /// Time that a client has to stop a unit after reserving a slot in a disruption budget. After this time, the scheduler
 /// releases the slot.
@@ -219,9 +220,11 @@ fn can_release_slot(
             let placed = cluster.placements.get(&unit).and_then(|record| record.machine.as_ref());
             let running = cluster.running.get(&unit);
             let is_alone = running.is_some_and(|all| all.len() == 1 && all.first() == placed);
-            !cluster.units.contains_key(&unit)
-                || is_alone && is_unit_running(cluster, &unit)
-                || running.is_none() && has_running_timer(cluster, &unit)
+            let Some(record) = cluster.units.get(&unit) else { return true };
+            let stays_inactive = record.desired != DesiredUnitState::Launched
+                || cluster.is_finished(&unit)
+                || has_running_timer(cluster, &unit);
+            is_alone && is_unit_running(cluster, &unit) || running.is_none() && stays_inactive
         }
         DisruptionCause::Stop => slot_age >= STOP_GRACE_PERIOD,
         DisruptionCause::Run => {

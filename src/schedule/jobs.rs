@@ -271,7 +271,8 @@ impl JobPlanner<'_> {
         // Skip the start timeout if the machine reports generation 0. It is then starting the run again after a reboot
         // or an outage, and `elapsed` includes the earlier attempt.
         let is_stuck = !state.error.is_empty() && state.generation != 0 && elapsed >= START_TIMEOUT.as_secs();
-        is_stuck.then(|| ended(RunOutcome::Failed, &state.error))
+        // After a store outage, the machine needs time to retry.
+        (is_stuck && self.cluster.may_declare_dead).then(|| ended(RunOutcome::Failed, &state.error))
     }
 
     /// Returns when and why `run` must be repeated, or `None` if it must not. An interrupted run is repeated at once. A

@@ -21,7 +21,7 @@ fn count(value: &Value) -> usize {
 
 #[test]
 fn stops_and_drains_respect_a_budget() {
-let lab = Lab::up(3);
+    let lab = Lab::up(3);
     let one = lab.machine(1);
     one.write("/root/db@.service", DB);
     one.ok(&["muster", "unit", "start", "/root/db@{1..3}.service"]);

@@ -45,7 +45,7 @@ fn interrupted_start_is_repeated_only_if_systemd_never_ran_it() {
 
 #[test]
 fn a_machine_finishes_booting_without_a_quorum() {
-let lab = Lab::up(3);
+    let lab = Lab::up(3);
     let [one, two, three] = [1, 2, 3].map(|number| lab.machine(number));
     for machine in [two, three] {
         machine.ok(&["systemctl", "stop", "muster-store"]);
@@ -60,4 +60,3 @@ let lab = Lab::up(3);
     two.start_store();
     wait_for("the store's status to report a leader", TIMEOUT, || !reports_no_leader());
 }
-

@@ -395,4 +395,3 @@ fn machine_reboots_out_of_turn(lab: &Lab) {
     let sent = lab.machines().filter(|machine| Some(machine.name()) != by_hand.map(|it| it.name()));
     rollout.assert_invariants(lab, 2, &sent.collect::<Vec<_>>());
 }
-

@@ -380,6 +380,10 @@ impl World {
         let statuses: Vec<i32> = exits.iter().filter(|it| it.0 == run.generation).map(|it| it.1).collect();
         let is_true = match result.outcome {
             RunOutcome::Succeeded => statuses.contains(&0),
+            // The timeout of a start that keeps failing is measured with the wall clock.
+            RunOutcome::Failed if statuses.is_empty() => {
+                result.seconds >= 60 && self.machines.iter().any(|it| !it.clock_error.is_zero())
+            }
             RunOutcome::Failed => statuses.contains(&1),
             RunOutcome::Stopped | RunOutcome::Interrupted => true,
         };

@@ -207,3 +207,81 @@ fn replicas_that_never_pass_their_check_do_not_block_a_drain() {
         run(Drain(0, true)).await;
     });
 }
+
+#[test]
+fn a_preempting_unit_waits_for_a_victim_that_is_not_reported_yet() {
+    check(async || {
+        at_next("systemd StartUnit low", KillCaller(seconds(4)));
+        submit(VICTIM).await;
+        wait(1).await;
+        submit(PREEMPTING).await;
+    });
+}
+
+#[test]
+fn a_late_write_leaves_no_heartbeat_or_state_behind() {
+    for pattern in ["beats/quick", "write /muster/machines/m1/units/quick"] {
+        check(async move || {
+            at_next(pattern, DelayRequest(seconds(9)));
+            submit_on(1, &[QUICK]).await;
+            change(QUICK, UnitOperation::Destroy).await;
+        });
+    }
+}
+
+#[test]
+fn a_lost_call_to_systemd_neither_repeats_nor_fails_a_run() {
+    for fault in [&LoseRequest, &LoseReply] {
+        check(async move || {
+            at_next("systemd StartUnit once", fault.clone());
+            at_next("systemd StartUnit job", fault.clone());
+            launch(&[ONCE, JOB]).await;
+            wait(30).await;
+        });
+    }
+}
+
+#[test]
+fn a_store_outage_does_not_fail_a_run_that_is_about_to_start() {
+    check(async || {
+        launch(&[job(
+            "[Service]; Type=oneshot; ExecStart=/root/work 1; [X-Muster]; Schedule=2030-01-01 00:00:30",
+        )])
+        .await;
+        at_next("read /muster/files", DelayRequest(seconds(1)));
+        until("the run to begin", |world| world.faults.triggers.is_empty()).await;
+        inject(1, Outage(seconds(70)));
+    });
+}
+
+#[test]
+fn a_unit_that_is_stopped_while_it_moves_frees_its_slot() {
+    check(async || {
+        run(SetBudget(name(SLOW_GUARDED.unit), 1)).await;
+        launch(&[SLOW_GUARDED]).await;
+        run(Drain(1, true)).await;
+        until_state(SLOW_GUARDED.unit, State::Stopping).await;
+        change(SLOW_GUARDED, UnitOperation::Stop).await;
+    });
+}
+
+#[test]
+fn a_soft_reboot_does_not_trust_the_reports_of_a_killed_agent() {
+    check_with(Setup { soft_reboots: true, drains_before_reboot: false, ..usual() }, async || {
+        launch(&[QUICK]).await;
+        at_next("m1 runs its hook", Then(Kill(Agent, seconds(30))));
+        at_next("m1 boots", Then(Kill(Agent, seconds(5))));
+        run(Reboot(1)).await;
+        wait(40).await;
+    });
+}
+
+#[test]
+fn a_timer_that_was_refused_while_the_agent_died_is_started_again() {
+    check(async || {
+        launch(&[TIMED, TIMER]).await;
+        at_next("systemd StartUnit tick.timer", KillCaller(seconds(2)));
+        inject(1, Partition(seconds(40)));
+        wait(40).await;
+    });
+}

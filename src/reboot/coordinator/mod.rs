@@ -298,7 +298,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let from = reboot.record.phase;
         let to = lifecycle::next_phase(from, event)?;
         reboot.record.phase = to;
-        reboot.record.leaving_index = None;
+        reboot.record.leaving_index.take_if(|_| !matches!(to, RebootPhase::Back | RebootPhase::Checking));
         reboot.record.blocked_by = reboot.backoff.as_ref().map(|(_, reason)| reason.clone());
         reboot.record.rebooted |= event == RebootEvent::Booted;
         reboot.record.pre_hooks_started &= event != RebootEvent::Booted;

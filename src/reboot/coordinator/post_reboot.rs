@@ -122,10 +122,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Err(reason) = health::check_local_member(&members) {
             return Ok(Some(reason.into()));
         }
-        if let Some(reason) = self.describe_unstarted_unit().await? {
+        if let Some(reason) = self.describe_unstarted_unit(reboot).await? {
             return Ok(Some(reason.into()));
         }
-        if let Some(reason) = self.describe_unhealthy_adopted_unit().await? {
+        if let Some(reason) = self.describe_unhealthy_adopted_unit(reboot).await? {
             return Ok(Some(reason.into()));
         }
         if let Some(argv) = &self.settings.health_command
@@ -138,10 +138,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Describes an assigned unit that has not started yet, if any.
-    async fn describe_unstarted_unit(&self) -> Result<Option<String>, RebootError> {
+    async fn describe_unstarted_unit(&self, reboot: &ActiveReboot) -> Result<Option<String>, RebootError> {
         let assignments = self.client.read_tree(&model::assignments_dir(&self.id)).await;
         let assignments = assignments.map_err(RebootError::store("read this machine's assignments"))?;
-        let unit_states = self.read_current_reports().await?;
+        let unit_states = self.read_current_reports(reboot).await?;
         for (key, file) in &assignments.files {
             let Some((_, unit)) = model::parse_assignment_key(key) else { continue };
             let Ok(record) = serde_json::from_str::<AssignmentRecord>(&file.value) else { continue };
@@ -164,13 +164,16 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Describes an adopted unit of this machine that is not healthy yet, if any.
-    async fn describe_unhealthy_adopted_unit(&self) -> Result<Option<String>, RebootError> {
+    async fn describe_unhealthy_adopted_unit(
+        &self,
+        reboot: &ActiveReboot,
+    ) -> Result<Option<String>, RebootError> {
         let records = self.client.read_tree(&adoption::records_dir(&self.id)).await;
         let records = records.map_err(RebootError::store("read this machine's adopted units"))?.files;
         if records.is_empty() {
             return Ok(None);
         }
-        let machine = self.read_current_reports().await?;
+        let machine = self.read_current_reports(reboot).await?;
         Ok(adoption::adopted_units(&records, &machine).iter().find_map(|adopted| {
             Some(format!("adopted unit {} is not healthy ({})", adopted.unit, adopted.unhealthy_reason()?))
         }))
@@ -178,14 +181,19 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Returns the keys that this machine's agent has published. Returns none if they may date from before the reboot,
     /// because the agent of this boot has not registered yet.
-    async fn read_current_reports(&self) -> Result<BTreeMap<String, VersionedValue>, RebootError> {
+    async fn read_current_reports(
+        &self,
+        reboot: &ActiveReboot,
+    ) -> Result<BTreeMap<String, VersionedValue>, RebootError> {
         let machine = self.client.read_tree(&model::machine_dir(&self.id)).await;
         let reports = machine.map_err(RebootError::store("read this machine's unit states"))?.files;
         let info = reports.get(&model::machine_info_key(&self.id));
+        let is_older = info.is_some_and(|file| Some(file.modified_index) < reboot.record.leaving_index);
         let info = info.and_then(|file| serde_json::from_str::<MachineInfo>(&file.value).ok());
         let boot_id = self.host.boot_id()?;
-        let is_stale =
-            info.is_some_and(|info| info.agent_stopped || info.registering || info.boot_id != boot_id);
+        // A soft reboot keeps the boot id, and a killed agent has not set `agent_stopped`.
+        let is_stale = is_older && boot_id == reboot.record.boot_id
+            || info.is_some_and(|info| info.agent_stopped || info.registering || info.boot_id != boot_id);
         Ok(if is_stale { BTreeMap::new() } else { reports })
     }
 
