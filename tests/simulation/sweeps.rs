@@ -46,7 +46,7 @@ fn scripts() -> Vec<Case> {
         case(&[WEB], &[(on(WEB, Update), 15)]),
         case(&[GLOBAL], &[(Reboot(1), 50)]),
         case(&[], &[(RunCommand(false), 8)]),
-        case(&[], &[(SetRebootSlots(3), 0), (Reboot(1), 0), (Reboot(2), 15)]),
+        case(&[], &[(Operation::SetRebootSlots(3), 0), (Reboot(1), 0), (Reboot(2), 15)]),
     ]
 }
 
