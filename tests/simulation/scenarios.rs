@@ -280,8 +280,11 @@ fn a_soft_reboot_does_not_trust_the_reports_of_a_killed_agent() {
 fn a_timer_that_was_refused_while_the_agent_died_is_started_again() {
     check(async || {
         launch(&[TIMED, TIMER]).await;
-        at_next("systemd StartUnit tick.timer", KillCaller(seconds(2)));
+        run(Cordon(0, true)).await;
+        at_next("read /muster/assignments/m2/tick.timer", Then(DelaySignals(seconds(5))));
         inject(1, Partition(seconds(40)));
-        wait(40).await;
+        until("the timer to move", |world| world.faults.triggers.is_empty()).await;
+        wait(1).await;
+        inject(2, Kill(Agent, seconds(2)));
     });
 }

@@ -19,12 +19,7 @@ impl UnitDriver {
                 .is_some_and(|completed| start.is_superseded_by(&completed.request));
             (!is_superseded && !self.running_jobs.contains_key(unit)).then(|| (unit.clone(), start))
         };
-        // systemd may have refused a trigger whose service had not arrived yet, and repeating its start is harmless.
-        let is_trigger = |unit: &UnitName| matches!(unit.suffix(), "automount" | "path" | "socket" | "timer");
-        let due = self
-            .interrupted_starts
-            .iter()
-            .filter(|unit| !self.retry_times.contains_key(*unit) && !is_trigger(unit));
+        let due = self.interrupted_starts.iter().filter(|unit| !self.retry_times.contains_key(*unit));
         let pending: Vec<_> = due.filter_map(|unit| interrupted(self.managed.get_key_value(unit)?)).collect();
         let Some(earliest_us) = pending.iter().map(|(_, start)| start.requested_at_us).min() else { return };
         let start_times = match self.context.systemd.last_start_times(earliest_us).await {

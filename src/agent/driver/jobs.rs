@@ -16,7 +16,7 @@ use crate::chain::format_error_chain;
 use crate::clock;
 use crate::ids::UnitName;
 use crate::model::quadlet::ContainerService;
-use crate::model::trigger::missing_target_message;
+use crate::model::trigger::{is_trigger_unit, missing_target_message};
 use crate::model::unit::UnitJobType;
 use crate::process;
 use crate::systemd::quadlet_generator::GeneratorError;
@@ -166,11 +166,11 @@ impl UnitDriver {
                 record_pending_start(&files, &unit, request);
             }
             let began = Instant::now();
-            let queued = || {
-                has_queued.store(true, Ordering::Relaxed);
-                // Record the request now, so that a restarted agent does not repeat it.
-                if let Some(Err(error)) = request.map(|request| files.write_completed_request(&unit, &request.into())) {
-                    tracing::warn!(error = %format_error_chain(&error), %unit, "cannot record that the unit is starting; a restarted agent may start it again");
+            // Only the job's result shows whether systemd has refused a trigger, so such a start is repeated if in doubt.
+let queued = || {
+                if !(is_stopped && is_trigger_unit(&unit)) {
+                    has_queued.store(true, Ordering::Relaxed);
+                    request.into_iter().for_each(|request| record_queued_start(&files, &unit, request));
                 }
             };
             let (result, reload_failed) = match verb {
@@ -356,6 +356,13 @@ fn record_pending_start(files: &AgentFiles, unit: &UnitName, request: UnitReques
     let start = PendingStart { request, requested_at_us: clock::wall_time().as_microsecond() };
     if let Err(error) = files.write_pending_start(unit, &start) {
         tracing::warn!(error = %format_error_chain(&error), %unit, "cannot record that the unit is about to start");
+    }
+}
+
+/// Records a request as soon as systemd has queued its job, so that a restarted agent does not repeat it.
+fn record_queued_start(files: &AgentFiles, unit: &UnitName, request: UnitRequest) {
+    if let Err(error) = files.write_completed_request(unit, &request.into()) {
+        tracing::warn!(error = %format_error_chain(&error), %unit, "cannot record that the unit is starting; a restarted agent may start it again");
     }
 }
 
