@@ -28,7 +28,9 @@ pub enum BackupTransferError {
     #[error("{0}")]
     Refused(String),
     /// The server has no backup API.
-    #[error("{0} does not support backup and restore: the server is not Muster, or is too old")]
+    #[error(
+        "{0} does not support backup and restore: the server is not Muster, is too old, or serves only gRPC on this port"
+    )]
     Unsupported(Url),
     #[error("the backup was interrupted: {0}")]
     Interrupted(FailedAttempt),

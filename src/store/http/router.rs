@@ -108,7 +108,9 @@ impl Router {
                 && store.auth().borrow().is_enabled()
         };
         if !store.client_api.is_v2_enabled && belongs_to_v2_api(path) && !is_cluster_user() {
-            Some("404 page not found: the v2 API is switched off (enable_v2); use the v3 API\n")
+            Some(
+                "404 page not found: the v2 API is switched off (enable_v2); use the v3 API (ETCDCTL_API=3)\n",
+            )
         } else if !store.client_api.is_gateway_enabled && path.starts_with(b"/v3") {
             Some("404 page not found\n")
         } else {
