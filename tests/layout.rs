@@ -89,6 +89,7 @@ const UNSIMULATED_PARTS: &[&str] = &[
     "client/v3/",
     "reboot/coordinator/fleetlock",
     "reboot/coordinator/triggers",
+    "reboot/error",
     "reboot/host",
     "schedule/thread",
 ];

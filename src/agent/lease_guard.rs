@@ -1,8 +1,8 @@
 //! The lease guard: a service that stops `OnPartition=stop` units when this machine loses contact with the store. See
 //! [`model::partition`] for the protocol.
 //!
-//! It refreshes a key and pings systemd's watchdog. If the key is gone or the refreshes keep failing, it exits and
-//! systemd stops the units that are bound to it.
+//! The guard refreshes a key and pings systemd's watchdog. If the key is gone or the refreshes keep failing, it exits
+//! and systemd stops the units that are bound to it.
 
 use std::time::Duration;
 

@@ -100,8 +100,7 @@ async fn run_services(
     metrics: Arc<AgentMetrics>,
     stop: CancellationToken,
 ) -> Result<(), AgentError> {
-    let epoch = Instant::now();
-    let ttl = settings.presence_ttl;
+    let (epoch, ttl) = (Instant::now(), settings.presence_ttl);
     let reachability = Arc::new(Mutex::new(StoreReachability::new(ttl, epoch.elapsed())));
     let assignments = Mirror::open(&client, &model::assignments_dir(&info.id));
     let (states, published) = watch::channel(UnitStates::new());
