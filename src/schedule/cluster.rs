@@ -274,10 +274,10 @@ impl ClusterState {
         let requested = self.units.get(&unit).map_or(0, |record| record.generation);
         let awaits_update =
             self.units.get(&unit).is_some_and(|it| it.update.is_some() && it.hash != state.hash);
-        if state.active == "activating"
-            || state.unit_generation < requested && state.error.is_empty()
-            || awaits_update
-        {
+        // A unit that waits for a machine keeps running as it is; new requests do not reach it.
+        let is_unplaced = self.placements.get(&unit).is_some_and(|it| it.machine.is_none());
+        let awaits_request = state.unit_generation < requested && state.error.is_empty() && !is_unplaced;
+        if state.active == "activating" || awaits_request || awaits_update {
             self.starting.insert((unit.clone(), id.clone()));
         }
         let is_latest = self.is_unit_state_current(&unit, &id, state);

@@ -288,3 +288,17 @@ fn a_timer_that_was_refused_while_the_agent_died_is_started_again() {
         inject(2, Kill(Agent, seconds(2)));
     });
 }
+
+#[test]
+fn replicas_that_missed_a_request_while_unplaced_move_within_the_budget() {
+    check(async || {
+        launch_with_budget(DATABASE).await;
+        for operation in [Cordon(0, true), Cordon(2, true), Drain(1, true), Drain(2, true)] {
+            run(operation).await;
+        }
+        wait(2).await;
+        change(DATABASE, UnitOperation::Update).await;
+        wait(5).await;
+        run(Cordon(0, false)).await;
+    });
+}
