@@ -89,7 +89,7 @@ impl World {
         self.check_nothing_pending()
     }
 
-    fn settings(&self, number: usize) -> MachineSettings {
+    pub fn settings(&self, number: usize) -> MachineSettings {
         self.store.read(&model::machine_settings_key(&id(number))).unwrap_or_default()
     }
 

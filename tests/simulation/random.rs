@@ -203,6 +203,12 @@ impl Generator {
             let limit = *self.rng.pick(&[millis(100), seconds(2), seconds(pause), seconds(pause)]);
             sleep(self.rng.between(Duration::ZERO, limit)).await;
         }
+        // Overlapping or failed commands can leave several machines drained. A reboot may then rightly wait for ever.
+        let drained: Vec<_> =
+            (0..self.machines).filter(|it| with(|world| world.settings(*it).drain)).collect();
+        for number in drained.into_iter().skip(1) {
+            run(Operation::Drain(number, false)).await;
+        }
         if !with(|world| world.setup.drains_before_reboot) {
             // Without a drain, a machine that has two replicas rightly waits for a higher limit.
             with(|world| world.faults.triggers.clear());
