@@ -1,4 +1,4 @@
-//! What the services take from their process: tasks, blocking calls, jitter and routes.
+//! Hooks through which the services use their process: tasks, blocking calls, jitter and routes.
 //!
 //! In a debug build, a task can belong to a [`SimulatedProcess`], which then also supplies the wall clock, the
 //! connection to the store and sd_notify(3). `tests/simulation` runs whole clusters that way on one thread, and

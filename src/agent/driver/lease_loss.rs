@@ -17,7 +17,7 @@ use super::dependents::read_dependents;
 /// stopped more than this long before the lease was lost must have stopped for another reason.
 const LEASE_LOSS_TOLERANCE_US: u64 = 2_000_000;
 
-/// What the agent has already concluded about the ends of one unit.
+/// The agent's conclusions about the ends of one unit.
 #[derive(Default)]
 pub(super) struct ExaminedEnds {
     /// Timestamps of the unit and of the guard when the journal was last read.

@@ -1,4 +1,4 @@
-//! What an operator must know after a restore: which APIs need no credentials, and that revisions repeat.
+//! Warnings after a restore: which APIs need no credentials, and that revisions repeat.
 
 use crate::store::BackupSummary;
 

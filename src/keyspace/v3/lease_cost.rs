@@ -18,7 +18,7 @@ const MAX_LEASE_STEPS: u64 = 100_000;
 /// Length of keys that counts as one more step, because a search compares them.
 const KEY_BYTES_PER_STEP: u64 = 1 << 10;
 
-/// What a write does to leases, with both branches of a transaction.
+/// The effects of a write on leases, counting both branches of a transaction.
 #[derive(Default)]
 struct LeaseChanges {
     /// Number and total length of the keys that each lease gains.

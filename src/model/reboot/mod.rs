@@ -104,7 +104,7 @@ pub struct RebootRecord {
     /// shuts down first.
     ///
     /// The index is known only after that write, so the next write fills it in. Older Muster versions never set it.
-    /// It is kept for the health check, which ignores the reports of an agent that registered earlier.
+    /// The index is kept for the health check, which ignores the reports of an agent that registered earlier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaving_index: Option<u64>,
     /// Whether an update agent requested this reboot through the FleetLock protocol. That agent then reboots the machine
