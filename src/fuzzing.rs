@@ -40,7 +40,7 @@ targets! {
     command: keyspace::fuzz_test::command, "commands in the log, and what they do to the keys";
     config: config::fuzz_test::config, "configuration files and variables";
     dns_answer: client::srv::fuzz_test::dns_answer, "SRV records";
-    etcd_config: cli::etcd::fuzz_test::config_file, "etcd's YAML configuration file";
+    etcd_config: cli::compat::etcd::fuzz_test::config_file, "etcd's YAML configuration file";
     identity: raft::fuzz_test::identity, "what a member knows of itself: version, watermark, id";
     log_segment: raft::fuzz_test::log_segment, "segments of the log, damaged and forged ones";
     peer_hello: raft::fuzz_test::peer_hello, "what comes to the peer port before anybody is known";

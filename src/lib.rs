@@ -111,12 +111,12 @@
 //! events and follows them back to their causes.
 
 pub mod agent;
-pub mod chain;
-pub mod claim;
 pub mod cli;
 pub mod client;
 pub mod clock;
+pub mod cluster;
 pub mod config;
+pub mod daemon;
 pub mod dashboard;
 pub mod enrollment;
 pub mod format;
@@ -125,19 +125,17 @@ pub mod fuzzing;
 pub mod heartbeat;
 pub mod ids;
 pub mod keyspace;
+pub mod lock;
 pub mod model;
-pub mod overview;
+pub mod ops;
 pub mod process;
 pub mod proto;
 pub mod raft;
-pub mod random;
 pub mod reboot;
-pub mod registry;
-pub mod repeats;
 pub mod schedule;
-pub mod serve;
-pub mod session;
+pub mod status;
 pub mod store;
 pub mod systemd;
 pub mod timeline;
 pub mod trust;
+pub mod util;

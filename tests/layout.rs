@@ -23,36 +23,28 @@ const PURE_MODULES: &[&str] = &[
     "schedule/incremental",
     "schedule/cluster",
     "schedule/planner",
-    "schedule/constraints",
-    "schedule/budget_updates",
+    "schedule/budget/updates",
     "schedule/plan",
-    "schedule/explain",
     "schedule/changed_units",
-    "schedule/runs",
-    "schedule/claims",
+    "schedule/workloads/runs",
     "schedule/forecast",
-    "schedule/jobs",
-    "schedule/updates/",
+    "schedule/workloads/jobs",
+    "schedule/workloads/updates/",
     "agent/assignments",
-    "agent/host_units",
+    "agent/units/host_units",
     "agent/move_health",
     "agent/steps",
     "heartbeat/statistics",
-    "reboot/semaphore",
-    "reboot/lifecycle",
-    "reboot/health",
-    "reboot/method",
-    "reboot/queue",
-    "reboot/trigger_policy",
+    "reboot/policy/",
     "heartbeat/tracker",
-    "session/queue",
+    "lock/queue",
     "timeline/explain",
     "timeline/interpret/",
 ];
 
 /// Names that pure modules must not use: runtimes, I/O, clocks, randomness and hash ordering.
 const IMPURE_NAMES: [&str; 13] = [
-    "crate::random",
+    "util::random",
     "tokio",
     "sled",
     "zbus",
@@ -68,30 +60,22 @@ const IMPURE_NAMES: [&str; 13] = [
 ];
 
 /// Path prefixes below `src` of the code that `tests/simulation` runs.
-const SIMULATED_MODULES: &[&str] = &[
-    "agent/",
-    "claim",
-    "client/",
-    "heartbeat/probe",
-    "heartbeat/rounds",
-    "reboot/",
-    "registry/",
-    "schedule/",
-];
+const SIMULATED_MODULES: &[&str] =
+    &["agent/", "cluster/", "client/", "heartbeat/probe", "heartbeat/rounds", "reboot/", "ops/", "schedule/"];
 
 /// The parts of those modules whose real I/O the simulation replaces or never reaches.
 const UNSIMULATED_PARTS: &[&str] = &[
     "agent/api/",
-    "agent/certificates",
+    "agent/presence/certificates",
     "client/api/ensure",
     "client/backend/v3/",
     "client/scripted_server",
-    "client/v3/",
+    "client/grpc/",
     "reboot/coordinator/fleetlock",
     "reboot/coordinator/triggers",
     "reboot/error",
     "reboot/host",
-    "schedule/thread",
+    "schedule/engine/thread",
 ];
 
 /// Names that would let simulated code escape its process, or make two runs of one seed differ.
@@ -104,7 +88,7 @@ const SEAM_BYPASSES: [&str; 14] = [
     "thread::Builder",
     "tokio::fs",
     "process::id",
-    "crate::random",
+    "util::random",
     "RandomState",
     "HashMap",
     "HashSet",
@@ -141,109 +125,46 @@ const CONFINED_CRATES: [(&str, &str); 14] = [
     ("dns_lookup", "trust/"),
 ];
 
-/// Each top-level module with the modules that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 27] = [
+/// Each top-level module with the modules that it may depend on, besides `util` and `process`.
+const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     (
         "cli",
-        &[
-            "agent",
-            "chain",
-            "claim",
-            "client",
-            "clock",
-            "config",
-            "dashboard",
-            "enrollment",
-            "heartbeat",
-            "ids",
-            "model",
-            "overview",
-            "proto",
-            "reboot",
-            "registry",
-            "repeats",
-            "schedule",
-            "serve",
-            "session",
-            "store",
-            "systemd",
-            "timeline",
-            "trust",
-        ],
-    ),
-    (
-        "agent",
-        &[
-            "chain",
-            "claim",
-            "client",
-            "clock",
-            "config",
-            "enrollment",
-            "heartbeat",
-            "ids",
-            "model",
-            "registry",
-            "repeats",
-            "schedule",
-            "serve",
-            "systemd",
-            "trust",
-        ],
+        "agent client clock cluster config daemon dashboard doctor enrollment heartbeat ids lock model ops \
+         proto reboot schedule status store systemd timeline trust",
     ),
     (
         "dashboard",
-        &[
-            "client",
-            "clock",
-            "config",
-            "heartbeat",
-            "ids",
-            "model",
-            "overview",
-            "reboot",
-            "registry",
-            "schedule",
-            "serve",
-            "store",
-            "timeline",
-        ],
+        "client clock cluster config daemon heartbeat ids model ops reboot schedule status store timeline",
     ),
-    ("overview", &["client", "clock", "ids", "model", "reboot", "registry", "schedule"]),
-    ("schedule", &["claim", "client", "clock", "ids", "model", "repeats"]),
     (
-        "reboot",
-        &["chain", "claim", "client", "clock", "config", "ids", "model", "schedule", "serve", "systemd"],
+        "agent",
+        "client clock cluster config daemon enrollment heartbeat ids model ops schedule status systemd trust",
     ),
-    ("timeline", &["client", "clock", "ids", "model"]),
-    ("serve", &["config", "trust"]),
-    ("registry", &["client", "clock", "ids", "model"]),
-    ("claim", &["client", "config", "ids", "model", "repeats"]),
-    ("enrollment", &["client", "config", "ids", "model", "trust"]),
-    ("heartbeat", &["client", "clock", "ids", "model", "repeats", "serve", "systemd"]),
-    ("session", &["client", "ids", "model", "repeats"]),
+    ("ops", "client clock cluster ids model reboot schedule status"),
+    ("status", "client clock cluster ids model ops reboot schedule"),
+    ("reboot", "client clock cluster config daemon ids model schedule systemd"),
+    ("schedule", "client clock cluster ids model"),
+    ("heartbeat", "client clock cluster daemon ids model systemd"),
+    ("timeline", "client clock ids model"),
+    ("lock", "client ids model"),
+    ("enrollment", "client config ids model trust"),
+    ("cluster", "client config ids model"),
     // The store depends on `client` because a node without data discovers its cluster as a client.
-    (
-        "store",
-        &[
-            "client", "clock", "config", "format", "ids", "keyspace", "model", "proto", "raft", "repeats",
-            "serve", "trust",
-        ],
-    ),
-    ("raft", &["clock", "format", "ids", "keyspace", "model", "repeats", "trust"]),
-    ("keyspace", &["clock", "format", "proto"]),
+    ("store", "client clock config daemon format ids keyspace model proto raft trust"),
+    ("raft", "clock format ids keyspace model trust"),
+    ("keyspace", "clock format proto"),
     // Only tests use this module.
-    ("fuzzing", &["cli", "client", "config", "keyspace", "model", "raft", "schedule", "store", "trust"]),
-    ("client", &["clock", "config", "ids", "model", "proto", "random", "repeats", "trust"]),
-    ("systemd", &["ids"]),
-    ("trust", &["clock", "config", "ids"]),
-    ("config", &["ids", "model"]),
-    ("model", &["ids"]),
-    ("chain", &[]),
-    ("proto", &[]),
-    ("clock", &[]),
-    ("format", &[]),
-    ("repeats", &[]),
+    ("fuzzing", "cli client config keyspace model raft schedule store trust"),
+    ("client", "clock config ids model proto trust"),
+    ("daemon", "config trust"),
+    ("systemd", "ids"),
+    ("trust", "clock config ids"),
+    ("config", "ids model"),
+    ("model", "ids"),
+    ("proto", ""),
+    ("clock", ""),
+    ("format", ""),
+    ("util", ""),
 ];
 
 /// Doc comments that are rejected because they carry no information.
@@ -334,21 +255,21 @@ fn lock_poisoning_is_never_ignored() {
 /// Files that open standard output or standard error: the filter, the log (which calls the filter), the binary backup stream and
 /// etcdctl's `--debug` trace of its own requests.
 const OUTPUT_WRITERS: [&str; 4] =
-    ["cli/terminal/say.rs", "cli/logging.rs", "cli/backup/file.rs", "cli/etcdctl/context.rs"];
+    ["cli/terminal/say.rs", "cli/logging.rs", "cli/commands/backup/file.rs", "cli/compat/etcdctl/context.rs"];
 
 /// Files that print unfiltered text other than JSON: values that programs read, and cursor movements.
 const VERBATIM_WRITERS: [&str; 11] = [
-    "cli/completion/mod.rs",
-    "cli/fleetctl/lists.rs",
-    "cli/heartbeat/ls.rs",
-    "cli/heartbeat/render.rs",
-    "cli/kv/output.rs",
-    "cli/kv_v3/output.rs",
-    "cli/lock/observe.rs",
+    "cli/manual/completion/mod.rs",
+    "cli/compat/fleetctl/lists.rs",
+    "cli/commands/heartbeat/ls.rs",
+    "cli/commands/heartbeat/render.rs",
+    "cli/commands/kv/output.rs",
+    "cli/compat/kv_v3/output.rs",
+    "cli/commands/lock/observe.rs",
     "cli/terminal/say.rs",
     "cli/terminal/screen.rs",
-    "cli/unit/show.rs",
-    "cli/unit/update/history.rs",
+    "cli/commands/unit/show.rs",
+    "cli/commands/unit/update/history.rs",
 ];
 
 #[test]
@@ -388,7 +309,7 @@ fn all_output_passes_the_control_character_filter() {
 fn modules_depend_downwards_only() {
     for source in sources() {
         let module = source.path.split(['/', '.']).next().unwrap_or_default();
-        if ["main", "lib", "ids", "process", "random"].contains(&module) {
+        if ["main", "lib", "ids", "process"].contains(&module) {
             assert!(!source.code.contains("crate::"), "src/{} must use no module", source.path);
             continue;
         }
@@ -400,7 +321,7 @@ fn modules_depend_downwards_only() {
             let rest = &source.code[position + start.len()..];
             let used = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
             assert!(
-                used == module || ["process", "random"].contains(&used) || allowed.contains(&used),
+                used == module || allowed.split(' ').chain(["process", "util"]).any(|it| it == used),
                 "src/{}: {module} must not use {used}",
                 source.path
             );

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{MachineId, UnitName};
 use crate::model;
+use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
 use crate::model::tree::DirectoryTree;
-use crate::model::unit::{AssignmentRecord, DesiredUnitState};
 
 use super::steps::{UnitAssignment, UnitRequest};
 
@@ -74,8 +74,8 @@ pub fn parse_assignments(assignments: &DirectoryTree, managed: &BTreeSet<UnitNam
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::records::unit::UnitJobType;
     use crate::model::tree::VersionedValue;
-    use crate::model::unit::UnitJobType;
 
     fn unit() -> UnitName {
         "a.service".parse().unwrap()

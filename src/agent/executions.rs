@@ -12,19 +12,19 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::driver::DriverContext;
-use crate::chain::format_error_chain;
-use crate::claim::MachineIdClaim;
 use crate::client::{Backoff, Client, DeleteOptions, GetOptions, Mirror, PutOptions};
 use crate::clock::wall_time;
+use crate::cluster::id_claim::MachineIdClaim;
 use crate::ids::MachineId;
 use crate::model::RecordTime;
-use crate::model::run::{
+use crate::model::records::run::{
     ExecutionOutcome, ExecutionRecord, RunAssignment, RunId, RunProgress, RunRecord,
     parse_failure_notice_key, parse_run_assignment_key,
 };
 use crate::process;
 use crate::systemd::transient::{self, TransientCommand};
 use crate::systemd::{BusError, Systemd};
+use crate::util::error_chain::format_error_chain;
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const STORE_BACKOFF: Backoff = Backoff::new(RETRY_DELAY, Duration::from_secs(2));

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::client::{Client, Mirror};
-use crate::model::update::{self, UPDATES_DIR, UpdatePhase};
-use crate::registry::{self, RegistryError};
-use crate::repeats::LogThrottle;
+use crate::model::records::update::{self, UPDATES_DIR, UpdatePhase};
+use crate::ops::{self, RegistryError};
+use crate::util::log_throttle::LogThrottle;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -26,7 +26,7 @@ pub async fn retire_replaced_files(machine: Client, operator: Client) {
             updates.into_iter().map(|(unit, progress)| (unit, progress.target)).collect();
         handled.retain(|update| succeeded.contains(update));
         for (unit, id) in &succeeded - &handled {
-            if let Err(error) = registry::retire_replaced_versions(&operator, &unit, id).await {
+            if let Err(error) = ops::retire_replaced_versions(&operator, &unit, id).await {
                 if error_log.should_log_now() {
                     tracing::warn!(%unit, %error, "cannot retire the unit file that an update replaced; machines still accept it");
                 }

@@ -15,10 +15,10 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::client::{Client, GetOptions, Mirror};
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::UnitOptions;
-use crate::model::unit::FailedMoves;
+use crate::model::records::unit::FailedMoves;
 use crate::model::{self, HEARTBEATS_DIR};
 use crate::process;
-use crate::schedule::updates::ReplicaReport;
+use crate::schedule::workloads::updates::ReplicaReport;
 
 use super::assignments::UnitMove;
 use super::move_health::{CopyHealth, MoveProgress, MoveVerdict};

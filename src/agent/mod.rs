@@ -10,30 +10,18 @@
 
 pub mod api;
 pub mod assignments;
-pub mod certificates;
-pub mod cluster_watchdog;
-mod containers;
-mod drift;
 pub mod driver;
 mod executions;
-pub mod facts;
-pub mod files;
+pub mod fencing;
 pub mod finished_updates;
 mod handover;
 mod heartbeats;
-pub mod host_units;
-pub mod lease_guard;
-pub mod members;
 mod metrics;
 mod move_health;
-mod name_check;
 pub mod presence;
 mod report;
-pub mod saved_units;
-pub mod start_permission;
 pub mod steps;
-pub mod stop_deadline;
-mod unit_text;
+pub mod units;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -44,22 +32,23 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::claim::{DuplicateMachineId, MachineIdClaim};
 use crate::client::{Client, Mirror};
+use crate::cluster::id_claim::{DuplicateMachineId, MachineIdClaim};
 use crate::config::AgentSettings;
 use crate::model;
-use crate::model::machine::MachineInfo;
+use crate::model::records::machine::MachineInfo;
 use crate::process;
 use crate::schedule::{Scheduler, StoreReachability};
 use crate::systemd::{Systemd, notify};
 
 use driver::{DriverContext, LostHeartbeats, UnitDriver};
 use executions::RunExecutor;
-use files::{AgentFileError, AgentFiles};
 use heartbeats::{AdoptedUnitObserver, UnitHeartbeatSender};
 pub use metrics::AgentMetrics;
 use presence::{MachinePresence, UnitStates};
-use saved_units::SavedUnits;
+use units::files::{AgentFileError, AgentFiles};
+use units::saved_units;
+use units::saved_units::SavedUnits;
 
 /// Time for which a starting agent waits for the store. After this time it starts the units that ran before the reboot.
 /// The delay gives the cluster time to come up after a power failure.

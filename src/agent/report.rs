@@ -1,6 +1,6 @@
 //! Constructors for published unit states.
 
-use crate::model::unit::{FailedMoves, UnitState};
+use crate::model::records::unit::{FailedMoves, UnitState};
 use crate::systemd::UnitStatus;
 
 use super::steps::UnitRequest;

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::ids::UnitName;
-use crate::model::unit::UnitJobType;
+use crate::model::records::unit::UnitJobType;
 
 /// A request to start, stop, restart or reload a unit. The agent acts on it exactly once, so a unit that is stopped
 /// manually afterwards stays stopped.

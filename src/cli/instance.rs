@@ -156,7 +156,7 @@ mod tests {
 
     /// Returns a service name that no concurrent test run uses.
     fn unique_service() -> String {
-        format!("test-{}", crate::random::u64().unwrap())
+        format!("test-{}", crate::util::random::u64().unwrap())
     }
 
     #[test]

@@ -16,8 +16,8 @@ use super::Failure;
 use super::audit_format::JsonAuditFormat;
 use super::journal_format::JournalLogFormat;
 use super::terminal::say::strip_controls_per_line;
-use crate::store::audit::AUDIT_LOG_TARGET;
-use crate::store::log_level;
+use crate::store::access::audit::AUDIT_LOG_TARGET;
+use crate::store::node::log_level;
 
 const LOG_LEVEL_ENV_VAR: &str = "MUSTER_LOG";
 

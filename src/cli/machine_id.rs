@@ -2,7 +2,7 @@
 
 use super::Failure;
 use super::instance::certificate_path;
-use crate::agent::facts;
+use crate::agent::presence::facts;
 use crate::config::ClientSettings;
 use crate::enrollment::{EnrollmentDir, EnrollmentFile};
 use crate::ids::MachineId;

@@ -10,53 +10,20 @@
 #[macro_use]
 mod terminal;
 
-mod agent;
 mod audit_format;
-mod backup;
 mod braces;
-mod budget;
-mod cert;
-mod cluster;
-mod completion;
+mod commands;
+pub(crate) mod compat;
 mod context;
-mod demo;
-mod dns;
-mod doctor;
-pub(crate) mod etcd;
+mod daemons;
 mod etcd_snapshot;
-mod etcdctl;
 mod failure;
-mod fleetctl;
-mod go_flags;
-mod guard;
-mod heartbeat;
-mod help_groups;
-mod install;
 mod instance;
-mod journal;
 mod journal_format;
-mod kv;
-mod kv_v3;
-mod lock;
-mod locksmithctl;
 mod logging;
-mod machine;
 mod machine_id;
 mod manual;
-mod member;
-mod multicall;
-mod reboot;
-mod rebootd;
-mod restore;
-mod run;
 mod ssh;
-mod status;
-mod store;
-mod timeline;
-mod token;
-mod ui;
-mod unit;
-mod watchdog;
 
 pub use context::{Context, GlobalArgs};
 pub use failure::{EX_USAGE, Failure};
@@ -67,6 +34,13 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind};
 
 use crate::config::{ClientApi, ClientFragment};
+use commands::{
+    backup, budget, cert, cluster, demo, doctor, heartbeat, install, kv, lock, machine, member, reboot,
+    restore, run, status, timeline, token, unit,
+};
+use compat::{kv_v3, multicall};
+use daemons::{agent, dns, guard, rebootd, store, ui, watchdog};
+use manual::{completion, help_groups};
 
 /// Coordinates a group of Linux machines through systemd: a replicated key-value store with the etcd v2 and v3
 /// APIs, a unit scheduler, a reboot lock, heartbeats and a web dashboard.

@@ -5,8 +5,8 @@ use std::process::{Command, Stdio};
 
 use url::Url;
 
+use super::commands::unit::{ClusterView, unit_name};
 use super::failure::propagate_exit_status;
-use super::unit::{ClusterView, unit_name};
 use super::{Context, Failure, block_on};
 use crate::client::Client;
 use crate::ids::MachineId;

@@ -13,6 +13,7 @@ mod api;
 mod backend;
 mod endpoints;
 mod error;
+pub mod grpc;
 mod http;
 mod options;
 mod request;
@@ -22,7 +23,6 @@ mod scripted_server;
 mod simulated;
 #[cfg(test)]
 mod tests;
-pub mod v3;
 mod watch;
 
 pub use api::agents::{AgentClient, ResponseLineReader};
@@ -37,12 +37,12 @@ pub use api::{probe, prometheus};
 pub use endpoints::backoff::{Backoff, jitter};
 pub use endpoints::srv;
 pub use error::{ClientError, EtcdError, FailedAttempt};
+pub use grpc::{V3Client, V3ClientError, V3Stream, V3Watch};
 pub use options::{DeleteOptions, GetOptions, PutOptions};
 pub use response::{
     KeyNode, KeyResponse, MemberInfo, MemberStatus, MemberStatuses, Reachability, ReportedMemberRole,
     WatchEvent,
 };
-pub use v3::{V3Client, V3ClientError, V3Stream, V3Watch};
 pub use watch::{ChangeFeed, ChangedMirrorKeys, KeyWatch, Mirror};
 
 use std::sync::Arc;
@@ -59,8 +59,8 @@ use url::Url;
 use crate::config::{ClientApi, ClientSettings, Credentials};
 use crate::model::builtin_roles::ON_BEHALF_OF_HEADER;
 use crate::model::tree::DirectoryTree;
-use crate::repeats::LogThrottle;
 use crate::trust::{self, Certificate};
+use crate::util::log_throttle::LogThrottle;
 use backend::{Backend, TtlRequirement, V3Backend};
 use endpoints::Endpoints;
 use request::{EndpointRequest, HttpReply};

@@ -4,7 +4,7 @@
 use serde::Deserialize;
 
 use super::error::ConfigError;
-use crate::model::resources::{Resource, ResourceAmounts, parse_scaled_decimal};
+use crate::model::options::resources::{Resource, ResourceAmounts, parse_scaled_decimal};
 
 /// Scale of reserve shares and overcommit factors, which are stored in thousandths.
 const PER_MILLE_SCALE: u64 = 1000;

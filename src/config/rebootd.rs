@@ -10,9 +10,9 @@ use url::Url;
 use super::listen::{ListenUrlWithTls, parse_listen};
 use super::lists::{deserialize_command, deserialize_date_list, deserialize_string_list};
 use super::{ConfigError, ConfigSection, HumanDuration, ListenerKind, ListenerTlsFragment};
-use crate::model::calendar::CalendarSpec;
-use crate::model::reboot::{RebootGroup, RebootMethod};
-use crate::model::window::TimeWindow;
+use crate::model::records::reboot::{RebootGroup, RebootMethod};
+use crate::model::time::calendar::CalendarSpec;
+use crate::model::time::window::TimeWindow;
 
 /// Files that Debian and SUSE create when a reboot is required.
 pub const DEFAULT_SENTINEL_FILES: [&str; 3] =

@@ -8,7 +8,7 @@ use url::{Host, Url};
 
 use super::lists::deserialize_string_list;
 use super::{ConfigError, HumanDuration, parse_bool};
-use crate::model::certificate::MAX_RENEWAL_GRACE_SECONDS;
+use crate::model::records::certificate::MAX_RENEWAL_GRACE_SECONDS;
 
 /// Returns whether `url` uses plain HTTP with a host other than loopback.
 pub fn is_remote_plain_http(url: &Url) -> bool {

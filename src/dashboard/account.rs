@@ -7,8 +7,8 @@ use serde::Serialize;
 use super::error::ApiError;
 use crate::client::Client;
 use crate::model::builtin_roles::UnitPermissions;
-use crate::model::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
-use crate::model::reboot::RebootGroup;
+use crate::model::records::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
+use crate::model::records::reboot::RebootGroup;
 use crate::model::{
     ASSIGNMENTS_DIR, HEARTBEATS_DIR, LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR,
     REBOOT_DIR, REFUSED_MACHINES_DIR, SCHEDULER_LEASE_KEY, UNITS_DIR,

@@ -11,20 +11,20 @@ use crate::client::{Client, GetOptions};
 use crate::clock::wall_time;
 use crate::heartbeat::list::list_heartbeats;
 use crate::ids::{MachineId, UnitName};
-use crate::model::certificate::{
+use crate::model::options::resources::ResourceAmounts;
+use crate::model::records::certificate::{
     ADMISSIONS_DIR, AdmissionRecord, REVOCATIONS_DIR, admission_to_revocation_key,
 };
-use crate::model::machine::MachineInfo;
-use crate::model::reboot::RebootGroup;
-use crate::model::resources::ResourceAmounts;
-use crate::model::unit::{UnitRecord, UnitState};
+use crate::model::records::machine::MachineInfo;
+use crate::model::records::reboot::RebootGroup;
+use crate::model::records::unit::{UnitRecord, UnitState};
 use crate::model::{self, RecordTime, replicas};
-use crate::overview::ClusterView;
-use crate::overview::update_status::UpdateStatus;
+use crate::ops;
 use crate::reboot::records::RebootRecords;
 use crate::reboot::rollout::{RebootForecast, simulate_drain};
-use crate::registry;
 use crate::schedule::budget;
+use crate::status::ClusterView;
+use crate::status::update_status::UpdateStatus;
 
 /// How far the reboot plan looks ahead, as in `muster reboot plan`.
 const REBOOT_PLAN_LOOKAHEAD: Duration = Duration::from_secs(7 * 86_400);
@@ -67,7 +67,7 @@ pub async fn show_unit(call: &ApiCall, client: &Client, account: &Account) -> Ap
     let source = name.template().filter(|_| is_replica).unwrap_or_else(|| name.clone());
     let source_record = view.units.get(&source);
     let text = match source_record {
-        Some(record) => Some(registry::read_stored_unit_file(client, &source, &record.hash).await?),
+        Some(record) => Some(ops::read_stored_unit_file(client, &source, &record.hash).await?),
         None => None,
     };
     let writable = account.permissions(&model::unit_record_key(&source)).await.write;
@@ -89,7 +89,7 @@ pub async fn show_unit(call: &ApiCall, client: &Client, account: &Account) -> Ap
 }
 
 fn revisions_json(record: &UnitRecord) -> Vec<Value> {
-    let revisions = registry::revisions(record).into_iter();
+    let revisions = ops::revisions(record).into_iter();
     revisions
         .map(|it| json!({ "revision": it.revision, "hash": it.hash, "since": it.since, "by": it.by }))
         .collect()
@@ -101,14 +101,14 @@ pub async fn read_revision(
     record: &UnitRecord,
     number: u64,
 ) -> Result<String, ApiError> {
-    let revision = registry::revisions(record).into_iter().find(|it| it.revision == number);
+    let revision = ops::revisions(record).into_iter().find(|it| it.revision == number);
     let revision = revision.ok_or_else(|| ApiError::not_found(format!("{unit} has no revision {number}")))?;
-    Ok(registry::read_revision(client, unit, &revision).await?)
+    Ok(ops::read_revision(client, unit, &revision).await?)
 }
 
 pub async fn show_unit_text(call: &ApiCall, client: &Client) -> ApiResult {
     let (name, number) = (call.required_param::<UnitName>("name")?, call.required_param("revision")?);
-    let record = registry::require_record(client, &name).await?;
+    let record = ops::require_record(client, &name).await?;
     json_response(json!({ "text": read_revision(client, &name, &record, number).await? }))
 }
 

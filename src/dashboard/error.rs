@@ -6,10 +6,10 @@ use hyper::{Response, StatusCode};
 use serde::Serialize;
 
 use crate::client::ClientError;
+use crate::daemon::http::{self, HttpBody};
+use crate::ops::RegistryError;
 use crate::reboot::RebootError;
-use crate::registry::RegistryError;
 use crate::schedule::budget::BudgetError;
-use crate::serve::{self, HttpBody};
 use crate::timeline::TimelineError;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -54,7 +54,7 @@ impl ApiError {
     }
 
     pub fn response(&self) -> Response<HttpBody> {
-        serve::json_response(self.status, &serde_json::json!(self)).map(HttpBody::from)
+        http::json_response(self.status, &serde_json::json!(self)).map(HttpBody::from)
     }
 }
 

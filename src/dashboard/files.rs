@@ -8,7 +8,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio_util::bytes::Bytes;
 
 use super::error::ApiError;
-use crate::serve::HttpBody;
+use crate::daemon::http::HttpBody;
 
 struct EmbeddedFile {
     path: &'static str,

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::account::Account;
 use super::{ApiCall, ApiResult, json_response};
 use crate::client::{Client, GetOptions, KeyNode};
-use crate::model::reboot::RebootGroup;
+use crate::model::records::reboot::RebootGroup;
 
 const MAX_LISTED_CHILD_KEYS: usize = 1000;
 const MAX_PREVIEW_CHARS: usize = 200;

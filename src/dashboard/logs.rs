@@ -21,8 +21,8 @@ use crate::client::{Client, ResponseLineReader};
 use crate::ids::{MachineId, UnitName};
 use crate::model::builtin_roles::parse_machine_or_store_user;
 use crate::model::unit_record_key;
-use crate::overview::log_entry::{JournalEntry, JournalItem, parse_line};
-use crate::registry;
+use crate::ops;
+use crate::status::log_entry::{JournalEntry, JournalItem, parse_line};
 
 /// Muster's own services, whose logs the dashboard shows when a machine is selected without a unit.
 const MUSTER_SERVICES: [&str; 3] = ["muster-agent.service", "muster-rebootd.service", "muster-store.service"];
@@ -83,7 +83,7 @@ async fn require_access(
 
 async fn has_unit_or_template_record(client: &Client, unit: &UnitName) -> Result<bool, ApiError> {
     for name in [Some(unit.clone()), unit.template()].into_iter().flatten() {
-        if registry::read_raw_record(client, &name).await?.is_some() {
+        if ops::read_raw_record(client, &name).await?.is_some() {
             return Ok(true);
         }
     }

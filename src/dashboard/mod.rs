@@ -40,9 +40,9 @@ use tokio_util::bytes::Bytes;
 
 use crate::client::{AgentClient, Client};
 use crate::config::ClientSettings;
+use crate::daemon::http::{self, HttpBody};
 use crate::ids::MachineId;
-use crate::model::machine::MachineInfo;
-use crate::serve::{self, HttpBody};
+use crate::model::records::machine::MachineInfo;
 use crate::store::http::dashboard::{DashboardCaller, DashboardHandler};
 use account::{Account, DashboardBackend};
 use error::ApiError;
@@ -228,5 +228,5 @@ impl ApiCall {
 }
 
 fn json_response(document: impl Serialize) -> ApiResult {
-    Ok(serve::json_response(StatusCode::OK, &serde_json::json!(document)).map(HttpBody::from))
+    Ok(http::json_response(StatusCode::OK, &serde_json::json!(document)).map(HttpBody::from))
 }

@@ -6,13 +6,13 @@ use serde::Serialize;
 
 use crate::client::{MemberInfo, MemberStatus, MemberStatuses, Reachability, ReportedMemberRole};
 use crate::ids::{MachineId, UnitName};
-use crate::model::machine::effective_metadata;
-use crate::model::resources::ResourceAmounts;
-use crate::model::unit::DesiredUnitState;
+use crate::model::options::resources::ResourceAmounts;
+use crate::model::records::machine::effective_metadata;
+use crate::model::records::unit::DesiredUnitState;
 use crate::model::{RecordTime, replicas};
-use crate::overview::machines::{claimed_amounts, machine_note, note_needs_attention};
-use crate::overview::{self, ClusterView, problems};
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
+use crate::status::machines::{claimed_amounts, machine_note, note_needs_attention};
+use crate::status::{self, ClusterView, problems};
 use crate::timeline::{EventKind, Severity, State, TimelineEvent};
 
 /// Rows by their id.
@@ -137,7 +137,7 @@ pub struct ClusterRows {
 }
 
 pub fn cluster_rows(view: &ClusterView) -> ClusterRows {
-    let rows = overview::unit_rows(view, true);
+    let rows = status::unit_rows(view, true);
     let problem = |kind, advice, text: Option<String>| Some(DashboardProblem { kind, text: text?, advice });
     let problems = [
         problem(

@@ -47,7 +47,7 @@ impl Session {
 
 pub fn random_token() -> std::io::Result<String> {
     let mut bytes = [0; 32];
-    crate::random::fill(&mut bytes)?;
+    crate::util::random::fill(&mut bytes)?;
     Ok(URL_SAFE_NO_PAD.encode(bytes))
 }
 

@@ -171,7 +171,7 @@ mod tests {
 
     use super::*;
     use crate::dashboard::rows::cluster_rows;
-    use crate::overview::ClusterView;
+    use crate::status::ClusterView;
 
     /// Builds a cluster of started units that cannot be placed, each with its reason. An empty reason is no problem.
     fn cluster(units: &[(&str, &str)]) -> TableUpdate {

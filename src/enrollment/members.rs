@@ -11,7 +11,7 @@ use super::config::{
 };
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
 use crate::client::MemberInfo;
-use crate::model::token::DEFAULT_STORE_MEMBER_COUNT;
+use crate::model::records::token::DEFAULT_STORE_MEMBER_COUNT;
 
 /// The fields that are read from the existing configuration file in order to regenerate it.
 #[derive(Deserialize)]

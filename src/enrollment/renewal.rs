@@ -10,7 +10,7 @@ use url::Url;
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
 use crate::client::Client;
 use crate::ids::AdmissionId;
-use crate::model::certificate::RenewRequest;
+use crate::model::records::certificate::RenewRequest;
 use crate::trust::Certificate;
 use crate::trust::authority::{
     CertificateAuthority, CertificateSubject, PrivateKey, SigningRequest, issuer_fingerprint,

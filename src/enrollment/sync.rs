@@ -8,7 +8,7 @@ use url::Url;
 
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile, LocalCertificate, renew};
 use crate::client::{Client, MemberInfo};
-use crate::model::certificate::CaFingerprints;
+use crate::model::records::certificate::CaFingerprints;
 use crate::trust::authority::{AuthorityError, PrivateKey, pair_cas_with_keys};
 use crate::trust::fingerprint::Fingerprint;
 

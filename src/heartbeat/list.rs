@@ -8,8 +8,8 @@ use serde::Serialize;
 use super::HeartbeatError;
 use crate::client::{Client, GetOptions, KeyNode};
 use crate::ids::MachineId;
-use crate::model::heartbeat_record::{HeartbeatName, HeartbeatRecord, parse_heartbeat_key};
-use crate::model::machine::MachineInfo;
+use crate::model::records::heartbeat::{HeartbeatName, HeartbeatRecord, parse_heartbeat_key};
+use crate::model::records::machine::MachineInfo;
 use crate::model::{self, HEARTBEATS_DIR, MACHINES_DIR, MachineKey};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

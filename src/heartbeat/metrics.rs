@@ -11,8 +11,8 @@ use super::mirror::HeartbeatMirror;
 use super::tracker::{HeartbeatChange, HeartbeatEvent};
 use super::watch::watch;
 use crate::client::Client;
-use crate::model::heartbeat_record::HeartbeatCounters;
-use crate::serve::{HttpServer, MetricKind, MetricsText, text_response};
+use crate::daemon::http::{HttpServer, MetricKind, MetricsText, text_response};
+use crate::model::records::heartbeat::HeartbeatCounters;
 
 /// Number of times that a service's heartbeats were lost and recovered since this process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

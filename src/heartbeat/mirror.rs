@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::list::{HeartbeatStatus, build_heartbeat_list, parse_heartbeat_status};
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
-use crate::model::heartbeat_record::parse_heartbeat_key;
+use crate::model::records::heartbeat::parse_heartbeat_key;
 use crate::model::tree::DirectoryTree;
 use crate::model::{self, HEARTBEATS_DIR, MACHINES_DIR, MachineKey};
 

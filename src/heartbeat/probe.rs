@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::probe;
 use crate::ids::UnitName;
-use crate::model::heartbeat_options::HealthCheck;
+use crate::model::options::heartbeat::HealthCheck;
 use crate::process;
 use crate::systemd::transient::{self, TransientUnitOutcome};
 use crate::systemd::{Systemd, systemctl};

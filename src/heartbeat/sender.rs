@@ -11,10 +11,10 @@ use crate::client::{Client, DeleteOptions, GetOptions, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::RecordTime;
-use crate::model::heartbeat_record::{
+use crate::model::machine_info_key;
+use crate::model::records::heartbeat::{
     HeartbeatCounters, HeartbeatName, HeartbeatRecord, HeartbeatSource, ServiceInfo, heartbeat_key,
 };
-use crate::model::machine_info_key;
 
 const MAX_CREATE_ATTEMPTS: u32 = 5;
 

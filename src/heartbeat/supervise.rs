@@ -9,8 +9,8 @@ use super::rounds::{HeartbeatLoop, run_heartbeat_loop};
 use super::sender::{HeartbeatOutcome, HeartbeatSender};
 use super::statistics::HeartbeatStatistics;
 use crate::ids::UnitName;
-use crate::repeats::LogThrottle;
 use crate::systemd::{BusError, Systemd, UnitStatus};
+use crate::util::log_throttle::LogThrottle;
 
 /// Timeout for the last heartbeat update before the process exits. It must be long enough for two store requests,
 /// because creating a heartbeat key takes two.

@@ -7,9 +7,9 @@ use std::time::Duration;
 use super::list;
 use super::tracker::{HeartbeatChange, HeartbeatTracker};
 use crate::client::{Backoff, Client, ClientError, KeyNode};
-use crate::model::heartbeat_record::{HeartbeatName, HeartbeatRecord, ServiceInfo, parse_heartbeat_key};
+use crate::model::records::heartbeat::{HeartbeatName, HeartbeatRecord, ServiceInfo, parse_heartbeat_key};
 use crate::model::{HEARTBEATS_DIR, MACHINES_DIR};
-use crate::repeats::LogThrottle;
+use crate::util::log_throttle::LogThrottle;
 
 const WATCH_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(2));
 

@@ -10,22 +10,13 @@ pub mod auth;
 pub mod backup;
 pub mod batch;
 mod command;
-mod counters;
 mod error;
-mod event;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
-mod history;
-mod json;
-mod lazy_json;
-mod listing;
 mod members;
-mod mismatch;
-mod ops;
-mod overwritten;
 mod record;
 mod snapshot;
-mod tree;
+mod v2;
 pub mod v3;
 
 pub use backup::{
@@ -33,20 +24,20 @@ pub use backup::{
     StagedRestoreHeader,
 };
 pub use command::{Command, CompareCondition, WriteContent};
-pub use counters::{OperationCount, OperationCounters};
 pub use error::{CommandError, KeyError};
-pub use event::{AppliedChange, EventAction, KeyspaceEvent};
-pub use history::{HistoryLimits, KeyspaceHistory};
-pub use json::{format_rfc3339, write_json_string as json_string};
-pub use lazy_json::LazyJson;
-pub use listing::ListingRenderer;
 pub use members::{
     MAX_PEER_URLS_BYTES, MemberAttributeMap, MemberAttributes, MemberEntry, MemberError, MemberList,
 };
-pub use mismatch::CompareMismatch;
 pub use record::{HistoryState, KeyspaceRecord};
 pub use snapshot::KeyspaceSnapshot;
-pub use tree::{Blob, Deadline, Key, KeyTree, NodeKind, NodeWithTtl, TreeNode, TreeSize, Ttl};
+pub use v2::counters::{OperationCount, OperationCounters};
+pub use v2::event::{AppliedChange, EventAction, KeyspaceEvent};
+pub use v2::history::{HistoryLimits, KeyspaceHistory};
+pub use v2::json::{format_rfc3339, write_json_string as json_string};
+pub use v2::lazy_json::LazyJson;
+pub use v2::listing::ListingRenderer;
+pub use v2::mismatch::CompareMismatch;
+pub use v2::tree::{Blob, Deadline, Key, KeyTree, NodeKind, NodeWithTtl, TreeNode, TreeSize, Ttl};
 
 use std::sync::Arc;
 
@@ -55,8 +46,8 @@ use crate::format::{MIN_VERSION, Version};
 use crate::proto::V3Error;
 use auth::{AuthChange, AuthCommand, AuthError, AuthState};
 use backup::{DeferredDrops, StagedRestore};
-use overwritten::OverwrittenBytesCounter;
-use tree::Deadlines;
+use v2::overwritten::OverwrittenBytesCounter;
+use v2::tree::Deadlines;
 use v3::{V3Announcement, V3Command, V3Result, V3State};
 
 /// Debug builds verify after every command that the expiry index matches the key tree. The check is skipped if the tree
@@ -464,12 +455,6 @@ impl Keyspace {
     }
 }
 
-#[cfg(test)]
-mod edges_test;
-#[cfg(test)]
-mod json_test;
-#[cfg(test)]
-mod matrix_test;
 #[cfg(test)]
 mod members_test;
 #[cfg(test)]

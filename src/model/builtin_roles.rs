@@ -12,8 +12,8 @@ use super::{
     REFUSED_MACHINES_DIR, REVOCATIONS_DIR, SCHEDULER_LEASE_KEY, UNIT_FILES_DIR, UNITS_DIR,
 };
 use crate::ids::MachineId;
-use crate::model::budget::BUDGETS_DIR;
-use crate::model::run::RUNS_DIR;
+use crate::model::records::budget::BUDGETS_DIR;
+use crate::model::records::run::RUNS_DIR;
 
 /// Prefix of a machine's user and role name, followed by the machine id.
 pub const MACHINE_USER_PREFIX: &str = "machine:";
@@ -247,7 +247,7 @@ pub fn role_description(role: &str) -> Option<String> {
 mod tests {
     use super::*;
     use crate::model;
-    use crate::model::reboot::RebootGroup;
+    use crate::model::records::reboot::RebootGroup;
 
     fn id() -> MachineId {
         "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap()
@@ -269,7 +269,7 @@ mod tests {
         assert!(read.iter().chain(&write).all(|pattern| pattern.contains(id().as_str())));
         let exact = [
             model::machine_dir(&id()),
-            model::heartbeat_record::heartbeat_key(&"web".parse().unwrap(), &id()).replace("/web/", "/*/"),
+            model::records::heartbeat::heartbeat_key(&"web".parse().unwrap(), &id()).replace("/web/", "/*/"),
             RebootGroup::default().record_key(&id()).replace("/default/", "/*/"),
         ];
         for key in exact {

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use super::machine::MachineInfo;
+use super::records::machine::MachineInfo;
 
 /// Extra time to wait for the store to delete a machine's registration key after the key's TTL has elapsed.
 const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(2);

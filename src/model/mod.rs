@@ -4,49 +4,23 @@
 //! Values are JSON, so that operators can also read and write them with `muster kv`. Functions named `…_key` and `…_dir`
 //! build paths, and `parse_…_key` functions take them apart.
 
-pub mod adoption;
-pub mod affinity;
-pub mod budget;
 pub mod builtin_roles;
-pub mod calendar;
-pub mod certificate;
 pub mod duplicate_id;
-pub mod failure;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
-pub mod heartbeat_options;
-pub mod heartbeat_record;
-pub mod job;
 pub mod journal;
-pub mod lint;
 pub mod lookup;
-pub mod machine;
 pub mod nearest;
 pub mod options;
-pub mod partition;
 mod pattern;
-pub mod quadlet;
-pub mod reboot;
-mod record_time;
+pub mod records;
 pub mod replicas;
-pub mod reserved_units;
-pub mod resources;
-pub mod run;
-pub mod socket;
-pub mod specifiers;
-pub mod start_check;
-pub mod store_nodes;
+pub mod time;
 pub mod timer_services;
-pub mod token;
 pub mod tree;
-pub mod trigger;
-pub mod unit;
 pub mod unitfile;
-pub mod update;
-pub mod update_policy;
-pub mod window;
 
-pub use record_time::RecordTime;
+pub use time::record_time::RecordTime;
 
 use crate::ids::{MachineId, UnitName};
 

@@ -7,13 +7,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::heartbeat_record::{
+use super::records::heartbeat::{
     HeartbeatName, HeartbeatRecord, HeartbeatSource, heartbeat_key, heartbeats_dir, machine_heartbeat_key,
     parse_heartbeat_key,
 };
-use super::machine::{MachineInfo, MachineSettings, SchedulerLease};
-use super::reboot::{RebootGroup, RebootPhase, RebootRecord, RebootRequest};
-use super::unit::{DesiredUnitState, PartitionPolicy, PlacementRecord, UnitRecord, UnitState};
+use super::records::machine::{MachineInfo, MachineSettings, SchedulerLease};
+use super::records::reboot::{RebootGroup, RebootPhase, RebootRecord, RebootRequest};
+use super::records::unit::{DesiredUnitState, PartitionPolicy, PlacementRecord, UnitRecord, UnitState};
 use super::*;
 
 /// Asserts that the minimal record `minimal` parses, serializes as `serialized` and round-trips. Unknown fields must be

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::ids::UnitName;
 
 use super::options::MAX_REPLICAS;
-use super::unit::UnitRecord;
+use super::records::unit::UnitRecord;
 
 /// Returns a template's replica count, or `None` if the unit is not a replicated template.
 pub fn count(unit: &UnitName, record: &UnitRecord) -> Option<u32> {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::options::UnitOptions;
-use super::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
+use super::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
 use crate::ids::UnitName;
 
 /// Returns the timers that are loaded or started, each with the service that it starts.

@@ -72,7 +72,7 @@ use std::io;
 pub fn random_id() -> io::Result<u64> {
     loop {
         let mut bytes = [0; 8];
-        crate::random::fill(&mut bytes)?;
+        crate::util::random::fill(&mut bytes)?;
         match u64::from_ne_bytes(bytes) {
             0 => continue,
             number => return Ok(number),

@@ -12,7 +12,9 @@ use super::peer::dial::Dialer;
 use super::state::machine::StateMachine;
 use crate::ids::AdmissionId;
 use crate::keyspace::Key;
-use crate::model::certificate::{AuthorityRecord, CA_RECORD_KEY, REVOCATIONS_DIR, parse_admission_key};
+use crate::model::records::certificate::{
+    AuthorityRecord, CA_RECORD_KEY, REVOCATIONS_DIR, parse_admission_key,
+};
 use crate::trust::Certificate;
 use crate::trust::authority::TrustedAuthorities;
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::ids::MachineId;
-use crate::model::reboot::{RebootMethod, RebootPhase, RebootRecord};
+use crate::model::records::reboot::{RebootMethod, RebootPhase, RebootRecord};
 use crate::reboot::forecast::RebootCandidate;
-use crate::reboot::health::QUORUM_ERROR_PREFIX;
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
+use crate::reboot::policy::health::QUORUM_ERROR_PREFIX;
 use crate::reboot::records::WithStoreIndex;
 
 /// Extra time that a rebooting machine gets, on top of its usual reboot duration, before it counts as overdue.
@@ -122,8 +122,8 @@ fn failure_reason(status: &MachineRebootStatus) -> &str {
 mod tests {
     use super::*;
     use crate::model::RecordTime;
-    use crate::model::reboot::RebootGroup;
-    use crate::reboot::semaphore::RebootSemaphore;
+    use crate::model::records::reboot::RebootGroup;
+    use crate::reboot::policy::semaphore::RebootSemaphore;
 
     fn record(phase: RebootPhase, waits_for: Option<&str>) -> RebootRecord {
         let start = RecordTime::new(Timestamp::UNIX_EPOCH);

@@ -7,7 +7,7 @@ use super::lock::RebootLock;
 use crate::client::{Client, DeleteOptions};
 use crate::ids::MachineId;
 use crate::model::REBOOT_DIR;
-use crate::model::reboot::{RebootGroup, parse_group_from_key};
+use crate::model::records::reboot::{RebootGroup, parse_group_from_key};
 
 /// Deletes a machine's reboot records and releases the reboot locks that it holds, in every reboot group.
 pub async fn remove_machine(client: &Client, id: &MachineId) -> Result<(), RebootError> {

@@ -1,12 +1,12 @@
 //! Errors of the reboot coordinator.
 
-use super::lifecycle::InvalidTransition;
-use super::semaphore::SemaphoreError;
-use crate::chain::format_error_chain;
-use crate::claim::DuplicateMachineId;
+use super::policy::lifecycle::InvalidTransition;
+use super::policy::semaphore::SemaphoreError;
 use crate::client::ClientError;
-use crate::model::reboot::RebootGroup;
+use crate::cluster::id_claim::DuplicateMachineId;
+use crate::model::records::reboot::RebootGroup;
 use crate::systemd::BusError;
+use crate::util::error_chain::format_error_chain;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RebootError {

@@ -10,9 +10,9 @@ use tokio_util::bytes::Bytes;
 
 use super::RebootCoordinator;
 use super::host::RebootHost;
+use crate::daemon::http::{self, HttpServer};
 use crate::ids::MachineId;
-use crate::model::reboot::RebootGroup;
-use crate::serve::{self, HttpServer};
+use crate::model::records::reboot::RebootGroup;
 
 /// Header that every request must set to `true`.
 const PROTOCOL_HEADER: &str = "fleet-lock-protocol";
@@ -82,8 +82,8 @@ pub async fn serve<H: RebootHost + 'static>(
                 && let Some(metrics) = coordinator.metrics().await
             {
                 return match metrics {
-                    Ok(text) => serve::text_response(StatusCode::OK, text),
-                    Err(error) => serve::text_response(StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
+                    Ok(text) => http::text_response(StatusCode::OK, text),
+                    Err(error) => http::text_response(StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
                 };
             }
             let outcome = match parse_request(&request, &secret) {
@@ -92,7 +92,7 @@ pub async fn serve<H: RebootHost + 'static>(
                 Err(refusal) => Err(refusal),
             };
             match outcome {
-                Ok(()) => serve::json_response(StatusCode::OK, &json!({})),
+                Ok(()) => http::json_response(StatusCode::OK, &json!({})),
                 Err(refusal) => error_response(&refusal),
             }
         }
@@ -101,7 +101,7 @@ pub async fn serve<H: RebootHost + 'static>(
 }
 
 fn error_response(refusal: &FleetLockError) -> Response<String> {
-    serve::json_response(refusal.status, &json!({ "kind": refusal.kind, "value": refusal.value }))
+    http::json_response(refusal.status, &json!({ "kind": refusal.kind, "value": refusal.value }))
 }
 
 /// Parses a request. Ignores `Content-Type`, which Zincati does not send.

@@ -6,8 +6,8 @@ use jiff::Timestamp;
 
 use crate::ids::MachineId;
 use crate::model::RecordTime;
-use crate::model::calendar::CalendarSpec;
-use crate::model::window::{self, TimeWindow};
+use crate::model::time::calendar::CalendarSpec;
+use crate::model::time::window::{self, TimeWindow};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct RebootCandidate {

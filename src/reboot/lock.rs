@@ -1,11 +1,11 @@
 //! Stores the reboot semaphore. Quorum reads and compare-and-swap ensure that no slot is granted twice.
 
 use super::RebootError;
+use super::policy::semaphore::{RebootSemaphore, SemaphoreChange};
 use super::records::RebootRecords;
-use super::semaphore::{RebootSemaphore, SemaphoreChange};
 use crate::client::{Client, ClientError, GetOptions, PutOptions};
 use crate::ids::MachineId;
-use crate::model::reboot::RebootGroup;
+use crate::model::records::reboot::RebootGroup;
 
 const MAX_CAS_ATTEMPTS: u32 = 32;
 

@@ -8,9 +8,9 @@ use futures_util::future::join_all;
 use tokio::net::TcpStream;
 use url::{Host, Url};
 
-use super::health::StoreMemberHealth;
+use super::policy::health::StoreMemberHealth;
 use crate::client::{Client, ClientError, GetOptions, MemberInfo};
-use crate::model::reboot::RebootGroup;
+use crate::model::records::reboot::RebootGroup;
 
 /// Timeout for probing one store member. A slower member counts as unhealthy. A probe over a new TLS connection needs
 /// five round trips, which take 2 s at the highest supported latency.

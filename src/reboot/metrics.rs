@@ -3,8 +3,8 @@
 use jiff::Timestamp;
 
 use super::overview::RebootGroupStatus;
+use crate::daemon::http::{MetricKind, MetricsText};
 use crate::ids::MachineId;
-use crate::serve::{MetricKind, MetricsText};
 
 /// Renders the Prometheus metrics of a reboot group and of the local machine.
 pub fn render(

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::RebootError;
 use super::lock::RebootLock;
+use super::policy::semaphore::RebootSemaphore;
 use super::records::{RebootRecords, WithStoreIndex};
-use super::semaphore::RebootSemaphore;
 use crate::client::{Client, GetOptions};
 use crate::ids::MachineId;
-use crate::model::reboot::{
+use crate::model::records::reboot::{
     HandledTriggers, PendingManualReboot, RebootGroup, RebootPhase, RebootRecord, RebootRequest,
 };
 use crate::model::{MACHINES_DIR, RecordTime};

@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 use super::RebootError;
 use crate::client::{Client, DeleteOptions, GetOptions, KeyNode, KeyResponse, PutOptions};
 use crate::ids::MachineId;
-use crate::model::budget::MaxUnavailable;
-use crate::model::reboot::{
+use crate::model::records::budget::MaxUnavailable;
+use crate::model::records::reboot::{
     HandledTriggers, RebootGroup, RebootPause, RebootRecord, RebootRequest, RebootdInfo,
     parse_group_from_key, parse_rebootd_info_key,
 };

@@ -9,14 +9,14 @@ use super::blockers::{RebootBlockers, RebootGroupSnapshot};
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::MachineId;
-use crate::model::machine::MachineInfo;
-use crate::model::reboot::{RebootPhase, RebootdInfo};
+use crate::model::records::machine::MachineInfo;
+use crate::model::records::reboot::{RebootPhase, RebootdInfo};
 use crate::model::{MACHINES_DIR, RecordTime};
 use crate::reboot::RebootError;
 use crate::reboot::forecast::{PlannedReboot, RebootCandidate, forecast};
-use crate::reboot::health;
 use crate::reboot::member_probe::{member_ids_at_addresses, probe_voters};
 use crate::reboot::overview::RebootGroupStatus;
+use crate::reboot::policy::health;
 use crate::reboot::records::{RebootRecords, WithStoreIndex, raw_machine_infos};
 use crate::schedule::{ClusterState, PlacementAction, plan};
 

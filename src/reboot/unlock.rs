@@ -1,11 +1,12 @@
 //! Releases a machine's slot of the reboot lock at a user's request.
 
+use super::RebootError;
 use super::lock::RebootLock;
+use super::policy::health;
+use super::policy::semaphore::{RebootSemaphore, SemaphoreChange};
 use super::records::RebootRecords;
-use super::semaphore::{RebootSemaphore, SemaphoreChange};
-use super::{RebootError, health};
 use crate::ids::MachineId;
-use crate::model::reboot::RebootPhase;
+use crate::model::records::reboot::RebootPhase;
 
 pub struct ReleasedSlot {
     pub semaphore: RebootSemaphore,

@@ -9,17 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::ids::{MachineId, UnitName};
-use crate::model::partition;
-use crate::model::trigger::is_trigger_unit;
-use crate::model::unit::{
+use crate::model::options::partition;
+use crate::model::records::unit::{
     AssignmentRecord, DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord,
 };
-use crate::model::update::replaced_file_hash;
+use crate::model::records::update::replaced_file_hash;
+use crate::model::unitfile::trigger::is_trigger_unit;
 
-use super::claims::{self, StartResourceCheck};
 use super::cluster::ClusterState;
-use super::constraints::global_unit_copies;
-use super::jobs::assignment_for_scheduled_job;
+use super::planner::claims::{self, StartResourceCheck};
+use super::planner::constraints::global_unit_copies;
+use super::workloads::jobs::assignment_for_scheduled_job;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssignmentChange {

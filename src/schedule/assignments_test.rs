@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::model::options::UnitOptions;
-use crate::model::unit::{PartitionPolicy, PlacementRecord};
+use crate::model::records::unit::{PartitionPolicy, PlacementRecord};
 use crate::schedule::cluster::MachineState;
 
 fn unit(name: &str) -> UnitName {

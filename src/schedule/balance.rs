@@ -8,7 +8,7 @@ use super::cluster::ClusterState;
 use super::plan::{PlacementAction, plan};
 use super::planner::Planner;
 use crate::ids::{MachineId, UnitName};
-use crate::model::unit::{DesiredUnitState, PartitionPolicy};
+use crate::model::records::unit::{DesiredUnitState, PartitionPolicy};
 
 /// Returns the next move that improves the balance, if any.
 pub fn next_move(cluster: &ClusterState) -> Option<PlacementAction> {
@@ -135,7 +135,7 @@ pub(super) fn starting_or_moving_units(cluster: &ClusterState) -> Vec<UnitName> 
 mod tests {
     use super::super::cluster::MachineState;
     use super::*;
-    use crate::model::unit::{PlacementRecord, UnitRecord};
+    use crate::model::records::unit::{PlacementRecord, UnitRecord};
 
     /// Builds machines with the given numbers of running units.
     fn cluster(loads: &[(&str, usize)]) -> ClusterState {

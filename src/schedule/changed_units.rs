@@ -56,7 +56,7 @@ impl ClusterState {
             if let Some(template) = unit.template() {
                 copy(entries.units, model::unit_record_key(&template), &mut units);
                 copy(entries.placements, model::placement_key(&template), &mut placements);
-                copy(entries.placements, model::update::progress_key(&template), &mut placements);
+                copy(entries.placements, model::records::update::progress_key(&template), &mut placements);
             }
             copy(entries.placements, model::placement_key(unit), &mut placements);
             let reporting = self.reported_by.get(unit).into_iter().flatten();

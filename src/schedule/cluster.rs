@@ -6,16 +6,16 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 
 use crate::ids::{MachineId, UnitName};
-use crate::model::adoption::{self, AdoptedUnit};
-use crate::model::budget::Budget;
-use crate::model::machine::{self, MachineInfo, MachineSettings};
-use crate::model::reboot::{self, RebootPhase, RebootRecord};
-use crate::model::resources::ResourceAmounts;
-use crate::model::tree::VersionedValue;
-use crate::model::unit::{
+use crate::model::options::resources::ResourceAmounts;
+use crate::model::records::adoption::{self, AdoptedUnit};
+use crate::model::records::budget::Budget;
+use crate::model::records::machine::{self, MachineInfo, MachineSettings};
+use crate::model::records::reboot::{self, RebootPhase, RebootRecord};
+use crate::model::records::unit::{
     AssignmentRecord, DesiredUnitState, FailedMoves, PlacementRecord, UnitRecord, UnitState,
 };
-use crate::model::update::{self, UpdateProgress};
+use crate::model::records::update::{self, UpdateProgress};
+use crate::model::tree::VersionedValue;
 use crate::model::{self, MachineKey, replicas, timer_services};
 
 /// Snapshot of machines, units, placements and assignments.

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::changed_units::ChangedUnits;
 use super::cluster::{ClusterState, MachineState, RawClusterEntries, RebootingMachine};
+use super::engine::writer::{ModifiedIndexByKey, key_and_modified_index};
 use super::mirrors::StoreMirrors;
-use super::writer::{ModifiedIndexByKey, key_and_modified_index};
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Mirror};
 use crate::ids::{MachineId, UnitName};
-use crate::model::adoption::{adopted_units, is_adoption_key};
-use crate::model::run::parse_run_assignment_key;
+use crate::model::records::adoption::{adopted_units, is_adoption_key};
+use crate::model::records::run::parse_run_assignment_key;
 use crate::model::timer_services::timers_with_services;
 use crate::model::{self, MachineKey};
 
@@ -106,7 +106,7 @@ impl ClusterCache {
 
     /// Parses only what the changed `keys` affect. Returns `None` if the whole cluster must be parsed instead.
     fn reread(&mut self, entries: &RawClusterEntries<'_>, keys: &BTreeSet<String>) -> Option<ChangeScope> {
-        if keys.iter().any(|key| model::update::parse_progress_key(key).is_some()) {
+        if keys.iter().any(|key| model::records::update::parse_progress_key(key).is_some()) {
             return None;
         }
         let mut touched = units_of_keys(keys);

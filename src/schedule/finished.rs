@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use super::cluster::ClusterState;
 use crate::ids::{MachineId, UnitName};
-use crate::model::trigger::is_trigger_unit;
-use crate::model::unit::DesiredUnitState;
+use crate::model::records::unit::DesiredUnitState;
+use crate::model::unitfile::trigger::is_trigger_unit;
 
 /// Returns the units that have a `MachineOf=` or are named in one.
 pub(super) fn colocated_units(cluster: &ClusterState) -> BTreeSet<&UnitName> {

@@ -9,16 +9,16 @@ use serde::de::DeserializeOwned;
 use super::assignments;
 use super::cluster::{ClusterState, RawClusterEntries};
 use super::plan::plan;
-use crate::model::certificate::{
+use crate::model::records::certificate::{
     ADMISSIONS_DIR, AdmissionRecord, AuthorityRecord, JoinRequest, REVOCATIONS_DIR, RenewRequest,
     RevocationRecord,
 };
-use crate::model::heartbeat_record::HeartbeatRecord;
-use crate::model::machine::{MachineInfo, MachineSettings, SchedulerLease};
-use crate::model::reboot::{HandledTriggers, RebootRecord, RebootRequest};
-use crate::model::token::JoinToken;
+use crate::model::records::heartbeat::HeartbeatRecord;
+use crate::model::records::machine::{MachineInfo, MachineSettings, SchedulerLease};
+use crate::model::records::reboot::{HandledTriggers, RebootRecord, RebootRequest};
+use crate::model::records::token::JoinToken;
+use crate::model::records::unit::{AssignmentRecord, PlacementRecord, UnitRecord, UnitState};
 use crate::model::tree::VersionedValue;
-use crate::model::unit::{AssignmentRecord, PlacementRecord, UnitRecord, UnitState};
 use crate::model::{
     ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, UNITS_DIR,
 };

@@ -7,15 +7,15 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{MachineId, UnitName};
+use crate::model::options::resources::{ResourceAmounts, ResourceOptions};
 use crate::model::options::{UnitOptions, UnitPatterns};
-use crate::model::resources::{ResourceAmounts, ResourceOptions};
-use crate::model::unit::DesiredUnitState;
+use crate::model::records::unit::DesiredUnitState;
 
-use super::claims::{self, FreeResources};
 use super::cluster::ClusterState;
-use super::constraints::{self, UnitConstraints, UnitsOnMachine};
 use super::plan::PlacementAction;
-use super::retry;
+use super::planner::claims::{self, FreeResources};
+use super::planner::constraints::{self, UnitConstraints, UnitsOnMachine};
+use super::workloads::retry;
 
 /// Plans changes of individual units, using machine loads and constraints cached from the last full scheduling round.
 #[derive(Clone, Debug, Default)]

@@ -6,17 +6,18 @@ use futures_util::future::select_all;
 
 use crate::client::{Client, Mirror};
 use crate::ids::MachineId;
-use crate::model::budget::{BUDGETS_DIR, Budget, parse_budget_key};
-use crate::model::run::{RUNS_DIR, RunProgress, parse_failure_notice_key, parse_run_assignment_key};
+use crate::model::records::budget::{BUDGETS_DIR, Budget, parse_budget_key};
+use crate::model::records::reboot;
+use crate::model::records::run::{RUNS_DIR, RunProgress, parse_failure_notice_key, parse_run_assignment_key};
 use crate::model::{
     self, ASSIGNMENTS_DIR, LEASE_GUARDS_DIR, LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey,
-    PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, REBOOT_DIR, UNITS_DIR, reboot,
+    PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, REBOOT_DIR, UNITS_DIR,
 };
 
 use super::budget;
 use super::cluster::RawClusterEntries;
-use super::runs::RunsSnapshot;
-use super::writer::{ModifiedIndexByKey, key_and_modified_index};
+use super::engine::writer::{ModifiedIndexByKey, key_and_modified_index};
+use super::workloads::runs::RunsSnapshot;
 
 /// The disruption budgets and `muster run` commands, as read for one scheduling round.
 #[derive(Default)]

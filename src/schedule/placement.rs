@@ -7,11 +7,11 @@ use jiff::Timestamp;
 use super::cluster::ClusterState;
 use super::finished::has_unfinished_dependent;
 use super::plan::PlacementAction;
-use super::{jobs, updates};
+use super::workloads::{jobs, updates};
 use crate::ids::{MachineId, UnitName};
-use crate::model::resources::ResourceAmounts;
-use crate::model::unit::{PlacedVersion, PlacementRecord, Preemption};
-use crate::model::update::replaced_file_hash;
+use crate::model::options::resources::ResourceAmounts;
+use crate::model::records::unit::{PlacedVersion, PlacementRecord, Preemption};
+use crate::model::records::update::replaced_file_hash;
 
 /// Appends the next steps of scheduled jobs to `actions`. Call this before `actions` is written to the store. Returns
 /// the time after which the jobs must be planned again.

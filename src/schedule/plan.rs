@@ -10,16 +10,17 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use crate::ids::{MachineId, UnitName};
-use crate::model::failure::FailureHistory;
-use crate::model::resources::ResourceAmounts;
-use crate::model::unit::Preemption;
+use crate::model::options::failure::FailureHistory;
+use crate::model::options::resources::ResourceAmounts;
+use crate::model::records::unit::Preemption;
 
 use super::cluster::ClusterState;
-use super::jobs::JobStep;
+use super::finished;
+use super::planner::explain;
 use super::planner::{MachineChoice, Planner, Preemptor, UnplacedReasonCache, UnplacedUnits};
-use super::retry::{self, UnitRetry};
-use super::updates::UpdateStep;
-use super::{explain, finished};
+use super::workloads::jobs::JobStep;
+use super::workloads::retry::{self, UnitRetry};
+use super::workloads::updates::UpdateStep;
 
 /// One change of the schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]

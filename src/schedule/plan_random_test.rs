@@ -4,8 +4,8 @@ use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 
 use super::*;
-use crate::model::resources::{Resource, ResourceAmounts, ResourceOptions};
-use crate::schedule::claims::total_claims_per_machine;
+use crate::model::options::resources::{Resource, ResourceAmounts, ResourceOptions};
+use crate::schedule::planner::claims::total_claims_per_machine;
 
 const UNITS: [&str; 8] = [
     "a.service",

@@ -2,9 +2,10 @@
 
 use super::*;
 use crate::model::RecordTime;
-use crate::model::resources::ResourceAmounts;
+use crate::model::options::resources::ResourceAmounts;
 use crate::schedule::assignments::plan_assignments;
-use crate::schedule::{balance, budget_updates, forecast};
+use crate::schedule::budget::updates;
+use crate::schedule::{balance, forecast};
 
 /// Builds machines m1, m2, … with the given GiB of allocatable memory. 0 stands for an agent that announces nothing.
 fn machines(sizes: &[u64]) -> ClusterState {
@@ -230,7 +231,7 @@ fn preemption_stays_within_the_budgets() {
         .for_each(|name| submit(&mut all, name, "Memory=4G Priority=9 Preempt=yes"));
     let (budgets, now) = (all.budgets.clone().unwrap(), RecordTime::new(jiff::Timestamp::UNIX_EPOCH));
     let (runs, ages) = Default::default();
-    let updates = budget_updates::update_budget_slots(&all, &budgets, None, plan(&all), &runs, &ages, now);
+    let updates = updates::update_budget_slots(&all, &budgets, None, plan(&all), &runs, &ages, now);
     assert_eq!(updates.budgets["b"].reserved_slots[0].unit_or_machine, "web1.service");
     schedule(&mut all);
     assert_eq!(["db1", "web2", "db2"].map(|name| location(&all, name)), ["m1", "m2", "m3"]);

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 use crate::model::options::{UnitOptions, UnitPatterns};
-use crate::model::unit::{DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord};
+use crate::model::records::unit::{
+    DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord,
+};
 use crate::schedule::cluster::MachineState;
-use crate::schedule::constraints;
 use crate::schedule::incremental::IncrementalPlanner;
 use crate::schedule::placement::placement_record;
+use crate::schedule::planner::constraints;
 
 #[path = "plan_random_test.rs"]
 mod random;

@@ -8,64 +8,41 @@
 //! - `journal` keeps past changes on disk, for the timeline and for watches from old indexes (`old_watch`).
 //! - `http` is the client API; `admission` issues certificates.
 
-mod admission;
-pub mod audit;
-mod author;
+pub mod access;
 mod backup;
-mod batcher;
-mod bootstrap;
-mod certificates;
-mod compacted_history;
-mod empty_dir_cleanup;
 mod error;
-mod expire;
-mod get;
 pub mod http;
 mod journal;
-mod large_response;
-mod limits;
-mod listeners;
-pub mod log_level;
-mod members;
-mod metrics;
-mod old_watch;
-mod passwords;
-mod pending;
-mod read_barrier;
-mod refresh_pacing;
-mod run;
-mod run_error;
-mod runtimes;
-mod stall_timeout;
+pub mod node;
+mod read;
 mod v3;
-mod v3_compaction;
-mod v3_write;
 mod watch;
+mod write;
 
 pub use crate::client::{MemberInfo, MemberStatuses};
 pub use crate::keyspace::KeyCounts;
 pub use crate::keyspace::backup::{BackupError, BackupInfo, BackupReader, BackupSummary};
 pub use crate::keyspace::v3::{V3Counts, V3ImportError, V3Importer};
 pub use crate::raft::lower_thread_priority;
+pub use access::passwords::{PasswordHashError, PasswordHasher};
 pub use backup::etcdctl_backup::{CopyDataDirError, copy_data_dir};
 pub use backup::imported::write_import_as_backup;
-pub use bootstrap::discovery::DiscoveryError;
-pub use bootstrap::offline_backup::{
+pub use error::StoreError;
+pub use node::bootstrap::discovery::DiscoveryError;
+pub use node::bootstrap::offline_backup::{
     OfflineBackupError, RestoredDataDir, backup_data_dir, load_v3_keys, read_backup, restore_data_dir,
 };
-pub use error::StoreError;
-pub use get::GetResponse;
-pub use large_response::{LargeResponse, ResponseContent};
-pub use limits::{ClientLimits, OpenFileLimitTooLow, ResourcePermit};
-pub use members::list::{cluster_id, member_id};
-pub use passwords::{PasswordHashError, PasswordHasher};
-pub use pending::ProposalResult;
-pub use run::{StoreNodePhase, run};
-pub use run_error::StoreNodeError;
-pub use runtimes::RuntimeHandles;
+pub use node::limits::{ClientLimits, OpenFileLimitTooLow, ResourcePermit};
+pub use node::members::list::{cluster_id, member_id};
+pub use node::run::{StoreNodePhase, run};
+pub use node::run_error::StoreNodeError;
+pub use node::runtimes::RuntimeHandles;
+pub use read::get::GetResponse;
+pub use read::large_response::{LargeResponse, ResponseContent};
 pub use v3::method_paths as v3_methods;
 pub use watch::event_queue::{EventJson, QueuedEvent, WatchEndReason};
 pub use watch::hub::{Subscription, WatchMode, WatchRequest};
+pub use write::pending::ProposalResult;
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -82,9 +59,13 @@ use crate::keyspace::auth::AuthState;
 use crate::keyspace::{Command, CommandError, Key, KeyspaceHistory, OperationCount, OperationCounters};
 use crate::raft::metrics::GaugeGuard;
 use crate::raft::{RaftNode, ReplicatedState};
-use audit::AuditLog;
-use metrics::counters::StoreMetrics;
-use pending::PendingBatches;
+use access::audit::AuditLog;
+use node::members;
+use node::metrics::counters::StoreMetrics;
+use read::read_barrier;
+use v3::compaction;
+use write::pending::PendingBatches;
+use write::{batcher, empty_dir_cleanup, expire, refresh_pacing};
 
 /// Consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -214,7 +195,7 @@ impl Store {
             "empty directory cleanup",
             empty_dir_cleanup::run_cleanup_loop(store.clone(), stop.clone()),
         );
-        let compaction = v3_compaction::run_compaction_loops(store.clone(), stop.clone());
+        let compaction = compaction::run_compaction_loops(store.clone(), stop.clone());
         store.node.spawn_supervised("automatic compaction", compaction);
         Ok(store)
     }

@@ -80,7 +80,7 @@ impl JoinSecret {
     /// Generates a random 128-bit secret.
     pub fn generate() -> Result<Self, std::io::Error> {
         let mut bytes = [0; SECRET_BYTES];
-        crate::random::fill(&mut bytes)?;
+        crate::util::random::fill(&mut bytes)?;
         Ok(Self(bytes))
     }
 

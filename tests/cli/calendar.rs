@@ -4,7 +4,7 @@ use std::process::Command;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use muster::model::calendar::CalendarSpec;
+use muster::model::time::calendar::CalendarSpec;
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 

@@ -15,7 +15,7 @@ use muster::enrollment::{
 use muster::ids::{AdmissionId, MachineId};
 use muster::model::RecordTime;
 use muster::model::builtin_roles;
-use muster::model::certificate::{
+use muster::model::records::certificate::{
     self, ADMISSION_TTL_SECONDS, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, CaFingerprints,
 };
 use muster::trust::authority::{

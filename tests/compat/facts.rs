@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use muster::agent::facts::{machine_id, routable_addresses};
+use muster::agent::presence::facts::{machine_id, routable_addresses};
 use serde_json::{Deserializer, Value};
 
 use crate::common::http::RawResponse;

@@ -10,8 +10,8 @@ use common::machines::*;
 use common::relay::{Relay, RelayAction};
 use muster::agent::AgentError;
 use muster::client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
-use muster::model::machine::{MachineInfo, RefusedMachineRecord};
-use muster::model::unit::{DesiredUnitState, UnitRecord};
+use muster::model::records::machine::{MachineInfo, RefusedMachineRecord};
+use muster::model::records::unit::{DesiredUnitState, UnitRecord};
 use muster::model::{self, unitfile};
 use muster::systemd::{Systemd, UnitLookupResult};
 

@@ -4,8 +4,8 @@ use std::process::Output;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use muster::model::run::RunId;
-use muster::model::update::{UpdateProgress, progress_key};
+use muster::model::records::run::RunId;
+use muster::model::records::update::{UpdateProgress, progress_key};
 use serde_json::{Value, json};
 
 use crate::common::etcd::Etcd;

@@ -10,7 +10,7 @@ use common::machines::*;
 use muster::agent::api::AgentApi;
 use muster::client::{Client, PutOptions};
 use muster::config::{ClientFragment, ClientSettings};
-use muster::serve::HttpServer;
+use muster::daemon::http::HttpServer;
 use serde_json::{Value, json};
 use tokio::task::{spawn_blocking, spawn_local};
 

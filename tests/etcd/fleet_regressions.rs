@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use common::machines::*;
 use common::relay::{Relay, RelayAction};
 use muster::client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
-use muster::model::machine::MachineInfo;
-use muster::model::unit::DesiredUnitState;
+use muster::model::records::machine::MachineInfo;
+use muster::model::records::unit::DesiredUnitState;
 use muster::model::{self, REBALANCE_REQUEST_KEY};
 
 /// Restarting or reconfiguring fleetd killed all units on its host (fleet#1086, #1470).

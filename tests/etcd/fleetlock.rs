@@ -14,7 +14,7 @@ use common::relay::{Relay, RelayAction};
 use muster::client::PutOptions;
 use muster::config::RebootdSettings;
 use muster::model::RecordTime;
-use muster::model::reboot::{RebootGroup, RebootPause, RebootPhase, RebootRecord};
+use muster::model::records::reboot::{RebootGroup, RebootPause, RebootPhase, RebootRecord};
 use muster::reboot::RebootCoordinator;
 use muster::reboot::fleetlock::{FleetLockClient, FleetLockError};
 use serde_json::json;

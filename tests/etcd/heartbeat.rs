@@ -15,7 +15,7 @@ use muster::heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
 use muster::heartbeat::tracker::{HeartbeatChange, HeartbeatEvent};
 use muster::heartbeat::watch::watch;
 use muster::model::HEARTBEATS_DIR;
-use muster::model::heartbeat_record::{HeartbeatName, HeartbeatRecord, HeartbeatSource};
+use muster::model::records::heartbeat::{HeartbeatName, HeartbeatRecord, HeartbeatSource};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 

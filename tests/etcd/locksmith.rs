@@ -7,9 +7,9 @@ use common::etcd::Etcd;
 use common::http::{Connection, RawResponse};
 use common::reboot::{client_for_url, id};
 use common::store::Cluster;
-use muster::model::reboot::RebootGroup;
+use muster::model::records::reboot::RebootGroup;
 use muster::reboot::lock::RebootLock;
-use muster::reboot::semaphore::SemaphoreChange;
+use muster::reboot::policy::semaphore::SemaphoreChange;
 use serde_json::Value;
 
 const KEY: &str = "/v2/keys/coreos.com/updateengine/rebootlock/semaphore";

@@ -15,26 +15,27 @@ use common::TIMEOUT;
 use common::reboot::{Machine, run_machine};
 use common::store::Cluster;
 use muster::agent::api::AgentApi;
-use muster::agent::{certificates, lease_guard};
-use muster::claim;
+use muster::agent::fencing::lease_guard;
+use muster::agent::presence::certificates;
 use muster::client::{Client, DeleteOptions, GetOptions, Mirror, PermissionKind, PutOptions};
+use muster::cluster::id_claim;
 use muster::config::{
     AgentFragment, AgentSettings, ClientFragment, ClientSettings, RebootdFragment, RebootdSettings,
 };
+use muster::daemon::http::HttpServer;
 use muster::heartbeat::list::list_heartbeats;
 use muster::heartbeat::sender::HeartbeatSender;
 use muster::ids::{MachineId, UnitName};
 use muster::model::builtin_roles::{self, BuiltinRole};
-use muster::model::heartbeat_record::HeartbeatSource;
-use muster::model::machine::{MachineInfo, RefusedMachineRecord};
 use muster::model::options::UnitOptions;
-use muster::model::reboot::{RebootGroup, RebootRequest};
-use muster::model::run::RunId;
-use muster::model::unit::{DesiredUnitState, UnitRecord};
+use muster::model::records::heartbeat::HeartbeatSource;
+use muster::model::records::machine::{MachineInfo, RefusedMachineRecord};
+use muster::model::records::reboot::{RebootGroup, RebootRequest};
+use muster::model::records::run::RunId;
+use muster::model::records::unit::{DesiredUnitState, UnitRecord};
 use muster::model::{self, REBALANCE_REQUEST_KEY, REVOCATIONS_DIR, SCHEDULER_LEASE_KEY, unitfile};
 use muster::reboot::overview::RebootGroupStatus;
 use muster::reboot::records::RebootRecords;
-use muster::serve::HttpServer;
 use muster::systemd::Systemd;
 use muster::systemd::fake::FakeSystemd;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -190,7 +191,7 @@ impl Round {
                 boot_id: "other".into(),
                 since,
             };
-            claim::record_duplicate_id(&client, &id("m1"), &note).await;
+            id_claim::record_duplicate_id(&client, &id("m1"), &note).await;
             // List heartbeats, as `muster dns` does.
             let _ = list_heartbeats(&client, None).await;
             // Read the revocations, as an agent does to verify a client certificate.

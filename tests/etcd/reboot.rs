@@ -16,15 +16,15 @@ use jiff::Timestamp;
 use muster::client::{Client, DeleteOptions, GetOptions, PutOptions};
 use muster::config::{RebootStrategy, RebootdSettings};
 use muster::model::RecordTime;
-use muster::model::machine::RefusedMachineRecord;
-use muster::model::reboot::{
+use muster::model::records::machine::RefusedMachineRecord;
+use muster::model::records::reboot::{
     RebootGroup, RebootMethod, RebootPause, RebootPhase, RebootRecord, RebootRequest, TriggerFingerprint,
 };
-use muster::model::window::TimeWindow;
+use muster::model::time::window::TimeWindow;
 use muster::reboot::lock::RebootLock;
 use muster::reboot::overview::RebootGroupStatus;
+use muster::reboot::policy::semaphore::SemaphoreChange;
 use muster::reboot::records::RebootRecords;
-use muster::reboot::semaphore::SemaphoreChange;
 use muster::reboot::{RebootCoordinator, RebootError};
 use tokio::task::JoinSet;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use muster::model::RecordTime;
-use muster::model::reboot::{RebootPhase, RebootRecord};
+use muster::model::records::reboot::{RebootPhase, RebootRecord};
 
 use crate::common::reboot::*;
 use crate::common::relay::{Relay, RelayAction};

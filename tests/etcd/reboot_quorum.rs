@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use muster::client::Client;
 use muster::config::RebootdSettings;
 use muster::model::RecordTime;
-use muster::model::reboot::{RebootGroup, RebootPhase, RebootRecord};
+use muster::model::records::reboot::{RebootGroup, RebootPhase, RebootRecord};
 use muster::reboot::lock::RebootLock;
 use muster::reboot::records::RebootRecords;
 use tokio::task::JoinSet;

@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use muster::client::{DeleteOptions, PutOptions};
-use muster::model::run::{ExecutionRecord, RunId};
+use muster::model::records::run::{ExecutionRecord, RunId};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;

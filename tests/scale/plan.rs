@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use muster::ids::{MachineId, UnitName};
 use muster::model;
-use muster::model::resources::ResourceAmounts;
+use muster::model::options::resources::ResourceAmounts;
+use muster::model::records::unit::PlacementRecord;
 use muster::model::tree::VersionedValue;
-use muster::model::unit::PlacementRecord;
 use muster::schedule::balance::next_move;
 use muster::schedule::cluster::RawClusterEntries;
 use muster::schedule::incremental::IncrementalPlanner;

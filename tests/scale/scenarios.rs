@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use muster::client::{Client, GetOptions, Mirror};
-use muster::model::reboot::RebootGroup;
+use muster::model::records::reboot::RebootGroup;
 use muster::model::{
     HEARTBEATS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, RecordTime,
 };

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use muster::client::{Client, Mirror, PutOptions, WriteOp};
 use muster::ids::UnitName;
 use muster::model::options::UnitOptions;
+use muster::model::records::unit::{DesiredUnitState, UnitRecord};
 use muster::model::tree::DirectoryTree;
-use muster::model::unit::{DesiredUnitState, UnitRecord};
 use muster::model::{self, MACHINES_DIR, unitfile};
 
 pub const UNITS_PER_MACHINE: usize = 10;

@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use muster::ids::UnitName;
-use muster::model::adoption::{self, AdoptedUnitReport};
-use muster::model::budget::{BUDGETS_DIR, Budget};
-use muster::model::heartbeat_record::parse_heartbeat_key;
-use muster::model::machine::{MachineInfo, MachineSettings};
-use muster::model::reboot::RebootGroup;
-use muster::model::run::{ExecutionRecord, RUNS_DIR, RunId};
-use muster::model::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
-use muster::model::update::{UpdatePhase, UpdateProgress, progress_key};
+use muster::model::records::adoption::{self, AdoptedUnitReport};
+use muster::model::records::budget::{BUDGETS_DIR, Budget};
+use muster::model::records::heartbeat::parse_heartbeat_key;
+use muster::model::records::machine::{MachineInfo, MachineSettings};
+use muster::model::records::reboot::RebootGroup;
+use muster::model::records::run::{ExecutionRecord, RUNS_DIR, RunId};
+use muster::model::records::unit::{
+    AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord, UnitState,
+};
+use muster::model::records::update::{UpdatePhase, UpdateProgress, progress_key};
 use muster::model::{self, replicas};
 use tokio::time::sleep;
 

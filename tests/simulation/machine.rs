@@ -67,7 +67,7 @@ pub struct Machine {
 impl Machine {
     pub fn new(number: usize, parent: &Path) -> Self {
         let root = parent.join(id(number).as_str());
-        let hooks = root.join(muster::reboot::hooks::PRE_REBOOT_DIR);
+        let hooks = root.join(muster::reboot::host::hooks::PRE_REBOOT_DIR);
         std::fs::create_dir_all(&hooks).expect("create a directory");
         std::fs::File::options()
             .create_new(true)

@@ -5,14 +5,15 @@ use std::error::Error;
 
 use muster::client::{Client, DeleteOptions, PutOptions};
 use muster::ids::UnitName;
-use muster::model::machine::MachineSettings;
-use muster::model::reboot::{RebootGroup, RebootRequest};
-use muster::model::run::RunId;
-use muster::model::unit::{DesiredUnitState, UnitJobType, UnitRecord};
-use muster::model::{self, RecordTime, adoption, budget};
+use muster::model::records::machine::MachineSettings;
+use muster::model::records::reboot::{RebootGroup, RebootRequest};
+use muster::model::records::run::RunId;
+use muster::model::records::unit::{DesiredUnitState, UnitJobType, UnitRecord};
+use muster::model::records::{adoption, budget};
+use muster::model::{self, RecordTime};
+use muster::ops;
 use muster::reboot::lock::RebootLock;
 use muster::reboot::records::RebootRecords;
-use muster::registry;
 use serde_json::{Value, json};
 
 use crate::machine::id;
@@ -95,7 +96,7 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
             change(settings);
             true
         };
-        registry::update_machine_settings(client, &id(number), update).await.map(drop)
+        ops::update_machine_settings(client, &id(number), update).await.map(drop)
     };
     let reboots = RebootRecords::new(client.clone(), RebootGroup::default());
     let adoption_key = |number| adoption::record_key(&id(number), &name(LOCAL_UNIT));
@@ -150,7 +151,7 @@ async fn change_unit(
     unit: &UnitName,
     operation: UnitOperation,
     serial: u32,
-) -> Result<(), registry::RegistryError> {
+) -> Result<(), ops::RegistryError> {
     use UnitOperation::*;
     let units = std::slice::from_ref(unit);
     let records = client.read_tree(model::UNITS_DIR).await?;
@@ -158,7 +159,7 @@ async fn change_unit(
         let text = with(|world| {
             format!("{}[Service]\nEnvironment=VERSION={serial}\n{extra}", world.operator.files[unit])
         });
-        registry::parse_unit(unit, text).expect("a valid unit file")
+        ops::parse_unit(unit, text).expect("a valid unit file")
     };
     let request = |record: &mut UnitRecord| match operation {
         Stop => record.desired = DesiredUnitState::Loaded,
@@ -167,23 +168,23 @@ async fn change_unit(
         _ => record.desired = DesiredUnitState::Launched,
     };
     match operation {
-        Start | Stop if registry::find_record(&records, unit).is_none() => {
+        Start | Stop if ops::find_record(&records, unit).is_none() => {
             let mut parsed = file("");
             request(&mut parsed.record);
-            registry::create_unit(client, unit, parsed).await.map(drop)
+            ops::create_unit(client, unit, parsed).await.map(drop)
         }
         // Commands change one unit or a list of them, by separate paths.
         Start | Stop | Restart | RunNow if serial.is_multiple_of(2) => {
-            registry::update_unit_record(client, unit, request).await.map(drop)
+            ops::update_unit_record(client, unit, request).await.map(drop)
         }
         Start | Stop | Restart | RunNow => {
-            registry::update_unit_records(client, units, &records, request).await.remove(0).1.map(drop)
+            ops::update_unit_records(client, units, &records, request).await.remove(0).1.map(drop)
         }
-        Destroy => registry::delete_unit_records(client, units, &records).await.remove(0).1.map(drop),
-        Scale(count) => registry::set_replica_count(client, unit, count).await.map(drop),
+        Destroy => ops::delete_unit_records(client, units, &records).await.remove(0).1.map(drop),
+        Scale(count) => ops::set_replica_count(client, unit, count).await.map(drop),
         Update | BrokenUpdate => {
             let parsed = file(if operation == Update { "" } else { "Environment=WARM_UP=never\n" });
-            registry::replace_unit_file_with_author(client, unit, &parsed, "operator", |_| {}).await.map(drop)
+            ops::replace_unit_file_with_author(client, unit, &parsed, "operator", |_| {}).await.map(drop)
         }
     }
 }

@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster::agent::start_permission::StartPermissionError;
+use muster::agent::fencing::start_permission::StartPermissionError;
 use muster::ids::UnitName;
-use muster::model::budget::{Budget, DisruptionCause};
-use muster::model::job::RunOutcome;
-use muster::model::reboot::{RebootGroup, lock_holders};
-use muster::model::run::{ExecutionOutcome, ExecutionRecord, RUNS_DIR, RunId};
-use muster::model::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
+use muster::model::records::budget::{Budget, DisruptionCause};
+use muster::model::records::job::RunOutcome;
+use muster::model::records::reboot::{RebootGroup, lock_holders};
+use muster::model::records::run::{ExecutionOutcome, ExecutionRecord, RUNS_DIR, RunId};
+use muster::model::records::unit::{
+    AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord, UnitState,
+};
 use muster::model::{self, replicas};
 use serde::de::DeserializeOwned;
 
@@ -235,8 +237,8 @@ impl World {
 
     /// Checks a start check that has refused a start. systemd does not try again, so a short outage is no reason.
     pub fn check_refusal(&self, unit: &UnitName, error: &StartPermissionError, waited: Duration) {
-        let is_justified =
-            matches!(error, StartPermissionError::NotAssigned) || waited > model::partition::WATCHDOG_TIMEOUT;
+        let is_justified = matches!(error, StartPermissionError::NotAssigned)
+            || waited > model::options::partition::WATCHDOG_TIMEOUT;
         require!(is_justified, "L1: the start check of {unit} gives up while the lease may still hold");
     }
 
@@ -328,7 +330,7 @@ impl World {
             }
         } else if key == RebootGroup::default().semaphore_key() {
             self.check_lock();
-        } else if model::budget::parse_budget_key(key).is_some() {
+        } else if model::records::budget::parse_budget_key(key).is_some() {
             self.check_reservations(parse(before), self.store.read(key));
         } else if let Some((run, machine)) =
             key.strip_prefix(RUNS_DIR).and_then(|it| it[1..].split_once("/machines/m"))

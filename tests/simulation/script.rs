@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use muster::model::machine::SchedulerLease;
+use muster::model::records::machine::SchedulerLease;
 use tokio::time::sleep;
 
 use crate::faults::{CallFault, Fault, Trigger};

@@ -5,15 +5,16 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use muster::agent::{self, AgentMetrics, lease_guard, start_permission};
+use muster::agent::fencing::{lease_guard, start_permission};
+use muster::agent::{self, AgentMetrics};
 use muster::client::Client;
 use muster::config::{
     AgentFragment, AgentSettings, ClientFragment, ClientSettings, HumanDuration, RebootdFragment,
 };
 use muster::ids::UnitName;
-use muster::model::reboot::RebootMethod;
+use muster::model::records::reboot::RebootMethod;
 use muster::reboot::host::RebootHost;
-use muster::reboot::method::RebootCapabilities;
+use muster::reboot::policy::method::RebootCapabilities;
 use muster::reboot::{RebootCoordinator, RebootError};
 use muster::systemd::transient::TransientUnitOutcome;
 use serde_json::json;

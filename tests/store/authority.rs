@@ -11,19 +11,19 @@ use std::time::{Duration, Instant};
 use common::TIMEOUT;
 use common::enrolled::{EnrolledCluster, admission, has_faketime, set_clock};
 use jiff::Timestamp;
-use muster::chain::format_error_chain;
 use muster::client::{Client, GetOptions, PutOptions};
 use muster::clock::wall_time;
 use muster::enrollment::{
     CaRotation, EnrollmentDir, EnrollmentFile, LocalCertificate, renew, renew_with_local_ca,
 };
 use muster::ids::AdmissionId;
-use muster::model::certificate::{
+use muster::model::records::certificate::{
     self, ADMISSION_TTL_SECONDS, AdmissionRecord, CaFingerprints, REVOCATION_REASON_REMOVED,
     RevocationRecord, RotationStage,
 };
 use muster::model::{RecordTime, builtin_roles};
 use muster::trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, PrivateKey, SigningRequest};
+use muster::util::error_chain::format_error_chain;
 use tokio::task::JoinHandle;
 
 const DAY_SECONDS: i64 = 24 * 60 * 60;

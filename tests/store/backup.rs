@@ -14,8 +14,8 @@ use common::{TIMEOUT, wait_for};
 use muster::ids::AdmissionId;
 use muster::keyspace::KeyspaceRecord;
 use muster::keyspace::backup::{self, BackupError};
-use muster::model::certificate::{self, CA_RECORD_KEY};
-use muster::model::token;
+use muster::model::records::certificate::{self, CA_RECORD_KEY};
+use muster::model::records::token;
 use muster::store::{OfflineBackupError, read_backup};
 
 /// Builds a `muster` command that uses `nodes` as its endpoints.

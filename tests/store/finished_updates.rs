@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use muster::model::unit::UnitRecord;
+use muster::model::records::unit::UnitRecord;
 use serde_json::json;
 
 use crate::common::lab::binary;

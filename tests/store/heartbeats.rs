@@ -53,7 +53,7 @@ impl Machine {
         for beat in 0..HEARTBEATS_PER_MACHINE {
             let value = r#"{"since":"2026-01-31T12:00:00Z","ttl":10,"source":"agent"}"#;
             let put = PutOptions { value: Some(value.into()), ..PutOptions::default() };
-            let key = model::heartbeat_record::machine_heartbeat_key(
+            let key = model::records::heartbeat::machine_heartbeat_key(
                 &self.id,
                 &format!("web@{beat}.service").parse().expect("a name"),
             );

@@ -9,10 +9,10 @@ use common::TIMEOUT;
 use common::store::Cluster;
 use muster::client::{Client, DeleteOptions};
 use muster::config::{ClientFragment, ClientSettings};
+use muster::lock::queue::LockTicket;
+use muster::lock::{LockLossReason, LockSession, LockSessionError, read_queue};
 use muster::model;
 use muster::model::RecordTime;
-use muster::session::queue::LockTicket;
-use muster::session::{LockLossReason, LockSession, LockSessionError, read_queue};
 use tokio::time::{sleep, timeout};
 
 fn client(cluster: &Cluster) -> Client {

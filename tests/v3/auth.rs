@@ -5,7 +5,7 @@ use std::time::Duration;
 use muster::client::{Client, PutOptions};
 use muster::clock::wall_time;
 use muster::enrollment::EnrollmentFile;
-use muster::model::certificate::revocation_key;
+use muster::model::records::certificate::revocation_key;
 use muster::store::v3_methods;
 use muster::trust::TlsClient;
 use muster::trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, SigningRequest};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use muster::agent::lease_guard::{self, LeaseGuardError};
+use muster::agent::fencing::lease_guard::{self, LeaseGuardError};
 use muster::client::{Client, DeleteOptions};
 use muster::config::{ClientApi, ClientFragment, ClientSettings};
 use muster::ids::MachineId;
@@ -165,7 +165,7 @@ async fn raise_alarm_under_lock(etcd: &Etcd, alarm: &str) -> String {
 async fn a_lock_is_released_under_nospace() {
     let Some(etcd) = Etcd::start() else { return };
     assert_eq!(raise_alarm_under_lock(&etcd, "NOSPACE").await, "");
-    let queue = muster::session::read_queue(&client(etcd.url()), "/muster/locks/l").await;
+    let queue = muster::lock::read_queue(&client(etcd.url()), "/muster/locks/l").await;
     assert_eq!(queue.expect("the queue").0, []);
 }
 

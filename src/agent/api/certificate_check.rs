@@ -10,7 +10,7 @@ use super::fleet::AgentApiError;
 use crate::client::{Client, Mirror};
 use crate::clock::wall_time;
 use crate::ids::AdmissionId;
-use crate::model::certificate::{REVOCATIONS_DIR, revocation_key};
+use crate::model::records::certificate::{REVOCATIONS_DIR, revocation_key};
 use crate::trust::Certificate;
 use crate::trust::authority::TrustedAuthorities;
 

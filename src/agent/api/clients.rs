@@ -14,10 +14,10 @@ use super::certificate_check::CertificateChecker;
 use super::fleet::AgentApiError;
 use crate::client::{Client, ClientError};
 use crate::config::{ClientSettings, Credentials};
+use crate::daemon::http::HttpPeer;
 use crate::ids::UnitName;
 use crate::model::builtin_roles::{MACHINE_USER_PREFIX, ROOT, STORE_USER_PREFIX, UnitPermissions};
-use crate::registry;
-use crate::serve::HttpPeer;
+use crate::ops;
 use crate::trust::Certificate;
 
 /// Maximum number of callers whose store clients are cached.
@@ -180,11 +180,11 @@ pub(super) fn client_certificate(request: &Request<Bytes>) -> Option<&Arc<Certif
 /// Checks that `unit` is a cluster unit, by reading its record from the store. Fails if there is no record or if
 /// `client` may not read it.
 async fn require_cluster_unit(client: &Client, unit: &UnitName) -> Result<(), AgentApiError> {
-    let is_known = match registry::read_raw_record(client, unit).await? {
+    let is_known = match ops::read_raw_record(client, unit).await? {
         Some(_) => true,
         // A replica has no record of its own, so read its template's record.
         None => match unit.template() {
-            Some(template) => registry::read_raw_record(client, &template).await?.is_some(),
+            Some(template) => ops::read_raw_record(client, &template).await?.is_some(),
             None => false,
         },
     };

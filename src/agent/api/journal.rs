@@ -17,7 +17,7 @@ use url::form_urlencoded;
 use super::AgentApi;
 use super::clients::client_certificate;
 use super::fleet::AgentApiError;
-use crate::serve::{self, HttpBody};
+use crate::daemon::http::{self, HttpBody};
 use crate::systemd::journal::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode};
 use crate::systemd::systemctl;
 
@@ -278,7 +278,7 @@ async fn status_response(
     while let Some(line) = lines.next().await.map_err(internal_error)? {
         text.push_str(&String::from_utf8_lossy(&line));
     }
-    Ok(serve::json_response(StatusCode::OK, &json!({ "code": code, "text": text })).map(Into::into))
+    Ok(http::json_response(StatusCode::OK, &json!({ "code": code, "text": text })).map(Into::into))
 }
 
 fn internal_error(error: JournalError) -> AgentApiError {

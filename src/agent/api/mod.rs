@@ -15,10 +15,11 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::Semaphore;
 use tokio_util::bytes::Bytes;
 
-use crate::agent::{AgentMetrics, facts};
+use crate::agent::AgentMetrics;
+use crate::agent::presence::facts;
 use crate::client::{Client, ClientError};
 use crate::config::ClientSettings;
-use crate::serve::{self, HttpBody, HttpServer};
+use crate::daemon::http::{self, HttpBody, HttpServer};
 
 use clients::StoreClients;
 use fleet::ListCache;
@@ -94,7 +95,7 @@ impl AgentApi {
             return rejection;
         }
         match facts::measure_usage().await {
-            Some(usage) => serve::json_response(StatusCode::OK, &serde_json::json!(usage)),
+            Some(usage) => http::json_response(StatusCode::OK, &serde_json::json!(usage)),
             None => fleet::AgentApiError::internal("cannot read /proc/stat or /proc/meminfo").response(),
         }
     }
@@ -105,8 +106,8 @@ impl AgentApi {
             return rejection;
         }
         match metrics.encode_text() {
-            Ok(text) => serve::text_response(StatusCode::OK, text),
-            Err(error) => serve::text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+            Ok(text) => http::text_response(StatusCode::OK, text),
+            Err(error) => http::text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
         }
     }
 }

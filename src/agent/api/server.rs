@@ -11,11 +11,11 @@ use tokio::task::JoinSet;
 
 use super::AgentApi;
 use crate::agent::AgentMetrics;
-use crate::chain::format_error_chain;
 use crate::client::{Backoff, Client, ClientError};
 use crate::config::{ClientSettings, ListenUrlWithTls, ListenerKind};
-use crate::repeats::LogThrottle;
-use crate::serve::{HttpServer, HttpServerError};
+use crate::daemon::http::{HttpServer, HttpServerError};
+use crate::util::error_chain::format_error_chain;
+use crate::util::log_throttle::LogThrottle;
 
 const START_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 

@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::agent::files::{CompletedRequest, ManagedUnit};
 use crate::agent::steps::{ObservedUnit, RecoveryAction, UnitAssignment, UnitStep, plan_steps};
-use crate::chain::format_error_chain;
+use crate::agent::units::files::{CompletedRequest, ManagedUnit};
 use crate::ids::UnitName;
-use crate::model::failure::OnHeartbeatLost;
-use crate::model::trigger::is_trigger_unit;
+use crate::model::options::failure::OnHeartbeatLost;
+use crate::model::unitfile::trigger::is_trigger_unit;
 use crate::systemd::UnitStatus;
+use crate::util::error_chain::format_error_chain;
 
 use super::jobs::daemon_reload_error;
 use super::problems::ProblemKind;

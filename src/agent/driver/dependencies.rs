@@ -6,8 +6,8 @@ use super::UnitDriver;
 use crate::agent::steps::UnitAssignment;
 use crate::ids::UnitName;
 use crate::model::options::UnitOptions;
-use crate::model::specifiers::{HostSpecifiers, expand};
 use crate::model::unitfile;
+use crate::model::unitfile::specifiers::{HostSpecifiers, expand};
 use crate::systemd::UnitStatus;
 
 impl UnitDriver {

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 
 use super::UnitDriver;
-use crate::agent::files::{ResumeCondition, StoppedDependent};
 use crate::agent::steps::{UnitAssignment, UnitStep};
-use crate::chain::format_error_chain;
+use crate::agent::units::files::{ResumeCondition, StoppedDependent};
 use crate::ids::UnitName;
-use crate::model::unit::UnitJobType;
+use crate::model::records::unit::UnitJobType;
 use crate::process;
 use crate::systemd::{BusError, JobResult, Systemd, UnitStatus};
+use crate::util::error_chain::format_error_chain;
 
 impl UnitDriver {
     /// Records the dependents that `steps` will stop. Returns the steps that may run now.

@@ -8,9 +8,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::agent::steps::UnitAssignment;
-use crate::agent::{containers, unit_text};
+use crate::agent::units::{containers, unit_text};
 use crate::ids::UnitName;
-use crate::model::quadlet::UPDATE_FAILED_MESSAGE_SUFFIX;
+use crate::model::unitfile::quadlet::UPDATE_FAILED_MESSAGE_SUFFIX;
 use crate::systemd::UnitStatus;
 use crate::systemd::quadlet_generator::GeneratorError;
 

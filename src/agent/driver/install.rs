@@ -4,13 +4,14 @@ use std::fs::{canonicalize, read_to_string};
 
 use super::UnitDriver;
 use super::problems::ProblemKind;
-use crate::agent::{facts, host_units};
-use crate::chain::format_error_chain;
+use crate::agent::presence::facts;
+use crate::agent::units::host_units;
 use crate::ids::UnitName;
-use crate::model::reserved_units::reserved_name_reason;
-use crate::model::specifiers::{HostSpecifiers, install_section_units};
 use crate::model::unitfile;
+use crate::model::unitfile::reserved_units::reserved_name_reason;
+use crate::model::unitfile::specifiers::{HostSpecifiers, install_section_units};
 use crate::systemd::BusError;
+use crate::util::error_chain::format_error_chain;
 
 impl UnitDriver {
     /// Validates the `[Install]` section and returns whether `unit` must be enabled. The error explains why this machine

@@ -1,8 +1,8 @@
 //! Resolves the starts whose reply was lost, because the agent died or lost its connection to systemd.
 
-use crate::agent::files::ManagedUnit;
-use crate::chain::format_error_chain;
+use crate::agent::units::files::ManagedUnit;
 use crate::ids::UnitName;
+use crate::util::error_chain::format_error_chain;
 
 use super::UnitDriver;
 

@@ -9,18 +9,18 @@ use futures_util::FutureExt;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::agent::files::{AgentFiles, CompletedRequest, PendingStart};
-use crate::agent::start_permission;
+use crate::agent::fencing::start_permission;
 use crate::agent::steps::UnitRequest;
-use crate::chain::format_error_chain;
+use crate::agent::units::files::{AgentFiles, CompletedRequest, PendingStart};
 use crate::clock;
 use crate::ids::UnitName;
-use crate::model::quadlet::ContainerService;
-use crate::model::trigger::{is_trigger_unit, missing_target_message};
-use crate::model::unit::UnitJobType;
+use crate::model::records::unit::UnitJobType;
+use crate::model::unitfile::quadlet::ContainerService;
+use crate::model::unitfile::trigger::{is_trigger_unit, missing_target_message};
 use crate::process;
 use crate::systemd::quadlet_generator::GeneratorError;
 use crate::systemd::{BusError, JobQueuedCallback, JobResult, Systemd};
+use crate::util::error_chain::format_error_chain;
 
 use super::UnitDriver;
 use super::problems::ProblemKind;

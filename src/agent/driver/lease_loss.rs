@@ -3,12 +3,12 @@
 //! The system journal tells why a unit has ended, even if the guard runs again or systemd has unloaded the unit. On a
 //! machine that keeps no journal, the agent can only compare the timestamps of the unit and the failed guard.
 
-use crate::agent::files::{CompletedRequest, ResumeCondition};
 use crate::agent::steps::UnitRequest;
-use crate::chain::format_error_chain;
+use crate::agent::units::files::{CompletedRequest, ResumeCondition};
 use crate::ids::UnitName;
 use crate::systemd::UnitStatus;
 use crate::systemd::journal::{LoggedEvent, LoggedEventKind};
+use crate::util::error_chain::format_error_chain;
 
 use super::UnitDriver;
 use super::dependents::read_dependents;

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use crate::ids::UnitName;
 use crate::model::RecordTime;
-use crate::model::failure::OnHeartbeatLost;
+use crate::model::options::failure::OnHeartbeatLost;
 
 /// Units that have lost their heartbeat and have an `OnHeartbeatLost=` action.
 pub type LostHeartbeats = BTreeMap<UnitName, LostHeartbeat>;

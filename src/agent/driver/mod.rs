@@ -29,27 +29,27 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::chain::format_error_chain;
-use crate::claim::MachineIdClaim;
 use crate::client::{Client, Mirror};
+use crate::cluster::id_claim::MachineIdClaim;
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::UnitOptions;
-use crate::model::partition;
+use crate::model::options::partition;
 use crate::model::tree::DirectoryTree;
 use crate::process;
-use crate::repeats::LogThrottle;
 use crate::systemd::{Systemd, UnitChange, UnitStatus};
+use crate::util::error_chain::format_error_chain;
+use crate::util::log_throttle::LogThrottle;
 
 use crate::agent::assignments;
-use crate::agent::drift::detect_drift;
-use crate::agent::files::{AgentFileError, AgentFiles, ManagedUnit, StoppedDependents};
+use crate::agent::fencing::start_permission::clean_up_placeholder_states;
 use crate::agent::handover::PendingMoves;
 use crate::agent::metrics::AgentMetrics;
-use crate::agent::name_check::UnitNameChecker;
 use crate::agent::presence::UnitStates;
-use crate::agent::saved_units::SavedUnits;
-use crate::agent::start_permission::clean_up_placeholder_states;
 use crate::agent::steps::UnitAssignment;
+use crate::agent::units::drift::detect_drift;
+use crate::agent::units::files::{AgentFileError, AgentFiles, ManagedUnit, StoppedDependents};
+use crate::agent::units::name_check::UnitNameChecker;
+use crate::agent::units::saved_units::SavedUnits;
 use lost_heartbeats::wait_for_heartbeat_losses;
 pub use lost_heartbeats::{LostHeartbeat, LostHeartbeats};
 

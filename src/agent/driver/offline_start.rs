@@ -5,10 +5,10 @@ use std::pin::pin;
 
 use tokio::time::Instant;
 
-use crate::agent::saved_units::{SavedUnit, SavedUnits};
 use crate::agent::steps::{UnitAssignment, UnitRequest};
+use crate::agent::units::saved_units::{SavedUnit, SavedUnits};
 use crate::ids::UnitName;
-use crate::model::unit::{AssignmentRecord, DesiredUnitState};
+use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
 use crate::model::{self, unitfile};
 
 use super::UnitDriver;

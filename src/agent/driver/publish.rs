@@ -5,7 +5,7 @@ use tokio::time::Instant;
 use crate::agent::presence::UnitStates;
 use crate::agent::report;
 use crate::ids::UnitName;
-use crate::model::unit::{UNMET_CONDITION_PREFIX, UnitState};
+use crate::model::records::unit::{UNMET_CONDITION_PREFIX, UnitState};
 use crate::systemd::UnitStatus;
 
 use super::UnitDriver;

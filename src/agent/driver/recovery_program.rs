@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::agent::files::CompletedRequest;
 use crate::agent::steps::UnitRequest;
-use crate::chain::format_error_chain;
+use crate::agent::units::files::CompletedRequest;
 use crate::ids::UnitName;
-use crate::model::failure::OnHeartbeatLost;
+use crate::model::options::failure::OnHeartbeatLost;
 use crate::systemd::transient::{TransientCommand, TransientUnitOutcome as Ended};
+use crate::util::error_chain::format_error_chain;
 
 use super::UnitDriver;
 use super::jobs::{DriverTaskResult, TASK_PANIC_MESSAGE};

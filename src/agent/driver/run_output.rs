@@ -5,7 +5,8 @@ use std::os::unix::fs::MetadataExt;
 
 use super::UnitDriver;
 use crate::ids::UnitName;
-use crate::model::{job, unitfile};
+use crate::model::records::job;
+use crate::model::unitfile;
 
 impl UnitDriver {
     /// Returns an id for the latest exit of `unit`, used to read the output of each exit only once. For a failed unit,

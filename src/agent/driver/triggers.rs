@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::UnitDriver;
 use super::install::read_host_specifiers;
 use crate::agent::steps::{UnitAssignment, UnitRequest};
-use crate::chain::format_error_chain;
 use crate::ids::UnitName;
-use crate::model::trigger;
+use crate::model::unitfile::trigger;
 use crate::systemd::UnitStatus;
+use crate::util::error_chain::format_error_chain;
 
 impl UnitDriver {
     pub(super) fn is_installed(&self, unit: &UnitName) -> bool {

@@ -9,21 +9,25 @@ use tokio::sync::broadcast::{self, error::RecvError};
 use super::key_sync::DesiredHeartbeat;
 use crate::agent::driver::DriverContext;
 use crate::agent::report;
-use crate::claim::MachineIdClaim;
 use crate::client::{Client, ClientError, DeleteOptions, Mirror, PutOptions, WriteOp};
 use crate::clock::wall_time;
+use crate::cluster::id_claim::MachineIdClaim;
 use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
 use crate::heartbeat::rounds::wait_for_any_health_change;
 use crate::heartbeat::statistics::HeartbeatStatistics;
 use crate::heartbeat::supervise::{UnitHealth, unit_health};
 use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
-use crate::model::adoption::{self, AdoptedUnitReport, AdoptionRecord, MAX_ADOPTED_UNITS_PER_MACHINE};
-use crate::model::heartbeat_record::{HeartbeatRecord, HeartbeatSource, ServiceInfo, machine_heartbeat_key};
+use crate::model::records::adoption::{
+    self, AdoptedUnitReport, AdoptionRecord, MAX_ADOPTED_UNITS_PER_MACHINE,
+};
+use crate::model::records::heartbeat::{
+    HeartbeatRecord, HeartbeatSource, ServiceInfo, machine_heartbeat_key,
+};
+use crate::model::records::unit::UnitState;
 use crate::model::tree::{DirectoryTree, VersionedValue};
-use crate::model::unit::UnitState;
-use crate::repeats::LogThrottle;
 use crate::systemd::{Systemd, UnitChange};
+use crate::util::log_throttle::LogThrottle;
 
 pub(in crate::agent) struct AdoptedUnitObserver {
     client: Client,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::client::{DeleteOptions, PutOptions, WriteOp};
 use crate::heartbeat::supervise::UnitHealth;
-use crate::model::heartbeat_record::parse_heartbeat_key;
+use crate::model::records::heartbeat::parse_heartbeat_key;
 use crate::model::tree::DirectoryTree;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,10 +13,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use crate::chain::format_error_chain;
-use crate::claim::MachineIdClaim;
 use crate::client::{Backoff, Client, Mirror};
 use crate::clock::wall_time;
+use crate::cluster::id_claim::MachineIdClaim;
 use crate::config::AgentSettings;
 use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
 use crate::heartbeat::rounds::{HeartbeatLoop, run_heartbeat_loop, wait_for_any_health_change};
@@ -24,21 +23,22 @@ use crate::heartbeat::statistics::HeartbeatStatistics;
 use crate::heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, UnitHealth, unit_health};
 use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
-use crate::model::failure::OnHeartbeatLost;
-use crate::model::heartbeat_options::{self, HeartbeatOptions};
-use crate::model::heartbeat_record::{
+use crate::model::options::UnitOptions;
+use crate::model::options::failure::OnHeartbeatLost;
+use crate::model::options::heartbeat::{self, HeartbeatOptions};
+use crate::model::records::heartbeat::{
     HeartbeatName, HeartbeatRecord, HeartbeatSource, ServiceInfo, heartbeat_key, machine_heartbeat_key,
 };
-use crate::model::options::UnitOptions;
-use crate::model::unit::UnitState;
-use crate::repeats::LogThrottle;
+use crate::model::records::unit::UnitState;
 use crate::schedule::first_seen::FirstSeenTracker;
 use crate::systemd::Systemd;
+use crate::util::error_chain::format_error_chain;
+use crate::util::log_throttle::LogThrottle;
 
 use super::driver::{DriverContext, LostHeartbeat, LostHeartbeats};
-use super::files::AgentFiles;
 use super::presence::UnitStates;
 use super::report;
+use super::units::files::AgentFiles;
 pub(super) use adopted::AdoptedUnitObserver;
 use health_history::{HealthHistory, InvocationKey};
 use key_sync::{DesiredHeartbeat, HeartbeatKeyCache};
@@ -239,7 +239,7 @@ impl UnitHeartbeatSender {
                 }
             };
             // The options were validated when the unit was submitted.
-            let config = heartbeat_options::parse_options(unit, &text).ok().flatten();
+            let config = heartbeat::parse_options(unit, &text).ok().flatten();
             let options = UnitOptions::parse(unit, &text).unwrap_or_default();
             let heartbeat = config.map(|config| UnitHeartbeat {
                 on_lost: options.on_heartbeat_lost,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::client::WriteOp;
 use crate::model;
-use crate::model::heartbeat_record::parse_heartbeat_key;
+use crate::model::records::heartbeat::parse_heartbeat_key;
 
 use super::UnitHeartbeatSender;
 use super::key_sync::{DesiredHeartbeat, HeartbeatKeyCache};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::ids::UnitName;
 use crate::model;
+use crate::model::records::unit::AssignmentRecord;
 use crate::model::tree::{DirectoryTree, VersionedValue};
-use crate::model::unit::AssignmentRecord;
 
 /// Returns the units that an update has taken out of service discovery, each with the hash of its outgoing unit file.
 /// The agent sends no heartbeat for such a unit while it still runs that file.

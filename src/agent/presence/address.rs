@@ -9,12 +9,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use url::Url;
 
-use crate::agent::facts;
+use crate::agent::presence::facts;
 use crate::client::Client;
 use crate::config::{AddressSelector, AgentSettings, is_routable};
-use crate::model::machine::MachineInfo;
+use crate::model::records::machine::MachineInfo;
 use crate::process::source_address_for;
-use crate::repeats::LogThrottle;
+use crate::util::log_throttle::LogThrottle;
 
 /// Timeout for listing the store's members, and for resolving their host names.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);

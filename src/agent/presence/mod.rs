@@ -6,6 +6,9 @@
 //! writes the unit states and updates the info. Only after that does the scheduler place new units here.
 
 pub mod address;
+pub mod certificates;
+pub mod facts;
+pub mod members;
 mod publish;
 mod refresh;
 mod tracked_client;
@@ -19,21 +22,21 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::claim::{self, DuplicateMachineId, StoredRegistration};
 use crate::client::{Backoff, Client, ClientError, Mirror, PutOptions};
 use crate::clock::wall_time;
+use crate::cluster::id_claim::{self, DuplicateMachineId, StoredRegistration};
 use crate::config::AgentSettings;
 use crate::ids::UnitName;
 use crate::model::duplicate_id::MachineIdOwner;
-use crate::model::machine::{MachineInfo, RefusedMachineRecord};
-use crate::model::unit::UnitState;
+use crate::model::records::machine::{MachineInfo, RefusedMachineRecord};
+use crate::model::records::unit::UnitState;
 use crate::model::{self, RecordTime};
 use crate::process;
-use crate::repeats::LogThrottle;
 use crate::schedule::StoreReachability;
+use crate::util::log_throttle::LogThrottle;
 
-use super::facts::PodmanProbe;
 use address::AddressAnnouncer;
+use facts::PodmanProbe;
 use publish::{PublishError, StatePublisher};
 use refresh::PresenceRefresher;
 use tracked_client::ReachabilityTrackingClient;
@@ -98,7 +101,7 @@ impl MachinePresence {
                     let (hostname, addresses) = (self.info.hostname.clone(), self.info.addresses.clone());
                     let (boot_id, since) = (self.info.boot_id.clone(), RecordTime::new(wall_time()));
                     let record = RefusedMachineRecord { hostname, addresses, boot_id, since };
-                    claim::record_duplicate_id(&self.store.client, &self.info.id, &record).await;
+                    id_claim::record_duplicate_id(&self.store.client, &self.info.id, &record).await;
                     return Err(duplicate);
                 }
             };
@@ -222,7 +225,8 @@ impl MachinePresence {
                 Err(error) => return Ok(Err(error)),
             }
             let found =
-                claim::wait_until_id_available(&self.store.client, &self.info.id, &self.info.boot_id).await?;
+                id_claim::wait_until_id_available(&self.store.client, &self.info.id, &self.info.boot_id)
+                    .await?;
             if let Some(found) = found {
                 return Ok(self.take_over_registration(found).await);
             }

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use crate::agent::report;
 use crate::client::{Client, DeleteOptions, GetOptions, Mirror, PutOptions, WriteOp};
 use crate::ids::MachineId;
-use crate::model::machine::MachineInfo;
+use crate::model::records::machine::MachineInfo;
 use crate::model::tree::{DirectoryTree, VersionedValue};
 use crate::model::{self, MachineKey};
 

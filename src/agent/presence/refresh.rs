@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use crate::client::{Backoff, PutOptions};
-use crate::repeats::LogThrottle;
+use crate::util::log_throttle::LogThrottle;
 
 use super::tracked_client::ReachabilityTrackingClient;
 

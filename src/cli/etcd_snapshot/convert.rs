@@ -60,7 +60,8 @@ impl RestoreSource {
             return Err(Failure::new("snapshot missing hash but --skip-hash-check=false"));
         }
         let import = read_v3_data(&snapshot.database).map_err(|error| file_failure(path, &error))?;
-        let temporary = std::env::temp_dir().join(format!("muster-restore-{:x}", crate::random::u64()?));
+        let temporary =
+            std::env::temp_dir().join(format!("muster-restore-{:x}", crate::util::random::u64()?));
         let failure = |error: io::Error| {
             Failure::new(format!(
                 "cannot write the converted snapshot {}: {error}; set TMPDIR",

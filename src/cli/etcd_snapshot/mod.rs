@@ -16,7 +16,7 @@ use std::path::Path;
 use sha2::{Digest, Sha256};
 
 use super::Failure;
-use super::backup::{format_checksum, open_backup};
+use super::commands::backup::{format_checksum, open_backup};
 use bolt::{BoltFile, corruption_error};
 
 const SHA256_BYTES: u64 = 32;

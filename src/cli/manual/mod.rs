@@ -1,6 +1,8 @@
 //! `muster manual`: generates manual pages for commands and file formats from the clap definitions and the
 //! documentation.
 
+pub(super) mod completion;
+pub(super) mod help_groups;
 mod markdown;
 mod plain;
 mod topics;

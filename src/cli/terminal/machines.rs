@@ -7,9 +7,9 @@ use crate::cli::Failure;
 use crate::client::Client;
 use crate::ids::MachineId;
 use crate::model::lookup::{self, KnownMachine};
-use crate::model::machine::MachineInfo;
+use crate::model::records::machine::MachineInfo;
 use crate::model::{self, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey};
-use crate::overview::EnrolledMachines;
+use crate::status::EnrolledMachines;
 
 /// Number of hexadecimal digits in a standard machine ID (machine-id(5)). Manually configured IDs may have other
 /// lengths.

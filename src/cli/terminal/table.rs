@@ -1,6 +1,6 @@
 //! Formats tables and durations.
 
-pub use crate::overview::format_duration;
+pub use crate::status::format_duration;
 
 use super::screen;
 

@@ -1,6 +1,6 @@
 //! Defaults a machine argument to the local machine.
 
-use crate::agent::facts;
+use crate::agent::presence::facts;
 use crate::cli::Failure;
 use crate::ids::MachineId;
 

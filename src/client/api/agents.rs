@@ -15,7 +15,7 @@ use crate::client::ClientError;
 use crate::client::request::RequestFailure;
 use crate::config::{ClientSettings, ClientTls};
 use crate::ids::MachineId;
-use crate::model::machine::MachineInfo;
+use crate::model::records::machine::MachineInfo;
 use crate::trust;
 use crate::trust::authority::{STORE_DNS_NAME, is_cluster_ca, machine_dns_name};
 

@@ -6,7 +6,9 @@ use serde::Serialize;
 use crate::client::Client;
 use crate::client::error::ClientError;
 use crate::client::request::EndpointRequest;
-use crate::model::certificate::{CaFingerprints, JoinRequest, JoinResponse, RenewRequest, RenewResponse};
+use crate::model::records::certificate::{
+    CaFingerprints, JoinRequest, JoinResponse, RenewRequest, RenewResponse,
+};
 
 impl Client {
     /// Returns the CA certificates that the server advertises, as PEM. Over an unverified connection, the caller must

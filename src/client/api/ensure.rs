@@ -119,7 +119,7 @@ async fn retry_on_conflict(step: impl AsyncFn() -> Result<bool, ClientError>) ->
 
 fn random_password() -> Result<String, ClientError> {
     let mut bytes = [0; RANDOM_PASSWORD_BYTES];
-    crate::random::fill(&mut bytes).map_err(|error| ClientError::Setup {
+    crate::util::random::fill(&mut bytes).map_err(|error| ClientError::Setup {
         problem: format!("cannot generate a random password: {error}"),
     })?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())

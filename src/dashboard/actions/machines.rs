@@ -4,15 +4,15 @@ use super::{ActionContext, PreparedChange};
 use crate::clock::wall_time;
 use crate::dashboard::error::ApiError;
 use crate::ids::MachineId;
-use crate::model::machine::MachineSettings;
-use crate::model::reboot::{RebootGroup, RebootPause};
+use crate::model::records::machine::MachineSettings;
+use crate::model::records::reboot::{RebootGroup, RebootPause};
 use crate::model::{RecordTime, machine_settings_key};
-use crate::overview::ClusterView;
+use crate::ops::update_machine_settings;
 use crate::reboot::lock::RebootLock;
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::RebootRecords;
 use crate::reboot::unlock;
-use crate::registry::update_machine_settings;
+use crate::status::ClusterView;
 
 const MAX_REASON_BYTES: usize = 1024;
 

@@ -17,8 +17,8 @@ use super::{ApiCall, ApiResult, Dashboard, json_response};
 use crate::client::Client;
 use crate::ids::{MachineId, UnitName};
 use crate::model::unitfile;
-use crate::overview::preview::{PlanPreview, actions_caused_by_change, load_cluster};
 use crate::schedule::ClusterState;
+use crate::status::preview::{PlanPreview, actions_caused_by_change, load_cluster};
 
 const PLAN_ID_DIGITS: usize = 16;
 /// Maximum number of lines shown in the preview of an action.

@@ -6,13 +6,14 @@ use crate::dashboard::details::read_revision;
 use crate::dashboard::error::ApiError;
 use crate::ids::UnitName;
 use crate::model::options::MAX_REPLICAS;
-use crate::model::unit::{DesiredUnitState, UnitJobType, UnitRecord};
-use crate::model::{lint, replicas, unit_record_key};
-use crate::overview::ClusterView;
-use crate::overview::preview::{apply_scale, apply_unit_records, surplus_replicas};
-use crate::overview::update_status::rollback_revision;
-use crate::registry::{self, ParsedUnit};
+use crate::model::records::unit::{DesiredUnitState, UnitJobType, UnitRecord};
+use crate::model::unitfile::lint;
+use crate::model::{replicas, unit_record_key};
+use crate::ops::{self, ParsedUnit};
 use crate::schedule::{ClusterState, budget};
+use crate::status::ClusterView;
+use crate::status::preview::{apply_scale, apply_unit_records, surplus_replicas};
+use crate::status::update_status::rollback_revision;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum UnitCommand {
@@ -38,7 +39,7 @@ async fn authorize_write_and_read_record(
     unit: &UnitName,
 ) -> Result<UnitRecord, ApiError> {
     context.account.require_write_access(&unit_record_key(unit)).await?;
-    Ok(registry::require_record(context.client, unit).await?)
+    Ok(ops::require_record(context.client, unit).await?)
 }
 
 /// Returns the names of the replicas if `unit` is a template with `Replicas=`, and otherwise just `unit`.
@@ -120,7 +121,7 @@ pub async fn prepare_state_change(
         if let Some(effect) = effect {
             reserve_slots(client, &units, &format!("{effect} by hand")).await?;
         }
-        registry::update_unit_record(client, &name, move |record| request.apply(record)).await?;
+        ops::update_unit_record(client, &name, move |record| request.apply(record)).await?;
         Ok(Vec::new())
     });
     change.lines.extend(running);
@@ -151,7 +152,7 @@ pub async fn prepare_scale(
     let change =
         PreparedChange::new(format!("scale {template} from {before} to {count} replicas"), async move {
             reserve_slots(client, &stopped, "scaled by hand").await?;
-            registry::set_replica_count(client, &name, count).await?;
+            ops::set_replica_count(client, &name, count).await?;
             Ok(Vec::new())
         });
     change
@@ -166,7 +167,7 @@ pub async fn prepare_update(
 ) -> Result<PreparedChange<'_>, ApiError> {
     let record = authorize_write_and_read_record(context, &unit).await?;
     lint::check_unit_file(&text).map_err(|error| ApiError::bad_request(format!("{unit}: {error}")))?;
-    let text = registry::parse_unit(&unit, text).map_err(ApiError::bad_request)?;
+    let text = ops::parse_unit(&unit, text).map_err(ApiError::bad_request)?;
     prepare_file_replacement(context, unit, record, text, "the new text".into()).await
 }
 
@@ -185,7 +186,7 @@ pub async fn prepare_rollback(
     if to.is_none() && number == 0 {
         return Err(ApiError::conflict(format!("{unit} has no earlier revision")));
     }
-    let text = registry::parse_unit_for_rollback(
+    let text = ops::parse_unit_for_rollback(
         &unit,
         &record,
         read_revision(context.client, &unit, &record, number).await?,
@@ -194,7 +195,7 @@ pub async fn prepare_rollback(
 }
 
 fn current_revision(record: &UnitRecord) -> u64 {
-    registry::revisions(record).last().map_or(1, |current| current.revision)
+    ops::revisions(record).last().map_or(1, |current| current.revision)
 }
 
 async fn prepare_file_replacement(
@@ -234,7 +235,7 @@ async fn prepare_file_replacement(
         if loses_replicas {
             reserve_slots(client, &units, "Replicas= was removed from its template").await?;
         }
-        registry::replace_unit_file_with_author(client, &name, &text, author, |_| {}).await?;
+        ops::replace_unit_file_with_author(client, &name, &text, author, |_| {}).await?;
         Ok(Vec::new())
     });
     let restarts_all = running.len() > 1 && !is_stepwise && !loses_replicas;

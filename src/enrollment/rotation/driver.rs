@@ -8,7 +8,7 @@ use crate::enrollment::sync::fetch_ca_keys;
 use crate::enrollment::{EnrollmentDir, EnrollmentError};
 use crate::model::RecordTime;
 use crate::model::builtin_roles::store_user_name;
-use crate::model::certificate::{
+use crate::model::records::certificate::{
     self, ADMISSION_TTL_SECONDS, AuthorityRecord, CA_RECORD_KEY, REVOCATION_REASON_NOT_ROTATED,
     RevocationRecord, RotationStage,
 };

@@ -9,13 +9,13 @@ use crate::client::{Client, GetOptions};
 use crate::enrollment::EnrollmentError;
 use crate::enrollment::sync::fingerprint_strings;
 use crate::ids::{AdmissionId, MachineId};
-use crate::model::certificate::{
+use crate::model::lookup::{self, KnownMachine};
+use crate::model::records::certificate::{
     self, ADMISSIONS_DIR, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, CaFingerprints,
     REVOCATION_REASON_NOT_ROTATED, REVOCATION_REASON_REMOVED, REVOCATIONS_DIR, RevocationRecord,
     RotationStage, parse_admission_key,
 };
-use crate::model::lookup::{self, KnownMachine};
-use crate::model::machine::MachineInfo;
+use crate::model::records::machine::MachineInfo;
 use crate::model::{MACHINES_DIR, MachineKey, builtin_roles, parse_machine_key};
 use crate::trust::fingerprint::Fingerprint;
 

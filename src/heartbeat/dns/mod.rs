@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use super::mirror::HeartbeatMirror;
 use crate::client::{Client, GetOptions};
 use crate::model::SCHEDULER_LEASE_KEY;
-use crate::repeats::LogThrottle;
+use crate::util::log_throttle::LogThrottle;
 use wildcard::WildcardSocket;
 use zone::Zone;
 

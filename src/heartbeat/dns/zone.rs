@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::ids::MachineId;
-use crate::model::heartbeat_record::{HeartbeatRecord, parse_heartbeat_key};
-use crate::model::machine::MachineInfo;
+use crate::model::records::heartbeat::{HeartbeatRecord, parse_heartbeat_key};
+use crate::model::records::machine::MachineInfo;
 use crate::model::tree::DirectoryTree;
 use crate::model::{self, MachineKey};
 

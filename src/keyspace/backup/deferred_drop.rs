@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::StagedRestore;
-use crate::keyspace::history::EventChunks;
-use crate::keyspace::tree::Deadlines;
+use crate::keyspace::v2::history::EventChunks;
+use crate::keyspace::v2::tree::Deadlines;
 use crate::keyspace::v3::V3State;
 use crate::keyspace::{KeyTree, TreeNode};
 

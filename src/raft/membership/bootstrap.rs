@@ -25,7 +25,7 @@ use crate::raft::peer::listener::PeerListener;
 use crate::raft::peer::wire::{PeerRequest, PeerResponse};
 use crate::raft::storage::Storage;
 use crate::raft::types::{BatchId, Peer};
-use crate::repeats::LogThrottle;
+use crate::util::log_throttle::LogThrottle;
 
 /// Time to wait for the remaining initial members once a majority has responded. After that, the cluster is bootstrapped
 /// without them.

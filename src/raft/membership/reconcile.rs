@@ -11,7 +11,7 @@ use super::plan;
 use super::plan::{MembershipChange, MembershipView};
 use super::progress::ReplicationProgress;
 use crate::raft::node::RaftNode;
-use crate::repeats::LogThrottle;
+use crate::util::log_throttle::LogThrottle;
 
 /// Interval between checks while a change waits for members to respond or catch up.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

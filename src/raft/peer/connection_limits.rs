@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use super::snapshot_receiver::IncomingSnapshots;
-use crate::repeats::LogThrottle;
+use crate::util::log_throttle::LogThrottle;
 
 /// Limit on connections from one IP address that have not identified as a member.
 const MAX_ANONYMOUS_CONNECTIONS_PER_IP: usize = 32;

@@ -11,7 +11,7 @@ use super::identity::{KnownPeer, PeerIdentity, PeerRejection, RejectionReason};
 use crate::raft::metadata_store::MetadataStore;
 use crate::raft::metrics::PeerTraffic;
 use crate::raft::state::machine::StateMachine;
-use crate::repeats::LogThrottle;
+use crate::util::log_throttle::LogThrottle;
 
 const START_EPOCHS_KEY: &str = "runs";
 

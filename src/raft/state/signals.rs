@@ -3,7 +3,7 @@
 use tokio::sync::watch;
 
 use crate::keyspace::{AppliedChange, Command, Key};
-use crate::model::certificate::{CA_RECORD_KEY, REVOCATIONS_DIR};
+use crate::model::records::certificate::{CA_RECORD_KEY, REVOCATIONS_DIR};
 
 pub struct StateChangeNotifier {
     cluster_changed: watch::Sender<()>,

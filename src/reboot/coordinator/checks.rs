@@ -9,14 +9,15 @@ use tokio::time::Instant;
 use crate::client::{GetOptions, prometheus};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
-use crate::model::reboot::RebootRecord;
-use crate::model::run::{RunRecord, parse_run_assignment_key};
-use crate::model::{assignments_dir, window};
+use crate::model::assignments_dir;
+use crate::model::records::reboot::RebootRecord;
+use crate::model::records::run::{RunRecord, parse_run_assignment_key};
+use crate::model::time::window;
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
-use crate::reboot::lifecycle::RebootEvent;
+use crate::reboot::policy::lifecycle::RebootEvent;
+use crate::reboot::policy::semaphore::RebootSemaphore;
 use crate::reboot::records::WithStoreIndex;
-use crate::reboot::semaphore::RebootSemaphore;
 use crate::systemd::transient::TransientUnitOutcome;
 
 /// Delay before the reboot windows are checked again, if the next opening time is unknown.

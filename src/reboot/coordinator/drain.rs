@@ -10,13 +10,13 @@ use super::{ActiveReboot, RebootCoordinator};
 use crate::client::GetOptions;
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
-use crate::model::budget::{BudgetSlot, DisruptionCause};
-use crate::model::reboot::{RebootPhase, RebootRecord};
-use crate::model::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
+use crate::model::records::budget::{BudgetSlot, DisruptionCause};
+use crate::model::records::reboot::{RebootPhase, RebootRecord};
+use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
 use crate::model::{self, RecordTime};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
-use crate::reboot::lifecycle::RebootEvent;
+use crate::reboot::policy::lifecycle::RebootEvent;
 use crate::schedule::budget;
 
 /// Delay before trying to take the reboot lock again, after a disruption budget did not allow the reboot.

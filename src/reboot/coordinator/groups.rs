@@ -2,7 +2,7 @@
 
 use super::RebootCoordinator;
 use crate::client::DeleteOptions;
-use crate::model::reboot::{RebootPhase, RebootRecord, RebootRequest, parse_group_from_key};
+use crate::model::records::reboot::{RebootPhase, RebootRecord, RebootRequest, parse_group_from_key};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
 use crate::reboot::lock::RebootLock;

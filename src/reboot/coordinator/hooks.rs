@@ -4,9 +4,10 @@
 use std::path::PathBuf;
 
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
-use crate::model::reboot::{RebootPhase, RebootRequest};
+use crate::model::records::reboot::{RebootPhase, RebootRequest};
+use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
-use crate::reboot::{RebootError, hooks};
+use crate::reboot::host::hooks;
 
 /// Environment variable that is set to `1` for the `post-reboot.d` hooks if the reboot was aborted.
 const REBOOT_ABORTED_ENV_VAR: &str = "MUSTER_REBOOT_ABORTED";

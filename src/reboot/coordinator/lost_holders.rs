@@ -10,7 +10,7 @@ use crate::ids::MachineId;
 use crate::model;
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
-use crate::reboot::semaphore::RebootSemaphore;
+use crate::reboot::policy::semaphore::RebootSemaphore;
 
 /// Maximum time between two checks of an offline lock holder. After a longer gap, its offline time is counted from zero
 /// again, because the machine may have been online in between.

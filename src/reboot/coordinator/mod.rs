@@ -25,21 +25,23 @@ use tokio::time::Instant;
 
 use super::RebootError;
 use super::host::RebootHost;
-use super::lifecycle::{self, RebootEvent};
 use super::lock::RebootLock;
 use super::member_probe::probe_members;
-use super::queue::RebootQueuePosition;
+use super::policy::lifecycle::{self, RebootEvent};
+use super::policy::queue::RebootQueuePosition;
 use super::records::RebootRecords;
-use crate::claim;
 use crate::client::{Client, ClientError, KeyWatch, jitter};
 use crate::clock::wall_time;
+use crate::cluster::id_claim;
 use crate::config::{RebootStrategy, RebootdSettings};
 use crate::ids::MachineId;
 use crate::model::RecordTime;
-use crate::model::calendar::CalendarSpec;
 use crate::model::duplicate_id::MachineIdOwner;
-use crate::model::machine::RefusedMachineRecord;
-use crate::model::reboot::{PendingManualReboot, RebootPhase, RebootRecord, RebootSchedule, RebootdInfo};
+use crate::model::records::machine::RefusedMachineRecord;
+use crate::model::records::reboot::{
+    PendingManualReboot, RebootPhase, RebootRecord, RebootSchedule, RebootdInfo,
+};
+use crate::model::time::calendar::CalendarSpec;
 use crate::systemd::notify;
 
 /// Delay before a reboot is retried after a failure of a hook, of the shutdown request or of a check such as
@@ -151,7 +153,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let (hostname, boot_id) = (self.host.hostname(), self.host.boot_id()?);
             let refusal =
                 RefusedMachineRecord { hostname, addresses, boot_id, since: RecordTime::new(wall_time()) };
-            claim::record_duplicate_id(&self.client, &self.id, &refusal).await;
+            id_claim::record_duplicate_id(&self.client, &self.id, &refusal).await;
         }
         outcome
     }
@@ -169,7 +171,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     async fn run_phase_loop(&self, is_current_group: bool) -> Result<(), RebootError> {
         let boot_id = self.host.boot_id()?;
         // Wait while another machine uses this id, or until the registration from the previous boot has expired.
-        claim::wait_until_id_available(&self.client, &self.id, &boot_id).await?;
+        id_claim::wait_until_id_available(&self.client, &self.id, &boot_id).await?;
         let mut retry_delay = self.settings.check_interval;
         let mut is_initialized = false;
         let mut reboot = None;
@@ -210,10 +212,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Checks that no other machine has claimed this machine's id. Call before any write under that id.
     async fn wait_until_machine_id_available(&self) -> Result<(), RebootError> {
         let boot_id = self.host.boot_id()?;
-        let found = claim::read_registration(&self.client, &self.id, &boot_id).await;
+        let found = id_claim::read_registration(&self.client, &self.id, &boot_id).await;
         let found = found.map_err(RebootError::store("read the owner of this machine id"))?;
         if found.is_some_and(|found| matches!(found.owner, MachineIdOwner::OtherBoot(_))) {
-            claim::wait_until_id_available(&self.client, &self.id, &boot_id).await?;
+            id_claim::wait_until_id_available(&self.client, &self.id, &boot_id).await?;
         }
         Ok(())
     }
@@ -421,7 +423,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Probes the store's members from this machine.
-    async fn probe_members(&self) -> Result<Vec<super::health::StoreMemberHealth>, RebootError> {
+    async fn probe_members(&self) -> Result<Vec<super::policy::health::StoreMemberHealth>, RebootError> {
         let addresses = self.host.addresses()?;
         probe_members(&self.client, &addresses).await.map_err(RebootError::store("probe the store members"))
     }

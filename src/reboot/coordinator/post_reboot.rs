@@ -8,14 +8,15 @@ use tokio::time::Instant;
 use super::{ActiveReboot, RebootCoordinator};
 use crate::clock::wall_time;
 use crate::model;
-use crate::model::adoption;
-use crate::model::machine::MachineInfo;
-use crate::model::reboot::RebootPhase;
+use crate::model::records::adoption;
+use crate::model::records::machine::MachineInfo;
+use crate::model::records::reboot::RebootPhase;
+use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, UnitState};
 use crate::model::tree::VersionedValue;
-use crate::model::unit::{AssignmentRecord, DesiredUnitState, UnitState};
+use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
-use crate::reboot::lifecycle::RebootEvent;
-use crate::reboot::{RebootError, health};
+use crate::reboot::policy::health;
+use crate::reboot::policy::lifecycle::RebootEvent;
 
 struct HealthProblem {
     reason: String,

@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use super::RebootCoordinator;
 use crate::client::MemberInfo;
 use crate::ids::MachineId;
-use crate::model::reboot::{RebootGroup, RebootPhase, RebootRecord, parse_reboot_record_key};
+use crate::model::records::reboot::{RebootGroup, RebootPhase, RebootRecord, parse_reboot_record_key};
 use crate::reboot::RebootError;
-use crate::reboot::health::{self, StoreMemberHealth};
 use crate::reboot::host::RebootHost;
 use crate::reboot::lock::RebootLock;
 use crate::reboot::member_probe::{member_ids_at_addresses, probe_voters};
+use crate::reboot::policy::health::{self, StoreMemberHealth};
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Checks that the store keeps its quorum if this machine reboots now.

@@ -8,11 +8,11 @@ use super::checks::StuckMachineSearchScope;
 use super::fleetlock::withdraw_fleetlock_request;
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::ids::MachineId;
-use crate::model::reboot::{RebootMethod, RebootPhase, RebootRecord};
+use crate::model::records::reboot::{RebootMethod, RebootPhase, RebootRecord};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
-use crate::reboot::lifecycle::RebootEvent;
-use crate::reboot::method::{self, RebootScope};
+use crate::reboot::policy::lifecycle::RebootEvent;
+use crate::reboot::policy::method::{self, RebootScope};
 
 /// Time to wait for a requested shutdown before requesting it again. It is long because systemd allows each unit 90 s to
 /// stop.

@@ -11,12 +11,12 @@ use tokio::time::Instant;
 use super::{ActiveReboot, RebootCoordinator};
 use crate::clock::wall_time;
 use crate::config::RebootStrategy;
-use crate::model::reboot::{HandledTriggers, TriggerFingerprint};
+use crate::model::records::reboot::{HandledTriggers, TriggerFingerprint};
 use crate::model::{RecordTime, unitfile};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
-use crate::reboot::method::{self, RebootScope};
-use crate::reboot::trigger_policy::{TriggerDecision, decide_on_trigger};
+use crate::reboot::policy::method::{self, RebootScope};
+use crate::reboot::policy::trigger_policy::{TriggerDecision, decide_on_trigger};
 use crate::systemd::transient::TransientUnitOutcome;
 
 /// Maximum number of bytes that are read from a sentinel file such as `/run/reboot-required`.

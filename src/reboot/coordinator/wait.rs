@@ -10,16 +10,16 @@ use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::clock::wall_time;
 use crate::config::RebootStrategy;
 use crate::model::RecordTime;
-use crate::model::reboot::{RebootRecord, RebootRequest};
+use crate::model::records::reboot::{RebootRecord, RebootRequest};
 use crate::reboot::RebootError;
-use crate::reboot::health;
 use crate::reboot::host::RebootHost;
-use crate::reboot::lifecycle::RebootEvent;
 use crate::reboot::lock::LockSnapshot;
 use crate::reboot::member_probe::local_member_id;
-use crate::reboot::method::{self, RebootScope};
-use crate::reboot::queue::{QueueSortKey, RebootQueueState};
-use crate::reboot::semaphore::SemaphoreError;
+use crate::reboot::policy::health;
+use crate::reboot::policy::lifecycle::RebootEvent;
+use crate::reboot::policy::method::{self, RebootScope};
+use crate::reboot::policy::queue::{QueueSortKey, RebootQueueState};
+use crate::reboot::policy::semaphore::SemaphoreError;
 
 /// Maximum time to wait for a watch event. The reboot state is then read from the store again, in case a change was
 /// missed.

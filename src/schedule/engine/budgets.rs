@@ -7,15 +7,16 @@ use tokio::time::Instant;
 use super::{ActiveScheduler, RETRY_DELAY};
 use crate::clock::wall_time;
 use crate::model::RecordTime;
-use crate::model::budget::{self, Budget, DisruptionCause};
-use crate::model::{LOCKSMITH_DIR, REBOOT_DIR, reboot};
-use crate::schedule::budget_updates;
+use crate::model::records::budget::{self, Budget, DisruptionCause};
+use crate::model::records::reboot;
+use crate::model::{LOCKSMITH_DIR, REBOOT_DIR};
+use crate::schedule::budget::updates;
 use crate::schedule::cluster::ClusterState;
 use crate::schedule::cluster::RebootingMachine;
+use crate::schedule::engine::writer::ModifiedIndexByKey;
 use crate::schedule::mirrors::{BudgetSnapshot, StoreMirrors};
 use crate::schedule::plan::PlacementAction;
-use crate::schedule::runs::{RunStep, RunWrite, RunWriteTarget};
-use crate::schedule::writer::ModifiedIndexByKey;
+use crate::schedule::workloads::runs::{RunStep, RunWrite, RunWriteTarget};
 
 /// Scheduler actions that the disruption budgets allow. The budget slots that they need are already reserved in the
 /// store.
@@ -100,15 +101,8 @@ impl ActiveScheduler<'_> {
             .update(budgets.iter().flat_map(named).collect(), self.scheduler.epoch.elapsed());
         let now = RecordTime::new(wall_time());
         let planned = actions.len();
-        let updates = budget_updates::update_budget_slots(
-            cluster,
-            budgets,
-            error.as_deref(),
-            actions,
-            runs,
-            &slot_ages,
-            now,
-        );
+        let updates =
+            updates::update_budget_slots(cluster, budgets, error.as_deref(), actions, runs, &slot_ages, now);
         if updates.actions.len() < planned && self.budget_error != *error {
             tracing::warn!(
                 error = error.as_deref(),
@@ -130,7 +124,7 @@ impl ActiveScheduler<'_> {
         let actions = updates.actions.into_iter().filter(|(_, needed)| is_reserved(needed));
         let stops = slot_ages.iter().filter(|((_, slot), _)| slot.cause == DisruptionCause::Stop);
         let left = stops
-            .map(|(_, time)| budget_updates::STOP_GRACE_PERIOD.saturating_sub(*time))
+            .map(|(_, time)| updates::STOP_GRACE_PERIOD.saturating_sub(*time))
             .filter(|left| !left.is_zero());
         let recheck_at = left.min().map(|left| Instant::now() + left).into_iter().chain(retry).min();
         let steps = updates.run_steps.into_iter().filter(|(_, needed)| is_reserved(needed));

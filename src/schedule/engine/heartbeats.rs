@@ -9,7 +9,7 @@ use crate::client::Mirror;
 use crate::model::HEARTBEATS_DIR;
 use crate::schedule::budget::{has_healthy_peer, moved_units_needing_heartbeat};
 use crate::schedule::cluster::ClusterState;
-use crate::schedule::updates::ReplicaReport;
+use crate::schedule::workloads::updates::ReplicaReport;
 
 /// Time between two checks for the heartbeat of a replica that holds a budget slot.
 const SLOT_POLL_INTERVAL: Duration = Duration::from_secs(1);

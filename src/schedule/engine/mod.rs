@@ -5,7 +5,12 @@
 
 mod budgets;
 mod heartbeats;
+pub(super) mod lease;
+pub(super) mod metrics;
+pub(super) mod stop_evidence;
+pub(super) mod thread;
 mod updates;
+pub(super) mod writer;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -15,12 +20,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::claim::MachineIdClaim;
 use crate::client::{Client, Mirror};
 use crate::clock::wall_time;
+use crate::cluster::id_claim::MachineIdClaim;
 use crate::ids::{MachineId, UnitName};
-use crate::model::budget::BudgetSlot;
-use crate::model::unit::PlacementRecord;
+use crate::model::records::budget::BudgetSlot;
+use crate::model::records::unit::PlacementRecord;
 use crate::model::{self, REBALANCE_REQUEST_KEY};
 
 use super::StoreReachability;
@@ -31,17 +36,16 @@ use super::cluster::{ClusterState, UnitFailure};
 use super::cluster_cache::{ChangeScope, ClusterCache};
 use super::first_seen::FirstSeenTracker;
 use super::incremental::IncrementalPlanner;
-use super::lease::{self, LeaseReceiver, wait_for_lease_loss};
-use super::metrics::SchedulerMetrics;
 use super::mirrors::StoreMirrors;
 use super::placement::{add_job_steps, log_placement, placement_record};
 use super::plan::{PlacementAction, plan};
-use super::retry;
-use super::stop_evidence;
-use super::thread::run_on_own_thread;
-use super::writer::{ModifiedIndexByKey, SchedulerWriter};
+use super::workloads::retry;
 use budgets::BudgetApprovedActions;
+use lease::{LeaseReceiver, wait_for_lease_loss};
+use metrics::SchedulerMetrics;
+use thread::run_on_own_thread;
 use updates::RunningUpdates;
+use writer::{ModifiedIndexByKey, SchedulerWriter};
 
 /// Minimum delay between two scheduling passes. Store changes that arrive during the delay are handled together.
 const MIN_SCHEDULING_DELAY: Duration = Duration::from_millis(5);

@@ -8,11 +8,11 @@ use tokio::time::Instant;
 use super::ActiveScheduler;
 use crate::client::{GetOptions, Mirror};
 use crate::ids::UnitName;
-use crate::model::update::{UpdateProgress, progress_key};
+use crate::model::records::update::{UpdateProgress, progress_key};
 use crate::model::{HEARTBEATS_DIR, unit_record_key};
 use crate::schedule::cluster::ClusterState;
 use crate::schedule::plan::PlacementAction;
-use crate::schedule::updates::{self, ReplicaReport, ReplicaTimers, UpdatePlan};
+use crate::schedule::workloads::updates::{self, ReplicaReport, ReplicaTimers, UpdatePlan};
 
 /// Time between two checks of an update's heartbeats and timers.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

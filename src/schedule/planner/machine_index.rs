@@ -6,7 +6,7 @@ use super::machine_set::MachineSet;
 use crate::ids::MachineId;
 use crate::model::lookup;
 use crate::schedule::cluster::MachineState;
-use crate::schedule::constraints::{self, UnmetConstraint};
+use crate::schedule::planner::constraints::{self, UnmetConstraint};
 
 #[derive(Default)]
 pub struct MachineIndex<'a> {

@@ -8,6 +8,9 @@
 //! - `rules` finds the eligible machines, `ranking` chooses one, and `reasons` explains why there is none.
 //! - `room_index` and `room` compare claims with free CPU and memory, and `preemption` frees room.
 
+pub mod claims;
+pub mod constraints;
+pub(super) mod explain;
 mod machine_index;
 mod machine_set;
 mod patterns;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::machine_set::{MachineSet, PerMachineCounts};
 use super::state::Planner;
-use crate::model::resources::Resource;
+use crate::model::options::resources::Resource;
 
 pub struct MachineChoice {
     pub machine: usize,

@@ -2,9 +2,9 @@
 
 use super::machine_set::MachineSet;
 use super::state::Planner;
-use crate::model::resources::Resource;
-use crate::schedule::claims;
-use crate::schedule::constraints::UnmetConstraint;
+use crate::model::options::resources::Resource;
+use crate::schedule::planner::claims;
+use crate::schedule::planner::constraints::UnmetConstraint;
 
 impl Planner<'_> {
     /// Returns how much of `resource` `machine` lacks to run the unplaced `unit`, or 0 if the unit fits. Any amount

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::machine_set::MachineSet;
-use crate::model::resources::{Resource, ResourceAmounts};
-use crate::schedule::claims::FreeResources;
+use crate::model::options::resources::{Resource, ResourceAmounts};
 use crate::schedule::cluster::MachineState;
+use crate::schedule::planner::claims::FreeResources;
 
 pub(super) struct FreeResourceIndex {
     /// Machines that have published how much CPU and memory units may claim.

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use super::machine_set::MachineSet;
 use super::state::Planner;
 use crate::ids::{MachineId, UnitName};
-use crate::model::resources::Resource;
-use crate::model::unit::DesiredUnitState;
-use crate::schedule::constraints::{self, UnmetConstraint};
-use crate::schedule::{explain, finished};
+use crate::model::options::resources::Resource;
+use crate::model::records::unit::DesiredUnitState;
+use crate::schedule::finished;
+use crate::schedule::planner::constraints::{self, UnmetConstraint};
+use crate::schedule::planner::explain;
 
 /// The units that need a machine, by unit index. If a unit had to leave its previous machine, the value is the reason.
 pub type UnplacedUnits = BTreeMap<usize, Option<String>>;

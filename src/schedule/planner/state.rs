@@ -7,10 +7,10 @@ use super::machine_set::{CountChange, MachineSet, PerMachineCounts};
 use super::patterns::PatternIndex;
 use super::room_index::FreeResourceIndex;
 use crate::ids::{MachineId, UnitName};
-use crate::model::resources::ResourceAmounts;
-use crate::model::unit::{PlacementRecord, UnitRecord};
-use crate::schedule::claims;
+use crate::model::options::resources::ResourceAmounts;
+use crate::model::records::unit::{PlacementRecord, UnitRecord};
 use crate::schedule::cluster::ClusterState;
+use crate::schedule::planner::claims;
 
 /// Working state of the scheduler while it computes placements. Its methods identify units and machines by their index
 /// in sorted order.

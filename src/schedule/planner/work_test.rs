@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::rules::RULE_EVALUATIONS;
-use crate::model::resources::ResourceAmounts;
+use crate::model::options::resources::ResourceAmounts;
 use crate::schedule::placement::placement_record;
 use crate::schedule::{ClusterState, MachineState, PlacementAction, balance, plan};
 

@@ -13,7 +13,7 @@ use crate::format::max_supported_version;
 use crate::keyspace::backup::{BackupEncoder, BackupError, BackupInfo};
 use crate::keyspace::{Command, KeyspaceSnapshot, RestoreStep};
 use crate::raft::drop_in_background;
-use crate::store::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
+use crate::store::read::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
 use crate::store::{Consistency, ProposalResult, Store, StoreError};
 
 /// Maximum number of backups that one node streams at a time. The limit bounds memory use, because each backup holds a

@@ -8,8 +8,8 @@ use super::head::RequestHead;
 use super::response::{KeysApiError, message_response};
 use super::{HandlerContext, authorization};
 use crate::keyspace::{Command, CompareCondition};
-use crate::store::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
-use crate::store::author::with_author;
+use crate::store::access::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
+use crate::store::write::author::with_author;
 use crate::store::{ProposalResult, StoreError};
 
 /// Error message for a write that is rejected because the audit log queue is full.

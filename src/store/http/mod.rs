@@ -44,9 +44,9 @@ pub use {
 };
 
 use super::Store;
-use super::limits::{ClientConnectionPermit, ResourcePermit};
-use crate::repeats::LogThrottle;
+use super::node::limits::{ClientConnectionPermit, ResourcePermit};
 use crate::trust;
+use crate::util::log_throttle::LogThrottle;
 use router::Router;
 use scope::ListenerScope;
 use server::connection::serve_connection;

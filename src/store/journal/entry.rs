@@ -8,7 +8,7 @@ use jiff::Timestamp;
 
 use crate::keyspace::{Deadline, EventAction, Key, KeyspaceEvent, NodeKind, NodeWithTtl, TreeNode};
 use crate::model::journal::JournalPosition;
-use crate::model::token::TOKENS_DIR;
+use crate::model::records::token::TOKENS_DIR;
 
 /// Maximum size of a value that the journal stores. A change with a larger value is recorded without the value.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;

@@ -6,7 +6,7 @@ use super::call::V3Call;
 use crate::keyspace::v3::auth::V3AuthCommand;
 use crate::keyspace::v3::{V3Request, V3Response};
 use crate::proto::{Code, TxnOperation, TxnRequest, V3Error};
-use crate::store::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
+use crate::store::access::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
 
 /// Length at which the description of a request's keys is cut off.
 const MAX_KEY_DESCRIPTION_BYTES: usize = 8 << 10;

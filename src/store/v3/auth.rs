@@ -79,7 +79,7 @@ pub async fn authenticate(
     let account = store.verify_password(&auth, &request.name, request.password.as_bytes()).await?;
     if auth.v3.token_key().is_none() {
         let mut key = TokenKey([0; 32]);
-        crate::random::fill(&mut key.0).map_err(internal_error)?;
+        crate::util::random::fill(&mut key.0).map_err(internal_error)?;
         let request = V3Request::Auth(V3AuthCommand::InitTokenKey(key));
         store.propose_v3(V3Command { request, user: V3Principal::Unrestricted }).await?;
     }

@@ -18,6 +18,8 @@ mod budget;
 mod call;
 mod caller;
 mod cluster;
+pub(super) mod compacted_history;
+pub(super) mod compaction;
 mod concurrency;
 mod dispatch;
 mod health;
@@ -34,6 +36,7 @@ mod requests;
 mod state;
 mod tokens;
 mod watch;
+pub(super) mod write;
 mod writer;
 
 pub use call::{DisconnectFlag, Encoding, V3Call};

@@ -3,4 +3,5 @@
 pub mod event_queue;
 pub mod fanout;
 pub mod hub;
+pub(super) mod old_watch;
 mod request;

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::change::{RecordChange, str_or_empty};
 use crate::ids::UnitName;
-use crate::model::unit::describe_exit;
+use crate::model::records::unit::describe_exit;
 use crate::timeline::event::{EventKind, State, TimelineEvent};
 
 pub(super) fn unit_record_events(change: &RecordChange, unit: &str) -> Vec<TimelineEvent> {

@@ -147,6 +147,6 @@ fn base_certificate_params(now: Timestamp, lifetime: Duration) -> Result<Certifi
 
 fn random_bytes<const N: usize>() -> Result<[u8; N], AuthorityError> {
     let mut bytes = [0; N];
-    crate::random::fill(&mut bytes).map_err(AuthorityError::Random)?;
+    crate::util::random::fill(&mut bytes).map_err(AuthorityError::Random)?;
     Ok(bytes)
 }

@@ -8,8 +8,8 @@ use muster::agent;
 use muster::client::{Client, DeleteOptions, GetOptions, PutOptions};
 use muster::config::{AgentFragment, AgentSettings};
 use muster::model::SCHEDULER_LEASE_KEY;
-use muster::model::machine::MachineInfo;
-use muster::model::unit::PlacementRecord;
+use muster::model::records::machine::MachineInfo;
+use muster::model::records::unit::PlacementRecord;
 use muster::systemd::Systemd;
 use tokio_util::sync::CancellationToken;
 

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use muster::ids::UnitName;
-use muster::model::partition::LEASE_GUARD_SERVICE;
+use muster::model::options::partition::LEASE_GUARD_SERVICE;
 use muster::systemd::journal::{LoggedEvent, LoggedEventKind};
 use muster::systemd::{JobResult, UnitChange, UnitStatus};
 

@@ -8,8 +8,8 @@ use std::process::{Child, Command, Stdio};
 use muster::client::{Client, GetOptions, PutOptions};
 use muster::config::{ClientFragment, ClientSettings};
 use muster::enrollment::EnrollmentFile;
-use muster::model::certificate::revocation_key;
-use muster::model::unit::DesiredUnitState;
+use muster::model::records::certificate::revocation_key;
+use muster::model::records::unit::DesiredUnitState;
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -4,8 +4,8 @@ use hyper::{Response, StatusCode};
 use serde_json::json;
 
 use crate::client::ClientError;
-use crate::registry::RegistryError;
-use crate::serve;
+use crate::daemon::http;
+use crate::ops::RegistryError;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentApiError {
@@ -33,7 +33,7 @@ impl AgentApiError {
 
     pub fn response(&self) -> Response<String> {
         let error = json!({ "code": self.status.as_u16(), "message": self.message });
-        serve::json_response(self.status, &json!({ "error": error }))
+        http::json_response(self.status, &json!({ "error": error }))
     }
 }
 

@@ -9,7 +9,7 @@ use super::error::AgentApiError;
 use crate::client::Client;
 use crate::ids::MachineId;
 use crate::model::{self, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey, parse_machine_key};
-use crate::registry::update_machine_settings;
+use crate::ops::update_machine_settings;
 
 #[derive(Debug, Deserialize)]
 struct PatchOperation {

@@ -20,7 +20,7 @@ use url::form_urlencoded;
 
 use super::AgentApi;
 use crate::client::Client;
-use crate::serve;
+use crate::daemon::http;
 use page::FleetListKind;
 
 /// The current and the legacy path prefix of the API.
@@ -121,7 +121,7 @@ async fn handle_collection_request(
             if method != Method::GET {
                 return Err(AgentApiError::bad_request("only HTTP GET supported against this resource"));
             }
-            return Ok(serve::json_response(StatusCode::OK, &discovery::discovery_document()));
+            return Ok(http::json_response(StatusCode::OK, &discovery::discovery_document()));
         }
         _ => return Err(AgentApiError::not_found("")),
     };

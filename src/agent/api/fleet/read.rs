@@ -10,15 +10,15 @@ use super::error::AgentApiError;
 use super::page::SortedJsonItems;
 use crate::client::{Client, GetOptions};
 use crate::ids::{MachineId, UnitName};
-use crate::model::machine::{MachineInfo, MachineSettings, effective_metadata};
+use crate::model::records::machine::{MachineInfo, MachineSettings, effective_metadata};
+use crate::model::records::unit::{self, DesiredUnitState, PlacementRecord, UnitRecord};
+use crate::model::records::update;
 use crate::model::tree::DirectoryTree;
-use crate::model::unit::{self, DesiredUnitState, PlacementRecord, UnitRecord};
-use crate::model::update;
 use crate::model::{
     self, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey, PLACEMENTS_DIR, UNIT_FILES_DIR, UNITS_DIR,
     parse_machine_key, parse_unit_key, replicas,
 };
-use crate::registry;
+use crate::ops;
 
 /// Maximum number of unit files that are fetched with one request each. If more are needed, a single request reads all
 /// unit files in the store.
@@ -86,7 +86,7 @@ pub async fn list_units(client: &Client) -> Result<SortedJsonItems, AgentApiErro
 }
 
 pub async fn get_unit(client: &Client, name: &UnitName) -> Result<Option<FleetApiUnit>, AgentApiError> {
-    let units = match registry::read_record(client, name).await? {
+    let units = match ops::read_record(client, name).await? {
         // Read only this unit's keys, because clients poll single units.
         Some(stored) if !name.is_template() => {
             let mut units = UnitsSnapshot {
@@ -109,7 +109,7 @@ pub async fn get_unit(client: &Client, name: &UnitName) -> Result<Option<FleetAp
         _ => UnitsSnapshot::load(client).await?,
     };
     let Some(record) = units.records.get(name) else { return Ok(None) };
-    let text = registry::read_stored_unit_file(client, name, &record.hash).await?;
+    let text = ops::read_stored_unit_file(client, name, &record.hash).await?;
     Ok(Some(units.to_fleet_unit(name, record, &text)))
 }
 
@@ -212,7 +212,7 @@ async fn fetch_unit_files(
         return Ok(files.into_iter().map(|(key, file)| (hash(&key), file.value)).collect());
     }
     for (name, record) in records {
-        texts.insert(record.hash.clone(), registry::read_stored_unit_file(client, name, &record.hash).await?);
+        texts.insert(record.hash.clone(), ops::read_stored_unit_file(client, name, &record.hash).await?);
     }
     Ok(texts)
 }

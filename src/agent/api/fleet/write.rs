@@ -7,11 +7,11 @@ use super::error::AgentApiError;
 use crate::client::{Client, DeleteOptions};
 use crate::clock::wall_time;
 use crate::ids::UnitName;
-use crate::model::budget::{BudgetSlot, DisruptionCause};
-use crate::model::reserved_units::reserved_name_reason;
-use crate::model::unit::{DesiredUnitState, UnitRecord};
+use crate::model::records::budget::{BudgetSlot, DisruptionCause};
+use crate::model::records::unit::{DesiredUnitState, UnitRecord};
+use crate::model::unitfile::reserved_units::reserved_name_reason;
 use crate::model::{self, RecordTime, replicas};
-use crate::registry::{self, ParsedUnit, RegistryError, StoredUnit};
+use crate::ops::{self, ParsedUnit, RegistryError, StoredUnit};
 use crate::schedule::budget::{self, BudgetError};
 
 /// Maximum length of a unit name, the same as in fleet.
@@ -84,15 +84,15 @@ pub async fn put_unit(
     if let Some(reason) = reserved_name_reason(&unit) {
         return Err(AgentApiError::bad_request(format!("{unit} is refused: {reason}")));
     }
-    registry::require_not_adopted(client, std::slice::from_ref(&unit)).await?;
+    ops::require_not_adopted(client, std::slice::from_ref(&unit)).await?;
     let desired = parse_desired_state(requested.desired_state.as_deref())?;
-    let stored = registry::read_record(client, &unit).await?;
+    let stored = ops::read_record(client, &unit).await?;
     let options = requested.options.unwrap_or_default();
     let text = match options.is_empty() {
         true => None,
         false => {
             let text = entity::format_options(&options).map_err(AgentApiError::bad_request)?;
-            Some(registry::parse_unit(&unit, text).map_err(to_fleet_error)?)
+            Some(ops::parse_unit(&unit, text).map_err(to_fleet_error)?)
         }
     };
     let has_replicas = {
@@ -109,7 +109,7 @@ pub async fn put_unit(
         (None, None) => Err(conflict_error("unit does not exist and options field empty")),
         (None, Some(mut text)) => {
             text.record.desired = desired.unwrap_or(DesiredUnitState::Inactive);
-            match registry::create_unit(client, &unit, text).await? {
+            match ops::create_unit(client, &unit, text).await? {
                 Some(_) => Ok(StatusCode::CREATED),
                 None => Err(conflict_error("unit was created concurrently by another client")),
             }
@@ -128,7 +128,7 @@ async fn update_unit(
     let text = match text {
         Some(text) if text.record.hash != stored.record.hash => {
             // A new file that differs from the stored one only in comments does not count as a change.
-            let before = registry::read_stored_unit_file(client, unit, &stored.record.hash).await?;
+            let before = ops::read_stored_unit_file(client, unit, &stored.record.hash).await?;
             Some(text).filter(|text| entity::parse_options(&before) != entity::parse_options(&text.text))
         }
         _ => None,
@@ -143,11 +143,11 @@ async fn update_unit(
     // Change only what the request specifies, because the unit may have been stopped concurrently.
     let set_desired = |record: &mut UnitRecord| record.desired = desired.unwrap_or(record.desired);
     if let Some(text) = text {
-        registry::replace_unit_file(client, unit, &text, set_desired).await?;
+        ops::replace_unit_file(client, unit, &text, set_desired).await?;
         return Ok(StatusCode::CREATED);
     }
     if state_changes {
-        registry::update_unit_record(client, unit, set_desired).await?;
+        ops::update_unit_record(client, unit, set_desired).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -157,21 +157,18 @@ async fn update_unit(
 /// # Errors
 /// The unit does not exist, or stopping it would exceed a disruption budget.
 pub async fn delete_unit(client: &Client, unit: &UnitName) -> Result<StatusCode, AgentApiError> {
-    let stored = registry::read_raw_record(client, unit)
-        .await?
-        .ok_or_else(|| RegistryError::UnknownUnit(unit.clone()))?;
+    let stored =
+        ops::read_raw_record(client, unit).await?.ok_or_else(|| RegistryError::UnknownUnit(unit.clone()))?;
     if let Ok(record) = serde_json::from_str::<UnitRecord>(&stored.0)
         && record.desired == DesiredUnitState::Launched
     {
         reserve_budget_slots(client, unit, &record).await?;
     }
     let mut texts = std::collections::BTreeSet::new();
-    for (_, hash) in
-        registry::delete_unit_records(client, std::slice::from_ref(unit), &Default::default()).await
-    {
+    for (_, hash) in ops::delete_unit_records(client, std::slice::from_ref(unit), &Default::default()).await {
         texts.extend(hash?);
     }
-    registry::delete_unused_unit_files(client, texts).await?;
+    ops::delete_unused_unit_files(client, texts).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -264,7 +261,7 @@ mod tests {
     fn conflicting_options_give_fleet_errors() {
         let refused = |lines: &str| {
             let text = format!("[Service]\nExecStart=/bin/true\n[X-Fleet]\n{lines}\n");
-            let checked = registry::parse_unit(&"a.service".parse().unwrap(), text);
+            let checked = ops::parse_unit(&"a.service".parse().unwrap(), text);
             to_fleet_error(checked.unwrap_err()).message
         };
         assert_eq!(refused("Global=true\nMachineID=m1"), "MachineID cannot be used with Global");

@@ -8,8 +8,8 @@ use super::V3Backend;
 use super::path::{self, MUSTER_ROOT};
 use crate::client::api::one_off::send_json_request;
 use crate::client::error::ClientError;
+use crate::client::grpc::V3ClientError;
 use crate::client::response::MemberInfo;
-use crate::client::v3::V3ClientError;
 use crate::proto::{AuthenticateRequest, Code, MemberListRequest, RangeRequest, StatusRequest, V3Error};
 
 impl V3Backend {

@@ -10,9 +10,9 @@ use super::plan::{self, CheckedPut};
 use super::state::{self, PathSnapshot};
 use crate::client::backend::TtlRequirement;
 use crate::client::error::ClientError;
+use crate::client::grpc::V3ClientError;
 use crate::client::options::{DeleteOptions, GetOptions, PutOptions};
 use crate::client::response::{KeyNode, KeyResponse};
-use crate::client::v3::V3ClientError;
 use crate::proto::{KeyValue, RangeRequest, TxnRequest, TxnResponse, TxnResult, V3Error};
 
 /// Maximum number of keys in one response of a listing.
@@ -195,7 +195,7 @@ impl V3Backend {
         value: &str,
         ttl: Option<u64>,
     ) -> Result<KeyResponse, ClientError> {
-        let name = crate::random::u64().map_err(|error| ClientError::Setup {
+        let name = crate::util::random::u64().map_err(|error| ClientError::Setup {
             problem: format!("cannot generate a key name: {error}"),
         })?;
         let options =

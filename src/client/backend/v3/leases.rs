@@ -8,8 +8,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::V3Backend;
 use super::state::PathSnapshot;
+use crate::client::grpc::V3ClientError;
 use crate::client::response::KeyNode;
-use crate::client::v3::V3ClientError;
 use crate::clock::wall_time;
 use crate::proto::{
     Bytes, DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,

@@ -32,14 +32,14 @@ use url::Url;
 use super::{Backend, BackendFuture, BackendWatch, TtlRequirement};
 use crate::client::endpoints::Endpoints;
 use crate::client::error::{ClientError, EtcdError, FailedAttempt};
+use crate::client::grpc::{V3Client, V3ClientError};
 use crate::client::options::{DeleteOptions, GetOptions, PutOptions};
 use crate::client::request::RequestFailure;
 use crate::client::response::{KeyResponse, MemberInfo};
-use crate::client::v3::{V3Client, V3ClientError};
 use crate::config::ClientSettings;
 use crate::model::LOCKSMITH_DIR;
 use crate::proto::V3Error;
-use crate::repeats::LogThrottle;
+use crate::util::log_throttle::LogThrottle;
 use path::{KeyPath, MUSTER_ROOT};
 
 /// The v2 error code for missing credentials or permissions.

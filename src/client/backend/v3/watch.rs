@@ -14,8 +14,8 @@ use super::state::revision_to_index;
 use crate::client::backend::{BackendFuture, BackendWatch};
 use crate::client::endpoints::backoff::Backoff;
 use crate::client::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError};
+use crate::client::grpc::V3Stream;
 use crate::client::response::WatchEvent;
-use crate::client::v3::V3Stream;
 use crate::proto::{Event, RangeRequest, WatchCreateRequest, WatchOperation, WatchRequest, WatchResponse};
 
 /// Time for which a stream must stay open before the retry backoff is reset.

@@ -23,8 +23,8 @@ use warp::Reply;
 use super::origin::ClientConnectionInfo;
 use super::{HandlerContext, body, response};
 use crate::clock::wall_time;
-use crate::serve::HttpBody;
-use crate::store::limits::ClientClass;
+use crate::daemon::http::HttpBody;
+use crate::store::node::limits::ClientClass;
 
 /// Limit on the body of a request to the dashboard.
 const MAX_BODY_BYTES: usize = 2 << 20;

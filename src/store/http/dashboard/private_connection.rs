@@ -45,7 +45,7 @@ impl PrivateConnection {
     pub async fn open(caller: &DashboardCaller, user: &DelegatedUser) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let mut secret = [0; 32];
-        crate::random::fill(&mut secret)?;
+        crate::util::random::fill(&mut secret)?;
         // The user name is only for the client's error messages. The server does not use it for authorization.
         let credentials = Credentials {
             username: user.name().unwrap_or("guest").into(),

@@ -7,7 +7,7 @@ use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
 use crate::model::builtin_roles::STORE_USER_PREFIX;
-use crate::store::admission::AdmissionError;
+use crate::store::access::admission::AdmissionError;
 use crate::store::http::body::BodyStream;
 use crate::store::http::head::RequestHead;
 use crate::store::http::response::{

@@ -86,7 +86,7 @@ fn parse_cluster_size(query: &str) -> Result<u64, String> {
 /// Returns 32 random hex digits, which make a new discovery URL unguessable.
 fn random_token() -> Option<String> {
     let mut bytes = [0; 16];
-    crate::random::fill(&mut bytes).ok()?;
+    crate::util::random::fill(&mut bytes).ok()?;
     Some(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 

@@ -15,7 +15,7 @@ use crate::store::http::authorization::{self, Authorization};
 use crate::store::http::head::RequestHead;
 use crate::store::http::response::{json, message_response, method_not_allowed};
 use crate::store::journal::{Journal, JournalReadError, JournalReadPermissions};
-use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
+use crate::store::node::limits::MAX_SMALL_RESPONSE_BYTES;
 use crate::store::{Consistency, ResourcePermit};
 
 const MAX_TOPICS: usize = 64;

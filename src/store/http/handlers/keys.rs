@@ -12,7 +12,6 @@ use super::{legacy_machines, watch};
 use crate::keyspace::{
     Command, CompareCondition, EventAction, IN_ORDER_KEY_DIGITS, Key, KeyspaceEvent, WriteContent,
 };
-use crate::store::author::with_author;
 use crate::store::http::audit::PendingAuditEntry;
 use crate::store::http::authorization::Authorization;
 use crate::store::http::body::BodyStream;
@@ -22,6 +21,7 @@ use crate::store::http::head::RequestHead;
 use crate::store::http::response;
 use crate::store::http::response::{IndexHeaders, KeysApiError, method_not_allowed};
 use crate::store::http::{HandlerContext, audit, authorization, body};
+use crate::store::write::author::with_author;
 use crate::store::{Consistency, LargeResponse, ProposalResult, ResponseContent, StoreError};
 
 /// Maximum length of a key, in bytes. This is twice the longest key that fits in an HTTP request to etcd.

@@ -25,13 +25,13 @@ use super::socket::HyperSocket;
 use super::target::HTTP2_PREFACE;
 use super::{http2, refusals, response_stream, watch_stream};
 use crate::clock::wall_time;
-use crate::repeats::LogThrottle;
 use crate::store::ResourcePermit;
 use crate::store::http::deferred_body::DeferredBody;
 use crate::store::http::origin::ClientConnectionInfo;
 use crate::store::http::router::Router;
 use crate::store::http::v3::V3Connection;
 use crate::trust::{self, Certificate, MaybeTlsStream};
+use crate::util::log_throttle::LogThrottle;
 
 /// Limit on the request line plus headers.
 const MAX_REQUEST_HEAD_BYTES: usize = 32 << 10;

@@ -9,10 +9,10 @@ use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::refusals;
-use crate::repeats::LogThrottle;
 use crate::store::Store;
 use crate::store::http::origin::ClientConnectionInfo;
 use crate::trust::{self, MaybeTlsStream, TLS_HANDSHAKE_CONTENT_TYPE};
+use crate::util::log_throttle::LogThrottle;
 
 /// Time that a client on a TLS port has to send its first byte. Plain connections may stay idle indefinitely.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -12,7 +12,7 @@ use nix::sys::socket::setsockopt;
 use nix::{libc, setsockopt_impl, sockopt_impl};
 
 use super::framing::BodyFraming;
-use crate::store::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
+use crate::store::read::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
 use crate::store::{LargeResponse, Store};
 use crate::trust::MaybeTlsStream;
 

@@ -11,7 +11,7 @@ use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, event_bytes, event_revision};
 use crate::keyspace::v3::V3View;
 use crate::proto::{Event, V3Error};
 use crate::raft::drop_in_background;
-use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
+use crate::store::node::limits::MAX_SMALL_RESPONSE_BYTES;
 use crate::store::v3::pools::PINNED_BUDGET_BYTES;
 use crate::store::{Store, StoreError};
 

@@ -1,0 +1,9 @@
+//! This machine's unit files: fetching, converting, writing and saving them, and their conflicts with the host's.
+
+pub(super) mod containers;
+pub(super) mod drift;
+pub mod files;
+pub mod host_units;
+pub(super) mod name_check;
+pub mod saved_units;
+pub(super) mod unit_text;

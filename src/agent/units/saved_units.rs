@@ -1,0 +1,111 @@
+//! Saves the running units across reboots, so that a machine can start them while the store is unreachable.
+//!
+//! They are kept in one file that is replaced atomically. If it is lost, the machine waits for the store.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::ids::UnitName;
+use crate::model::records::unit::AssignmentRecord;
+use crate::process;
+
+/// File with the UUID of the hardware or VM. Unlike the machine id, this UUID is not copied with a disk.
+const PRODUCT_UUID_PATH: &str = "/sys/class/dmi/id/product_uuid";
+
+const FILE_NAME: &str = "units.json";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedUnits {
+    /// The [`hardware_identity`] of the machine that saved the units.
+    pub machine: String,
+    pub units: BTreeMap<UnitName, SavedUnit>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedUnit {
+    /// The unit's assignment when it was saved.
+    #[serde(rename = "told")]
+    pub assignment: AssignmentRecord,
+    /// The unit's text in the store, which may be a Quadlet.
+    pub text: String,
+}
+
+/// Returns a string that identifies this machine, made of the DMI product UUID and the machine id. A machine with a
+/// cloned disk gets a different string.
+pub fn hardware_identity(machine_id: &str) -> String {
+    let product = std::fs::read_to_string(PRODUCT_UUID_PATH).unwrap_or_default();
+    format!("{} {machine_id}", product.trim()).trim().into()
+}
+
+/// Loads the list of units that ran before the reboot. Returns an empty list if the file is missing or invalid, or if it
+/// was saved by a machine other than `identity`.
+pub fn load(directory: &Path, identity: &str) -> SavedUnits {
+    let path = directory.join(FILE_NAME);
+    let empty = SavedUnits { machine: identity.into(), ..SavedUnits::default() };
+    let text = match std::fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return empty,
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "cannot read the saved list of running units; no unit starts until the store is reachable");
+            return empty;
+        }
+    };
+    match serde_json::from_str::<SavedUnits>(&text) {
+        Ok(saved) if saved.machine == identity => saved,
+        Ok(_) => {
+            tracing::warn!("ignoring the saved list of running units, because another machine wrote it");
+            empty
+        }
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "cannot parse the saved list of running units; no unit starts until the store is reachable");
+            empty
+        }
+    }
+}
+
+/// Writes the list of running units to disk whenever `updates` changes. A slow disk does not block the sender.
+pub async fn save_changes(state_dir: PathBuf, mut updates: watch::Receiver<SavedUnits>) {
+    while updates.changed().await.is_ok() {
+        let (saved, target_dir) = (updates.borrow_and_update().clone(), state_dir.clone());
+        let written = process::run_blocking(move || write_saved_units(&target_dir, &saved)).await;
+        if let Err(error) = written {
+            tracing::warn!(
+                directory = %state_dir.display(), %error,
+                "cannot save the list of running units; they may not start at boot if the store is unreachable"
+            );
+        }
+    }
+}
+
+fn write_saved_units(directory: &Path, saved: &SavedUnits) -> std::io::Result<()> {
+    std::fs::create_dir_all(directory)?;
+    let temp_path = directory.join(format!(".{FILE_NAME}.new"));
+    let mut file = std::fs::File::create(&temp_path)?;
+    file.write_all(&serde_json::to_vec(saved)?)?;
+    file.sync_all()?;
+    std::fs::rename(&temp_path, directory.join(FILE_NAME))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn saved_units_load_only_on_the_same_machine() {
+        let directory = tempfile::tempdir().unwrap();
+        let told = r#"{"hash":"h","desired":"launched","generation":7,"request":3}"#;
+        let unit = SavedUnit { assignment: serde_json::from_str(told).unwrap(), text: "[Service]".into() };
+        let units = BTreeMap::from([("a.service".parse().unwrap(), unit)]);
+        let saved = SavedUnits { machine: "one".into(), units };
+        assert_eq!(load(directory.path(), "one").units.len(), 0);
+        write_saved_units(directory.path(), &saved).unwrap();
+        assert_eq!(load(directory.path(), "one"), saved);
+        assert_eq!(load(directory.path(), "two").units.len(), 0);
+        std::fs::write(directory.path().join(FILE_NAME), "half of").unwrap();
+        assert_eq!(load(directory.path(), "one").units.len(), 0);
+    }
+}

@@ -1,0 +1,195 @@
+//! `muster backup`: writes all keys to a file, or verifies such a file.
+
+mod file;
+mod summary;
+
+pub(in crate::cli) use file::{BackupTarget, display_name, open_backup};
+pub(in crate::cli) use summary::{format_checksum, render_key_count, render_summary, render_v3_counts};
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use crate::cli::terminal::say;
+use crate::cli::{Context, Failure, block_on};
+use crate::client::{BackupDownload, BackupTransferError, Client};
+use crate::store::{
+    self, BackupError, BackupReader, BackupSummary, KeyCounts, OfflineBackupError, read_backup,
+};
+
+/// Back up all keys of the running cluster to a file, or verify a backup.
+///
+/// The backup is a consistent snapshot that includes every change acknowledged before the command started. It holds
+/// values, TTLs and indexes. It is verified while it is written to FILE.part, and renamed to FILE when complete.
+#[derive(clap::Args, Debug)]
+#[command(override_usage = "muster backup [OPTIONS] <FILE>\n       muster backup [OPTIONS] --verify <FILE>")]
+pub struct Args {
+    /// Output file; - for standard output
+    #[arg(value_name = "FILE", required_unless_present = "verify")]
+    file: Option<PathBuf>,
+
+    /// Replace FILE if it exists
+    #[arg(long)]
+    force: bool,
+
+    /// Read a stopped node's data directory instead of contacting a server; the disk may be full or read-only
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+
+    /// Verify this backup offline and print its summary
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "force", "data_dir"])]
+    verify: Option<PathBuf>,
+}
+
+pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    if let Some(path) = args.verify {
+        let summary = verify_backup_file(&path)?;
+        say::print_formatted(context.output, &render_summary(&path, &summary, context.output)?)?;
+        return Ok(());
+    }
+    let path = args.file.ok_or_else(|| Failure::usage("missing output file for the backup"))?;
+    let mut target = BackupTarget::open(&path, args.force)?;
+    let result = match &args.data_dir {
+        Some(directory) => write_backup_from_data_dir(directory, |chunk| target.write(chunk)),
+        None => {
+            create_client(context).and_then(|client| block_on(download_with_failover(&client, &mut target)))
+        }
+    };
+    let summary = match result {
+        Ok(summary) => summary,
+        Err(failure) => {
+            target.discard();
+            return Err(failure);
+        }
+    };
+    let on_stdout = target.is_stdout();
+    target.finish()?;
+    let text = render_summary(&path, &summary, context.output)?;
+    if on_stdout {
+        err!("{text}");
+    } else {
+        say::print_formatted(context.output, &text)?;
+    }
+    Ok(())
+}
+
+/// Reads and validates a whole backup file.
+pub(in crate::cli) fn verify_backup_file(path: &Path) -> Result<BackupSummary, Failure> {
+    let mut input = open_backup(path)?;
+    let mut progress = ProgressLine::new("checked");
+    let mut bytes = 0;
+    read_backup::<OfflineBackupError>(&mut input, |chunk| {
+        bytes += chunk.len() as u64;
+        progress.show(bytes, None);
+        Ok(())
+    })
+    .map_err(|error| Failure::new(format!("{}: {error}", display_name(path))))
+}
+
+fn create_client(context: &Context) -> Result<Client, Failure> {
+    Ok(Client::new(&context.client_settings()?)?)
+}
+
+/// Tries the endpoints in turn until one sends a complete, valid backup.
+async fn download_with_failover(
+    client: &Client,
+    target: &mut BackupTarget,
+) -> Result<BackupSummary, Failure> {
+    let max_attempts = client.endpoints().len();
+    let mut attempts = 0;
+    loop {
+        let mut download = client.download_backup().await?;
+        attempts += 1;
+        let failure = match receive_backup(&mut download, target).await? {
+            Ok(summary) => return Ok(summary),
+            Err(failure) => failure,
+        };
+        download.mark_endpoint_failed();
+        if attempts >= max_attempts || !target.truncate()? {
+            return Err(failure);
+        }
+        errln!("muster: {}; trying another endpoint", failure.message);
+    }
+}
+
+/// Downloads one backup into `target`. Returns `Ok(Err(_))` if the download was truncated or invalid, so the caller can
+/// retry, and `Err(_)` for a fatal error.
+async fn receive_backup(
+    download: &mut BackupDownload,
+    target: &mut BackupTarget,
+) -> Result<Result<BackupSummary, Failure>, Failure> {
+    let mut reader = BackupReader::default();
+    let mut progress = ProgressLine::new("received");
+    loop {
+        match download.next().await {
+            Ok(Some(bytes)) => {
+                reader.push(&bytes);
+                target.write(&bytes)?;
+            }
+            Ok(None) => break,
+            Err(error @ BackupTransferError::Interrupted(_)) => return Ok(Err(Failure::new(error))),
+            Err(error) => return Err(Failure::new(error)),
+        }
+        if let Err(error) = verify_available_chunks(&mut reader) {
+            return Ok(Err(invalid_backup_failure(download, &error)));
+        }
+        let (bytes, counts) = reader.progress();
+        progress.show(bytes, Some(counts));
+    }
+    Ok(reader.finish().map_err(|error| invalid_backup_failure(download, &error)))
+}
+
+/// Writes a backup from the data directory of a stopped node.
+pub(in crate::cli) fn write_backup_from_data_dir(
+    directory: &Path,
+    mut write: impl FnMut(&[u8]) -> Result<(), Failure>,
+) -> Result<BackupSummary, Failure> {
+    let mut reader = BackupReader::default();
+    store::backup_data_dir(directory, |chunk| {
+        reader.push(chunk);
+        verify_available_chunks(&mut reader)?;
+        write(chunk)
+    })?;
+    Ok(reader.finish()?)
+}
+
+fn verify_available_chunks(reader: &mut BackupReader) -> Result<(), BackupError> {
+    while reader.next_chunk()?.is_some() {}
+    Ok(())
+}
+
+fn invalid_backup_failure(download: &BackupDownload, error: &BackupError) -> Failure {
+    Failure::new(format!("invalid backup from {}: {error}", download.endpoint()))
+}
+
+/// Progress indicator on standard error, shown only on a terminal.
+pub(in crate::cli) struct ProgressLine {
+    label: &'static str,
+    last_drawn: Option<Instant>,
+    visible: bool,
+}
+
+impl ProgressLine {
+    pub fn new(label: &'static str) -> Self {
+        Self { label, last_drawn: None, visible: say::shows_progress() }
+    }
+
+    /// Updates the progress line, at most five times per second.
+    pub fn show(&mut self, bytes: u64, counts: Option<KeyCounts>) {
+        const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+        if !self.visible || self.last_drawn.is_some_and(|drawn_at| drawn_at.elapsed() < REDRAW_INTERVAL) {
+            return;
+        }
+        self.last_drawn = Some(Instant::now());
+        let keys = counts.map_or_else(String::new, |counts| format!(", {} keys", counts.keys));
+        say::erase_lines(0);
+        err!("{}: {} MiB{keys}", self.label, bytes >> 20);
+    }
+}
+
+impl Drop for ProgressLine {
+    fn drop(&mut self) {
+        if self.last_drawn.is_some() {
+            say::erase_lines(0);
+        }
+    }
+}

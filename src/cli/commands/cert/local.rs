@@ -1,0 +1,108 @@
+//! Manages this machine's certificates and, on a store member, its copy of the CA key.
+
+use url::Url;
+
+use crate::cli::commands::cluster::{LocalMachine, require_root};
+use crate::cli::{Failure, block_on};
+use crate::client::Client;
+use crate::clock::wall_time;
+use crate::enrollment::{
+    EnrollmentDir, EnrollmentFile, LocalCertificate, fetch_ca_keys, fingerprint_strings, renew,
+    renew_with_local_ca,
+};
+use crate::model::records::certificate::CaFingerprints;
+
+fn installed_certificates(directory: &EnrollmentDir) -> Result<Vec<LocalCertificate>, Failure> {
+    let installed = LocalCertificate::load_all(directory)?;
+    if installed.is_empty() {
+        return Err(Failure::new("this machine has no certificates: run `muster join` to obtain them"));
+    }
+    Ok(installed)
+}
+
+fn print_renewed_certificate(directory: &EnrollmentDir, installed: &LocalCertificate) -> Result<(), Failure> {
+    let name = installed.certificate.common_name.as_deref().unwrap_or_default();
+    outln!("{name}: renewed {}", directory.path(installed.file).display());
+    Ok(())
+}
+
+/// Renews all certificates through the store at `endpoints`.
+pub(super) fn renew_all_certificates(endpoints: &[Url]) -> Result<(), Failure> {
+    let (directory, host) = (EnrollmentDir::system()?, LocalMachine::detect()?);
+    let installed = installed_certificates(&directory)?;
+    block_on(async {
+        for installed in &installed {
+            let renewed =
+                renew(&directory, installed, endpoints, &host.hostname, &host.addresses, wall_time());
+            renewed.await?;
+            print_renewed_certificate(&directory, installed)?;
+        }
+        Ok(())
+    })
+}
+
+/// Signs all of this machine's certificates with the local copy of the CA key.
+pub(super) fn sign_certificates_locally() -> Result<(), Failure> {
+    require_root()?;
+    let (directory, host) = (EnrollmentDir::system()?, LocalMachine::detect()?);
+    let installed = installed_certificates(&directory)?;
+    let authority = directory.load_signing_ca()?.ok_or_else(|| {
+        Failure::new(
+            "CA key not found on this machine: run this command on each store member. Once the store is available, \
+             this machine renews its certificates automatically, up to 60 days after they expire. After that, run \
+             `muster leave --force`, then `muster join`",
+        )
+    })?;
+    for installed in &installed {
+        let signed = renew_with_local_ca(
+            &directory,
+            &authority,
+            installed,
+            &host.hostname,
+            &host.addresses,
+            wall_time(),
+        );
+        block_on(async { signed.await.map_err(Failure::new) })?;
+        print_renewed_certificate(&directory, installed)?;
+    }
+    Ok(())
+}
+
+/// Decrypts the CA key before the local store node starts. The node needs the key only to sign certificates.
+///
+/// Also signs new certificates for this machine if the node's certificate has expired. The agent cannot renew them in
+/// that case: it waits for the node, and the node needs a valid certificate to rejoin the cluster.
+pub(super) fn unseal_ca_key() -> Result<(), Failure> {
+    let directory = EnrollmentDir::system()?;
+    directory.unseal_keys_for_store().map_err(|error| {
+        Failure::new(format!(
+            "{error}. This node serves requests, but cannot sign certificates until the agent fetches the CA key from \
+             another member"
+        ))
+    })?;
+    let now = wall_time().as_second();
+    let is_expired = |installed: &LocalCertificate| {
+        installed.file == EnrollmentFile::Store && installed.certificate.is_expired(now)
+    };
+    if LocalCertificate::load_all(&directory)?.iter().any(is_expired) {
+        sign_certificates_locally()
+    } else {
+        Ok(())
+    }
+}
+
+/// Fetches missing CA private keys from the other store members. Then records in the store which CA keys this member
+/// has.
+pub(super) async fn sync_ca_keys(client: &Client) -> Result<(), Failure> {
+    require_root()?;
+    let directory = EnrollmentDir::system()?;
+    let _key_lock = directory.lock_ca_keys()?;
+    let trusted = client.trusted_certificates().await?;
+    let members = client.members().await?;
+    let (local_keys, missing) = fetch_ca_keys(&directory, &trusted, &members).await?;
+    let report =
+        CaFingerprints { held_ca_keys: Some(fingerprint_strings(&local_keys)), ..CaFingerprints::default() };
+    let node = Client::new(&directory.client_settings(client.endpoints(), Some(EnrollmentFile::Store)))?;
+    node.report_ca_status(&report).await?;
+    missing.map_or(Ok(()), |error| Err(Failure::new(error)))
+}

@@ -1,0 +1,82 @@
+//! `muster cert`.
+
+mod list;
+mod local;
+mod rotate;
+mod user;
+
+pub(in crate::cli) use list::{ca_warnings, put_certificate_record, revoke_machine, revoke_user};
+pub(in crate::cli) use user::issue_user_certificate;
+
+use clap::Subcommand;
+
+use super::cluster::progress;
+use crate::cli::{Context, Failure, block_on};
+use crate::client::Client;
+
+/// List and renew certificates from the cluster's CA, and rotate the CA.
+#[derive(clap::Args, Debug)]
+#[command(subcommand_required = true, arg_required_else_help = false)]
+pub struct Args {
+    #[command(subcommand)]
+    command: CertSubcommand,
+}
+
+#[derive(Subcommand, Debug)]
+enum CertSubcommand {
+    /// List issued certificates with their holders and remaining validity
+    Ls,
+    /// Renew this machine's certificates now
+    ///
+    /// The agent renews them automatically at half their lifetime. A machine can renew up to 60 days after expiry.
+    Renew,
+    /// Sign this machine's certificates locally, without the store
+    ///
+    /// Use this when all certificates of a cluster have expired. Set the clocks, then run it as root on each store
+    /// member, because the members hold the CA key. The other machines then renew automatically. A member that starts
+    /// after the expiry also recovers automatically.
+    Recover,
+    /// Revoke a user's certificates, for example after a laptop is lost
+    ///
+    /// Every listener rejects them within a second. The user remains, and `muster user cert` can issue new certificates.
+    Revoke {
+        /// User name, or an ID from the ADMISSION column of `muster cert ls`
+        whose: String,
+    },
+    RotateCa(rotate::RotateCa),
+    /// Ensure that this store member has the CA key
+    ///
+    /// The agent runs this command. It fetches a missing key from another member and destroys keys that are no longer
+    /// needed.
+    #[command(hide = true)]
+    Key {
+        /// Only unseal the key for the store node; used by muster-store.service
+        #[arg(long)]
+        unseal: bool,
+    },
+}
+
+pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    match args.command {
+        CertSubcommand::Ls => {
+            let client = Client::new(&context.client_settings()?)?;
+            block_on(list::list_certificates(&client, context.output))
+        }
+        CertSubcommand::Revoke { whose } => {
+            let client = Client::new(&context.client_settings()?)?;
+            block_on(list::revoke_certificates(&client, &whose))
+        }
+        CertSubcommand::Renew => local::renew_all_certificates(&context.client_settings()?.endpoints),
+        CertSubcommand::Recover => {
+            local::sign_certificates_locally()?;
+            progress!("run this command on the other store members too; no restart is needed");
+            Ok(())
+        }
+        CertSubcommand::RotateCa(args) => args.run(context),
+        CertSubcommand::Key { unseal: true } => local::unseal_ca_key(),
+        CertSubcommand::Key { unseal: false } => {
+            let client = Client::new(&context.client_settings()?)?;
+            block_on(local::sync_ca_keys(&client))
+        }
+    }
+}

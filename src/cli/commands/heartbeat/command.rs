@@ -1,0 +1,138 @@
+//! `muster heartbeat -- COMMAND`.
+
+use std::ffi::{OsStr, OsString};
+use std::io::IsTerminal;
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::ExitStatus;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+use tokio::time::MissedTickBehavior;
+
+use super::HealthCheckArgs;
+use crate::cli::failure::propagate_exit_status;
+use crate::cli::{Failure, block_on};
+use crate::heartbeat::probe::HealthMonitor;
+use crate::heartbeat::sender::HeartbeatSender;
+use crate::heartbeat::supervise::{
+    FINAL_HEARTBEAT_TIMEOUT, LoggingHeartbeatSender, time_since_healthy, wait_for_health_change,
+};
+use crate::model::records::heartbeat::HeartbeatName;
+
+const FORWARDED_SIGNALS: [Signal; 6] =
+    [Signal::SIGTERM, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2];
+
+/// Returns the default heartbeat name: the program's file name.
+pub(super) fn default_heartbeat_name(program: &OsStr) -> Result<HeartbeatName, Failure> {
+    let file = Path::new(program).file_name().unwrap_or(program).to_string_lossy();
+    file.parse().map_err(|e| Failure::usage(format!("{e}; use --name NAME")))
+}
+
+/// Runs the command, sends heartbeats while it runs, and propagates its exit status.
+pub(super) fn run(
+    command: &[OsString],
+    sender: HeartbeatSender,
+    address_tracker: impl Future<Output = ()> + Send + 'static,
+    check_args: HealthCheckArgs,
+) -> Result<(), Failure> {
+    let status = block_on(async {
+        let mut signals = listen_for_signals()?;
+        let _endpoint_refresh = sender.spawn_endpoint_refresh();
+        tokio::spawn(address_tracker);
+        let mut child = Command::new(&command[0])
+            .args(&command[1..])
+            .spawn()
+            .map_err(|e| Failure::with_code(127, format!("cannot run {}: {e}", command[0].display())))?;
+        let mut health = check_args.spawn_health_monitor(None, sender.interval());
+        let mut reporter = LoggingHeartbeatSender::new(sender.with_pid(child.id()));
+        let (status, stop_requested) = tokio::select! {
+            ended = forward_signals_until_exit(&mut child, &mut signals) => ended?,
+            never = send_heartbeats(&mut reporter, &mut health) => match never {},
+        };
+        // Delete the heartbeat key only after an intended exit. After a failure, let it expire, so that watchers see
+        // `lost`.
+        if status.success() || stop_requested {
+            let _ = tokio::time::timeout(FINAL_HEARTBEAT_TIMEOUT, reporter.stop()).await;
+        } else if health.is_none() && !reporter.has_started() {
+            // The command failed before its first heartbeat. Create the key now, so that watchers see it expire.
+            let _ = tokio::time::timeout(FINAL_HEARTBEAT_TIMEOUT, reporter.beat()).await;
+        }
+        Ok(status)
+    })?;
+    propagate_exit_status(status)
+}
+
+/// Waits for the child process to exit and forwards signals to it meanwhile. Returns its exit status and whether a
+/// signal asked it to terminate.
+async fn forward_signals_until_exit(
+    child: &mut Child,
+    signals: &mut mpsc::UnboundedReceiver<Signal>,
+) -> Result<(ExitStatus, bool), Failure> {
+    let mut stop_requested = false;
+    loop {
+        tokio::select! {
+            status = child.wait() => {
+                let status = status.map_err(|e| Failure::new(format!("cannot wait for the command: {e}")))?;
+                // SIGHUP often means reload, so treat it as a stop request only if it killed the command.
+                return Ok((status, stop_requested || status.signal() == Some(Signal::SIGHUP as i32)));
+            }
+            Some(signal) = signals.recv() => {
+                stop_requested |= matches!(signal, Signal::SIGTERM | Signal::SIGINT | Signal::SIGQUIT);
+                let by_terminal = matches!(signal, Signal::SIGINT | Signal::SIGQUIT) && std::io::stdin().is_terminal();
+                // Do not forward a signal from the terminal: the command has received it too.
+                if by_terminal {
+                    continue;
+                }
+                if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
+                    // Fails harmlessly if the command has just exited.
+                    let _ = kill(Pid::from_raw(pid), signal);
+                }
+            }
+        }
+    }
+}
+
+async fn send_heartbeats(
+    reporter: &mut LoggingHeartbeatSender,
+    health: &mut Option<HealthMonitor>,
+) -> std::convert::Infallible {
+    let mut ticks = tokio::time::interval(reporter.interval());
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => {}
+            () = wait_for_health_change(health) => {}
+        }
+        match health.as_ref().is_none_or(HealthMonitor::is_healthy) {
+            true => reporter.beat().await,
+            false => reporter.shorten_ttl(time_since_healthy(health)).await,
+        }
+    }
+}
+
+/// Installs handlers for [`FORWARDED_SIGNALS`] and returns a channel of received signals.
+fn listen_for_signals() -> Result<mpsc::UnboundedReceiver<Signal>, Failure> {
+    let (sender, receiver) = mpsc::unbounded_channel();
+    for number in FORWARDED_SIGNALS {
+        let mut arrivals = signal(SignalKind::from_raw(number as i32))
+            .map_err(|e| Failure::new(format!("cannot listen for signals: {e}")))?;
+        let sender = sender.clone();
+        tokio::spawn(async move { while arrivals.recv().await.is_some() && sender.send(number).is_ok() {} });
+    }
+    Ok(receiver)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_name_is_the_program_name() {
+        assert_eq!(default_heartbeat_name(OsStr::new("/usr/bin/backup")).unwrap().as_str(), "backup");
+        assert!(default_heartbeat_name(OsStr::new("/opt/my\ntool")).unwrap_err().message.contains("--name"));
+    }
+}

@@ -1,0 +1,329 @@
+//! `muster machine`.
+
+mod remove;
+mod resources;
+mod set;
+mod show;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clap::Subcommand;
+use serde_json::json;
+
+use crate::cli::commands::unit::{ClusterView, DryRunArgs};
+use crate::cli::terminal::machines::MachineLookup;
+use crate::cli::terminal::table;
+use crate::cli::{Context, Failure, Format, block_on};
+use crate::client::Client;
+use crate::config::ClientSettings;
+use crate::ids::MachineId;
+use crate::model::options::resources::ResourceAmounts;
+use crate::model::records::machine::{self, MachineInfo};
+use crate::status::machines::{
+    claimed_amounts, machine_note, machines_with_duplicate_id, note_needs_attention,
+};
+
+use resources::{MachineUsage, fetch_usage, format_amounts};
+
+/// Inspect machines and control which units run on them.
+#[derive(clap::Args, Debug)]
+#[command(subcommand_required = true, arg_required_else_help = false)]
+pub struct Args {
+    #[command(subcommand)]
+    command: MachineSubcommand,
+}
+
+#[derive(Subcommand, Debug)]
+enum MachineSubcommand {
+    /// List the cluster's machines, including absent ones
+    ///
+    /// `-o wide` adds the CPUs and memory that units may claim (CAPACITY), that they have claimed, and that the whole
+    /// machine uses now.
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Show details of machines and their units
+    Status(MachineNamesArgs),
+    /// Place no new units on machines; existing units stay
+    Cordon(MachineNamesArgs),
+    /// Allow new units on cordoned machines again
+    Uncordon(MachineNamesArgs),
+    /// Move all units off a machine and place none there until `undrain`
+    ///
+    /// Each unit keeps running until it is healthy elsewhere. Global units and units that fit nowhere else stay. Ctrl-C
+    /// stops waiting; the drain continues.
+    Drain {
+        /// Host name, machine-id, or a prefix of either
+        machine: String,
+        /// How long to wait for the units to move, such as 10m
+        #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", default_value = "5m")]
+        wait: Duration,
+        /// Do not wait
+        #[arg(long, conflicts_with = "wait")]
+        no_block: bool,
+        #[command(flatten)]
+        caution: DryRunArgs,
+    },
+    /// Allow units on drained machines again
+    Undrain(MachineNamesArgs),
+    /// Set placement metadata, overriding the machine's configuration
+    Label {
+        /// Host name, machine-id, or a prefix of either
+        machine: String,
+        /// KEY=VALUE sets a value, KEY= hides the configured value, KEY- restores it
+        #[arg(required = true, value_name = "KEY=VALUE", allow_hyphen_values = true)]
+        changes: Vec<String>,
+    },
+    /// Remove a lost, broken or stolen machine from the cluster
+    ///
+    /// Its certificates are revoked on every listener within a second, its store member is removed, and its units are
+    /// placed elsewhere. If the machine still works, run `muster leave` on it instead.
+    Remove {
+        /// Host name, machine-id, or a prefix of either
+        machine: String,
+        /// Revoke its certificates even if too few store members are running to remove its member
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+#[derive(clap::Args, Debug)]
+struct MachineNamesArgs {
+    /// Host names, machine-ids, or prefixes of either
+    #[arg(required = true, value_name = "MACHINE")]
+    machines: Vec<String>,
+}
+
+/// Resolves machine names from the command line to IDs and display names. Offline machines match too.
+async fn resolve_machines(client: &Client, names: &[String]) -> Result<Vec<(MachineId, String)>, Failure> {
+    let machines = MachineLookup::load(client, []).await?;
+    let found = names.iter().map(|text| {
+        let id = machines.find(text)?;
+        let name = machines.display_name(&id);
+        Ok((id, name))
+    });
+    found.collect()
+}
+
+pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    let settings = context.client_settings()?;
+    let client = Client::new(&settings)?;
+    match args.command {
+        MachineSubcommand::Ls => block_on(list_machines(&client, &settings, context.output)),
+        MachineSubcommand::Status(names) => {
+            block_on(show::print_machine_status(&client, &settings, &names.machines, context.output))
+        }
+        MachineSubcommand::Cordon(names) => block_on(set::set_cordon(&client, &names.machines, true)),
+        MachineSubcommand::Uncordon(names) => block_on(set::set_cordon(&client, &names.machines, false)),
+        MachineSubcommand::Drain { machine, wait, no_block, caution: dry_run } => {
+            block_on(set::drain_machine(&client, &machine, (!no_block).then_some(wait), &dry_run))
+        }
+        MachineSubcommand::Undrain(names) => block_on(set::undrain(&client, &names.machines)),
+        MachineSubcommand::Label { machine, changes } => {
+            block_on(set::update_labels(&client, &machine, &changes))
+        }
+        MachineSubcommand::Remove { machine, force } => {
+            block_on(remove::remove_machine(&client, &machine, force))
+        }
+    }
+}
+
+async fn list_machines(client: &Client, settings: &ClientSettings, format: Format) -> Result<(), Failure> {
+    let view = ClusterView::load(client).await?;
+    match format {
+        Format::Json => {
+            jsonln!(serde_json::to_string_pretty(&machines_to_json(&view))?);
+        }
+        Format::Simple => out!("{}", render_machine_table(&view)),
+        Format::Extended => {
+            let header = [
+                "MACHINE",
+                "HOSTNAME",
+                "ADDRESSES",
+                "METADATA",
+                "UNITS",
+                "SINCE",
+                "NOTE",
+                "CPUS",
+                "MEMORY",
+                "VERSION",
+                "BOOT",
+                "CAPACITY",
+                "CLAIMED",
+                "USED",
+            ];
+            let usage = fetch_usage(settings, &view, view.machines.keys()).await;
+            out!("{}", table::render_untruncated(&header, &wide_rows(&view, &usage)));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the rows of `muster machine ls -o wide`.
+fn wide_rows(view: &ClusterView, usage: &MachineUsage) -> Vec<Vec<String>> {
+    let claimed = claimed_amounts(view);
+    let mut rows = machine_rows(view, true);
+    for row in &mut rows {
+        // The first cell has the full machine ID.
+        let Some(info) = row[0].parse::<MachineId>().ok().and_then(|id| view.machines.get(&id)) else {
+            continue;
+        };
+        let used = usage.get(&info.id).and_then(|usage| usage.as_ref().ok());
+        row.extend([info.resources.allocatable.as_ref(), claimed.get(&info.id), used].map(format_amounts));
+    }
+    rows
+}
+
+pub(in crate::cli) const COLUMNS: [&str; 7] =
+    ["MACHINE", "HOSTNAME", "ADDRESSES", "METADATA", "UNITS", "SINCE", "NOTE"];
+
+fn render_machine_table(view: &ClusterView) -> String {
+    table::render(&COLUMNS, &machine_rows(view, false))
+}
+
+/// Returns whether a row of `muster machine ls` shows an offline machine, a stopped agent or a duplicate machine ID.
+pub(in crate::cli) fn needs_attention(row: &[String]) -> bool {
+    row.last().is_some_and(|note| note_needs_attention(note))
+}
+
+pub(in crate::cli) fn machines_to_json(view: &ClusterView) -> Vec<serde_json::Value> {
+    let claimed = claimed_amounts(view);
+    let present = view.machines.iter().map(|(id, info)| present_machine_json(view, id, info, &claimed));
+    present.chain(view.absent_machines.keys().map(|id| absent_machine_json(view, id))).collect()
+}
+
+/// Returns the JSON for an offline machine, of which only the ID, host name and settings are known.
+fn absent_machine_json(view: &ClusterView, id: &MachineId) -> serde_json::Value {
+    let hostname = view.absent_machines.get(id).cloned().flatten();
+    json!({ "id": id, "hostname": hostname, "present": false, "settings": view.settings.get(id) })
+}
+
+/// Returns the table rows of `muster machine ls`, one per machine. If `extended` is set, the rows also show resources,
+/// version and boot ID.
+pub(in crate::cli) fn machine_rows(view: &ClusterView, extended: bool) -> Vec<Vec<String>> {
+    let mut rows: Vec<_> =
+        view.machines.iter().map(|(id, info)| present_machine_row(view, id, info, extended)).collect();
+    rows.extend(
+        view.absent_machines
+            .iter()
+            .map(|(id, hostname)| absent_machine_row(view, id, hostname.as_deref(), extended)),
+    );
+    rows.sort_by(|a, b| (&a[1], &a[0]).cmp(&(&b[1], &b[0])));
+    rows
+}
+
+fn absent_machine_row(
+    view: &ClusterView,
+    id: &MachineId,
+    hostname: Option<&str>,
+    extended: bool,
+) -> Vec<String> {
+    let note = machine_note(view, id);
+    let [addresses, metadata, units, since] = Default::default();
+    vec![id_cell(id, extended), hostname.unwrap_or_default().into(), addresses, metadata, units, since, note]
+}
+
+fn id_cell(id: &MachineId, extended: bool) -> String {
+    if extended { id.to_string() } else { id.short().into() }
+}
+
+fn present_machine_row(
+    view: &ClusterView,
+    id: &MachineId,
+    info: &MachineInfo,
+    extended: bool,
+) -> Vec<String> {
+    let settings = view.settings.get(id).cloned().unwrap_or_default();
+    let metadata = machine::effective_metadata(info, &settings);
+    let metadata: Vec<String> = metadata.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let mut row = vec![
+        id_cell(id, extended),
+        info.hostname.clone(),
+        info.addresses.join(","),
+        metadata.join(","),
+        active_unit_count(view, id).to_string(),
+        info.since.clone(),
+        machine_note(view, id),
+    ];
+    if extended {
+        row.push(info.resources.cpus.to_string());
+        row.push(format!("{} MiB", info.resources.memory_bytes >> 20));
+        row.push(info.version.clone());
+        row.push(info.boot_id.clone());
+    }
+    row
+}
+
+fn active_unit_count(view: &ClusterView, id: &MachineId) -> usize {
+    view.active_unit_counts.get(id).copied().unwrap_or(0)
+}
+
+fn present_machine_json(
+    view: &ClusterView,
+    id: &MachineId,
+    info: &MachineInfo,
+    claimed: &BTreeMap<MachineId, ResourceAmounts>,
+) -> serde_json::Value {
+    let settings = view.settings.get(id).cloned().unwrap_or_default();
+    let mut document = json!(info);
+    document["present"] = json!(true);
+    document["metadata"] = json!(machine::effective_metadata(info, &settings));
+    document["settings"] = json!(settings);
+    document["units"] = json!(active_unit_count(view, id));
+    document["claimed"] = json!(claimed.get(id));
+    document["refused"] = json!(machines_with_duplicate_id(view, id));
+    document
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn machine_with_a_duplicate_id_is_listed() {
+        let info = r#"{"id":"abcd","hostname":"m1","boot_id":"one"}"#;
+        let note =
+            r#"{"hostname":"m2","addresses":["10.0.0.2"],"boot_id":"two","since":"2026-01-31T12:00:00Z"}"#;
+        let view = ClusterView {
+            machines: serde_json::from_str(&format!("{{\"abcd\":{info}}}")).unwrap(),
+            duplicate_machines: serde_json::from_str(&format!("{{\"abcd\":[{note}]}}")).unwrap(),
+            ..ClusterView::default()
+        };
+        assert!(render_machine_table(&view).ends_with(
+            "m2 at 10.0.0.2 (boot two) has the same machine-id and was refused at 2026-01-31T12:00:00Z\n"
+        ));
+        assert_eq!(machines_to_json(&view)[0]["refused"][0]["boot_id"], "two");
+    }
+
+    #[test]
+    fn a_machine_of_an_older_release_shows_claims_but_no_capacity() {
+        let info =
+            r#"{"id":"abcd","hostname":"m1","boot_id":"b","resources":{"cpus":2,"memory_bytes":1024}}"#;
+        let options = r#"{"global":true,"resources":{"claim":{"cpu_millis":250}}}"#;
+        let unit = format!(
+            r#"{{"a.service":{{"hash":"h","options":{options},"desired":"launched","generation":1}}}}"#
+        );
+        let view = ClusterView {
+            machines: serde_json::from_str(&format!("{{\"abcd\":{info}}}")).unwrap(),
+            units: serde_json::from_str(&unit).unwrap(),
+            ..ClusterView::default()
+        };
+        assert_eq!(wide_rows(&view, &MachineUsage::new())[0][11..], ["unknown", "0.25 CPU, 0B", "unknown"]);
+    }
+
+    #[test]
+    fn absent_machine_is_listed() {
+        let absent = [("abcd".parse().unwrap(), Some("m3".into()))].into();
+        let view = ClusterView { absent_machines: absent, ..ClusterView::default() };
+        for extended in [false, true] {
+            assert_eq!(
+                machine_rows(&view, extended)[0].join(" ").split_whitespace().collect::<Vec<_>>(),
+                ["abcd", "m3", "absent"]
+            );
+        }
+        assert_eq!(
+            (&machines_to_json(&view)[0]["hostname"], &machines_to_json(&view)[0]["present"]),
+            (&json!("m3"), &json!(false))
+        );
+    }
+}

@@ -1,0 +1,99 @@
+//! Caches reboot records and filters output for `muster reboot watch` and `--wait`, so that one change in a large
+//! cluster causes few reads and few lines.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::client::{Client, GetOptions, Mirror, WatchEvent};
+use crate::ids::MachineId;
+use crate::model::records::reboot::RebootGroup;
+use crate::model::tree::{DirectoryTree, KeyChange, KeyState};
+use crate::model::{MACHINES_DIR, REBOOT_DIR};
+use crate::reboot::RebootError;
+use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
+
+/// Number of machines at the front of the reboot queue whose status changes are all printed. A machine further back is
+/// printed only when it enters the queue.
+const MAX_QUEUED_MACHINES_REPORTED: usize = 8;
+
+/// Local copy of the store's reboot and machine records. It avoids rereading the records of all machines after every
+/// change.
+pub(super) struct RebootRecordCache {
+    /// Local copy of the store directory that holds the reboot records. It is updated from the same watch events as the
+    /// `MachineRebootTracker`s, so it is never ahead of or behind them.
+    reboots: Arc<DirectoryTree>,
+    machines: Mirror,
+}
+
+impl RebootRecordCache {
+    pub(super) async fn load(client: &Client) -> Result<Self, RebootError> {
+        let reboots =
+            client.read_tree(REBOOT_DIR).await.map_err(RebootError::store("list the reboot records"))?;
+        Ok(Self { reboots: Arc::new(reboots), machines: Mirror::open(client, MACHINES_DIR) })
+    }
+
+    /// Updates the local copy from a watch event for a single key. `exists` is `false` if the key was deleted.
+    pub(super) fn apply(&mut self, event: &WatchEvent, exists: bool) {
+        let node = &event.node;
+        // The watch started before the copy was loaded. Skip events that the copy already reflects, because they could
+        // restore deleted records.
+        if node.modified_index > self.reboots.index {
+            let value = node.value.as_deref().unwrap_or_default();
+            let state = if exists { KeyState::File(value) } else { KeyState::Deleted };
+            let change = KeyChange { key: &node.key, index: node.modified_index, state };
+            Arc::make_mut(&mut self.reboots).apply(REBOOT_DIR, &change);
+        }
+    }
+
+    /// Returns a reader for the group's reboot records that is backed by this local copy. If the copy has not finished
+    /// loading, the reader queries the store instead.
+    pub(super) fn record_reader(&self, client: &Client, group: &RebootGroup) -> RebootRecords {
+        let snapshot =
+            self.machines.read(|machines| RebootRecordsSnapshot::new(Arc::clone(&self.reboots), machines));
+        RebootRecords::new(client.clone(), group.clone()).with_snapshot(snapshot)
+    }
+}
+
+/// Suppresses repeated status lines for machines far back in the reboot queue. Without it, each of those machines would
+/// be printed again whenever another machine reboots.
+#[derive(Default)]
+pub(super) struct RebootQueueOutputFilter {
+    previously_queued: BTreeSet<MachineId>,
+}
+
+impl RebootQueueOutputFilter {
+    /// Returns the machines whose status should not be printed again. These machines are far back in the reboot queue,
+    /// and were already in the queue when this method was last called.
+    pub(super) fn machines_to_suppress(&mut self, queue: Vec<MachineId>) -> BTreeSet<MachineId> {
+        let tail = queue.iter().skip(MAX_QUEUED_MACHINES_REPORTED);
+        let suppressed = tail.filter(|id| self.previously_queued.contains(*id)).cloned().collect();
+        self.previously_queued = queue.into_iter().collect();
+        suppressed
+    }
+}
+
+pub(super) async fn fetch_store_index(client: &Client) -> Result<u64, RebootError> {
+    match client.get(REBOOT_DIR, &GetOptions::linearizable()).await {
+        Ok(response) => Ok(response.index),
+        Err(error) if error.is_not_found() => Ok(error.etcd_error().map_or(0, |api| api.index)),
+        Err(cause) => Err(RebootError::store("read the reboot records")(cause)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_new_machines_and_the_front_of_the_queue_are_printed() {
+        let machines: Vec<MachineId> = (0..100).map(|n| format!("m{n}").parse().unwrap()).collect();
+        let mut filter = RebootQueueOutputFilter::default();
+        assert!(filter.machines_to_suppress(machines.clone()).is_empty());
+        for done in 1..machines.len() {
+            let queue = &machines[done..];
+            let suppressed = filter.machines_to_suppress(queue.to_vec());
+            let printed = queue.iter().filter(|id| !suppressed.contains(*id));
+            assert!(printed.eq(queue.iter().take(MAX_QUEUED_MACHINES_REPORTED)), "after {done} reboots");
+        }
+    }
+}

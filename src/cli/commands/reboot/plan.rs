@@ -1,0 +1,102 @@
+//! `muster reboot plan`.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::load_machine_lookup;
+use super::render::{self, format_local_time};
+use crate::cli::terminal::table;
+use crate::cli::{Failure, Format};
+use crate::client::Client;
+use crate::clock::wall_time;
+use crate::ids::MachineId;
+use crate::model::RecordTime;
+use crate::model::records::reboot::RebootGroup;
+use crate::reboot::records::RebootRecords;
+use crate::reboot::rollout::{RebootForecast, simulate_drain};
+use crate::schedule::budget;
+
+/// Forecast when each machine will reboot and where its units will move.
+#[derive(clap::Args, Debug)]
+pub(super) struct Args {
+    /// How far to look ahead, such as 3days
+    #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", default_value = "7days")]
+    until: Duration,
+
+    /// Simulate an immediate reboot request for every machine in the group
+    #[arg(long)]
+    all: bool,
+}
+
+const NO_REBOOTS_MESSAGE: &str = "no reboots are pending; use --all to simulate a reboot of every machine";
+
+pub(super) async fn print_plan(
+    args: Args,
+    client: Client,
+    group: RebootGroup,
+    output: Format,
+) -> Result<(), Failure> {
+    let until = wall_time().checked_add(args.until).map_err(Failure::usage)?;
+    let RebootForecast { group_status: overview, rebootd_infos, reboots, blocked, absent_machines: absent } =
+        RebootForecast::read(&client, &RebootRecords::new(client.clone(), group.clone()), args.all, until)
+            .await?;
+    let mut cluster = budget::read_cluster(&client).await?;
+    cluster.may_declare_dead = true;
+    let moves: Vec<_> = reboots.iter().map(|reboot| simulate_drain(&mut cluster, reboot)).collect();
+    let lookup = load_machine_lookup(&client, &overview).await?;
+    let name = |id: &MachineId| {
+        let hostname = rebootd_infos.get(id).map(|(info, _)| format!("{}/{}", info.hostname, id.short()));
+        hostname.unwrap_or_else(|| lookup.display_name(id))
+    };
+    if output == Format::Json {
+        let documents: Vec<_> = reboots
+            .iter()
+            .zip(&moves)
+            .map(|(reboot, moves)| {
+                let (from, to) = reboot.downtime.map(|(from, to)| (RecordTime::new(from), RecordTime::new(to))).unzip();
+                json!({ "machine": reboot.id, "from": from, "to": to, "moves": moves, "blocked_by": blocked.get(&reboot.id) })
+            })
+            .collect();
+        let (paused, pauses) = (&overview.pause_reason, &overview.machine_pause_reasons);
+        let group = group.as_str();
+        jsonln!(json!({ "group": group, "paused": paused, "pauses": pauses, "turns": documents }));
+        return Ok(());
+    }
+    if let Some(reason) = &overview.pause_reason {
+        let assumption =
+            if overview.paused_until.is_some() { "" } else { " Forecast if reboots resumed now:" };
+        outln!("Paused: {reason}{}.{assumption}", render::format_pause_end(overview.paused_until));
+    }
+    out!("{}", render::format_machine_pauses(&overview, &lookup));
+    if reboots.is_empty() {
+        match args.all {
+            _ if !overview.machine_pause_reasons.is_empty() => {}
+            true => outln!("no machine of group {group} has a reboot coordinator (muster-rebootd)"),
+            false => outln!("{NO_REBOOTS_MESSAGE}"),
+        }
+        return Ok(());
+    }
+    let rows = reboots.iter().zip(&moves).map(|(reboot, moves)| {
+        let moves: Vec<String> = moves.iter().map(|(unit, to)| format!("{unit} to {}", name(to))).collect();
+        let downtime = reboot.downtime.map(|(from, to)| [format_local_time(from), format_local_time(to)]);
+        let no_time = if blocked.contains_key(&reboot.id) { "blocked" } else { "beyond --until" };
+        let [from, to] = downtime.unwrap_or([no_time.into(), String::new()]);
+        vec![name(&reboot.id), from, to, moves.join(", ")]
+    });
+    out!(
+        "{}",
+        table::render(&["MACHINE", "START", "EXPECTED END", "UNITS THAT MOVE"], &rows.collect::<Vec<_>>())
+    );
+    for (id, reason) in &blocked {
+        outln!("{} is blocked: {}", name(id), lookup.replace_ids_with_names(reason));
+    }
+    for id in absent.iter().filter(|id| !blocked.contains_key(*id)) {
+        if rebootd_infos.get(id).is_some_and(|(info, _)| !info.has_agent) {
+            outln!("{} has no agent; the forecast assumes that the machine is up", name(id));
+        } else {
+            outln!("{} is absent; the forecast assumes that it returns from its reboot", name(id));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,162 @@
+//! `muster reboot request` and `cancel`.
+
+use std::collections::BTreeMap;
+
+use super::SelectedMachines;
+use super::follow::GroupRebootWatcher;
+use super::retry::{MAX_ACCESS_DENIED_ERRORS, with_retries};
+use crate::cli::{Failure, Format};
+use crate::client::Client;
+use crate::clock::wall_time;
+use crate::model::RecordTime;
+use crate::model::records::reboot::{RebootGroup, RebootPhase, RebootRequest};
+use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
+use crate::reboot::records::RebootRecords;
+
+/// Request reboots; each machine reboots once it holds the lock.
+#[derive(clap::Args, Debug)]
+pub(super) struct Args {
+    /// Reason to show in status output
+    #[arg(long, default_value = "requested", value_name = "TEXT")]
+    reason: String,
+
+    #[command(flatten)]
+    whom: RebootTargetArgs,
+
+    /// Request a reboot of every online machine in the group
+    #[arg(long, conflicts_with = "machines")]
+    all: bool,
+
+    /// Do not wait for the machines' windows or for the end of blackout dates
+    #[arg(long)]
+    now: bool,
+
+    /// Show progress until all machines have rebooted and are healthy; status 1 if a request is cancelled
+    #[arg(long)]
+    wait: bool,
+}
+
+/// Cancel requests; works until logind is asked to reboot.
+#[derive(clap::Args, Debug)]
+pub(super) struct CancelArgs {
+    #[command(flatten)]
+    whom: RebootTargetArgs,
+}
+
+#[derive(clap::Args, Debug)]
+struct RebootTargetArgs {
+    /// Machine ids, host names, or prefixes of either (m1 for m1.example.org) [default: this machine]
+    #[arg(long = "machine", value_name = "MACHINE", value_delimiter = ',')]
+    machines: Vec<String>,
+}
+
+pub(super) async fn request_reboots(
+    args: Args,
+    client: Client,
+    group: RebootGroup,
+    output: Format,
+) -> Result<(), Failure> {
+    let selected = if args.all {
+        SelectedMachines::all_present_in_group(&client, &group).await?
+    } else {
+        SelectedMachines::from_names(&client, &group, &args.whom.machines).await?
+    };
+    let records = RebootRecords::new(client.clone(), group.clone());
+    let request = RebootRequest {
+        since: Some(RecordTime::new(wall_time())),
+        reason: args.reason,
+        ignore_windows: args.now,
+        via_fleetlock: false,
+    };
+    let reboot_watch =
+        if args.wait { Some(GroupRebootWatcher::start(&client, &group, output).await?) } else { None };
+    let mut request_indexes = BTreeMap::new();
+    for id in &selected.machines {
+        request_indexes.insert(id.clone(), records.put_request(id, &request).await?);
+        match output {
+            Format::Json => jsonln!(serde_json::json!({"machine": id, "requested": request})),
+            Format::Simple | Format::Extended => {
+                outln!("requested a reboot of {}: {}", selected.lookup.display_name(id), request.reason);
+            }
+        }
+    }
+    match reboot_watch {
+        Some(reboot_watch) => {
+            reboot_watch.wait_for_requested_reboots(&request_indexes, &selected.lookup).await
+        }
+        None => Ok(()),
+    }
+}
+
+/// Follows all pending reboots of a group.
+pub(super) async fn watch_reboots(client: Client, group: RebootGroup, output: Format) -> Result<(), Failure> {
+    // Do not retry the first request, so that a wrong endpoint makes the command fail instead of hang.
+    let reboot_watch = GroupRebootWatcher::start(&client, &group, output).await?;
+    let mut failures = 0;
+    loop {
+        let overview = with_retries(async || RebootGroupStatus::read(&client, &group).await).await?;
+        if !overview.machines.iter().any(MachineRebootStatus::is_pending) {
+            errln!("muster: no reboots are pending in group {group}");
+            return Ok(());
+        }
+        match super::load_machine_lookup(&client, &overview).await {
+            Ok(lookup) => return reboot_watch.wait_for_pending_reboots(&lookup).await,
+            Err(failure) if failures == MAX_ACCESS_DENIED_ERRORS => return Err(failure),
+            // If the store is unavailable, the status read in the next iteration waits until it is back.
+            Err(_) => failures += 1,
+        }
+    }
+}
+
+pub(super) async fn cancel_reboots(
+    args: CancelArgs,
+    client: Client,
+    group: RebootGroup,
+) -> Result<(), Failure> {
+    let selected = SelectedMachines::from_names(&client, &group, &args.whom.machines).await?;
+    let records = RebootRecords::new(client, group);
+    let mut not_requested = Vec::new();
+    for id in &selected.machines {
+        let name = selected.lookup.display_name(id);
+        if records.read_request(id).await?.0.is_none() {
+            not_requested.push(name);
+            continue;
+        }
+        records.remove_request(id, None).await?;
+        let record = records.read_reboot_record(id).await?.map(|(record, _)| record);
+        let phase =
+            record.filter(|it| it.phase != RebootPhase::Releasing || it.has_rebooted()).map(|it| it.phase);
+        outln!("cancelled the reboot request for {name}{}", late_cancellation_warning(phase));
+    }
+    if not_requested.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(format!("no reboot request found for {}", not_requested.join(", "))))
+}
+
+/// Returns a warning to append to the cancellation message if the reboot may be too far along to stop. Returns an empty
+/// string otherwise.
+fn late_cancellation_warning(phase: Option<RebootPhase>) -> &'static str {
+    match phase {
+        Some(RebootPhase::Leaving) => {
+            ", but the machine is in the leaving phase and will still reboot if its shutdown has begun"
+        }
+        Some(RebootPhase::Back | RebootPhase::Checking | RebootPhase::Releasing) => {
+            ", but the machine has already rebooted"
+        }
+        _ => "",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_cancellation_gives_a_warning() {
+        assert_eq!(late_cancellation_warning(None), "");
+        assert_eq!(late_cancellation_warning(Some(RebootPhase::WaitingForLock)), "");
+        assert!(late_cancellation_warning(Some(RebootPhase::Leaving)).contains("is in the leaving phase"));
+        assert!(late_cancellation_warning(Some(RebootPhase::Checking)).contains("has already rebooted"));
+    }
+}

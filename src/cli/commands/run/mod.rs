@@ -1,0 +1,139 @@
+//! `muster run`.
+
+mod control;
+mod follow;
+mod list;
+
+use std::time::Duration;
+
+use clap::Subcommand;
+
+use crate::cli::{Context, Failure, Format, block_on};
+use crate::client::Client;
+use crate::model::records::budget::MaxUnavailable;
+
+/// Run a command on many machines and show its output and results
+///
+/// Each machine runs the command as a systemd service, as root by default. Output is streamed with the machine's name as
+/// a prefix, followed by one result line per machine. The run continues if you interrupt muster; muster run attach shows
+/// the rest.
+///
+/// All machines start at once unless --max-away or --budget limits them. With a limit, a machine counts as unavailable
+/// until the command has finished and its units are running. Reboots, unit moves and other runs share the same budgets,
+/// and the store keeps its quorum.
+///
+/// The command starts at most once per machine, even after crashes. If a result is unknown, muster run attach --again
+/// retries.
+#[derive(clap::Args, Debug)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    arg_required_else_help = false,
+    after_help = "The exit status is the highest among the machines: the command's own status, 124 if it timed out, 125 if it was \
+     not started or its result is unknown, or 128 plus the signal number if it was killed.\n\n\
+     The command's environment contains MUSTER_RUN and MUSTER_MACHINE. The command is not run through a shell; for \
+     shell syntax, use muster run -- sh -c 'a | b'."
+)]
+pub struct Args {
+    #[command(flatten)]
+    new: NewRunArgs,
+
+    #[command(subcommand)]
+    action: Option<RunSubcommand>,
+}
+
+/// The command to run and the machines to run it on.
+#[derive(clap::Args, Debug)]
+struct NewRunArgs {
+    /// Run only on machines with this metadata; repeatable, all pairs must match [default: all machines]
+    #[arg(long, value_name = "KEY=VALUE")]
+    on: Vec<String>,
+
+    /// Run only on this machine: host name, machine-id, or a prefix of either; repeatable
+    #[arg(short, long = "machine", value_name = "MACHINE", value_delimiter = ',')]
+    machines: Vec<String>,
+
+    /// Maximum machines running the command or otherwise unavailable: a number, or a percentage such as 25%
+    #[arg(long, value_name = "N")]
+    max_away: Option<MaxUnavailable>,
+
+    /// Limit concurrency by this budget, which must cover the machines or their units
+    #[arg(long, value_name = "NAME", conflicts_with = "max_away")]
+    budget: Option<String>,
+
+    /// Start on no further machines after a failure
+    #[arg(long)]
+    fail_fast: bool,
+
+    /// Time limit per machine, such as 10m [default: none]
+    #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME")]
+    limit: Option<Duration>,
+
+    /// User to run the command as [default: root]
+    #[arg(short, long, value_name = "USER")]
+    as_user: Option<String>,
+
+    /// Print the run's id and exit without waiting
+    #[arg(short, long)]
+    detach: bool,
+
+    /// Command to run
+    #[arg(last = true, value_name = "COMMAND")]
+    command: Vec<String>,
+}
+
+#[derive(Subcommand, Debug)]
+enum RunSubcommand {
+    /// Show a run's output and follow its progress
+    Attach {
+        /// Run id or a prefix of it [default: the latest run]
+        run: Option<String>,
+        /// Retry on machines that failed, have an unknown result or were absent
+        #[arg(long)]
+        again: bool,
+    },
+    /// List the runs of the last week
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Stop a run: terminate the running commands and start no more
+    Stop {
+        /// Run id or a prefix of it
+        run: String,
+    },
+}
+
+pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    let settings = context.client_settings()?;
+    let client = Client::new(&settings)?;
+    block_on(async {
+        match args.action {
+            None if args.new.command.is_empty() => Err(Failure::usage(
+                "missing command; usage: muster run [OPTIONS] -- COMMAND, or muster run attach, ls or stop",
+            )),
+            None => {
+                let run = control::create_run(&client, &args.new).await?;
+                if args.new.detach {
+                    match context.output {
+                        Format::Json => jsonln!(serde_json::json!({ "id": run })),
+                        Format::Simple | Format::Extended => outln!("{run}"),
+                    }
+                    return Ok(());
+                }
+                follow::follow_run(&client, &settings, &run, context.output).await
+            }
+            Some(RunSubcommand::Attach { run, again }) => {
+                let run = list::find_run(&client, run.as_deref()).await?;
+                if again {
+                    control::retry_unsuccessful_machines(&client, &run).await?;
+                }
+                follow::follow_run(&client, &settings, &run, context.output).await
+            }
+            Some(RunSubcommand::Ls) => list::list_runs(&client, context.output).await,
+            Some(RunSubcommand::Stop { run }) => {
+                let run = list::find_run(&client, Some(&run)).await?;
+                control::stop_run(&client, &run).await?;
+                outln!("{run}: stopped");
+                Ok(())
+            }
+        }
+    })
+}

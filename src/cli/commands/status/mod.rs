@@ -1,0 +1,110 @@
+//! `muster status`.
+
+mod fetch;
+mod health;
+mod live;
+mod render;
+mod report;
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::cli::terminal::screen::{ColourMode, RefreshingScreen};
+use crate::cli::{Context, Failure, Format, block_on};
+use crate::client::Client;
+use crate::clock::wall_time;
+use crate::config::{RebootdFragment, RebootdSettings};
+use crate::model::records::reboot::RebootGroup;
+use health::{OverallHealth, assess_health};
+use render::RenderOptions;
+use report::StatusReport;
+
+/// Show the whole cluster's status on one screen.
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = "Shows the store members, machines, units, reboot lock and heartbeats. Units that are not running are shown with \
+     the reason. Long lists show only the entries that need attention. If a section cannot be read, the error appears \
+     in its place.\n\n\
+     Exit status: 0 healthy, 1 degraded, 2 the store is unreachable or has no quorum, 3 access is denied or the \
+     client certificates cannot be read."
+)]
+pub struct Args {
+    /// Group whose reboot lock is shown [default: this machine's group]
+    #[arg(long, value_name = "NAME")]
+    group: Option<String>,
+
+    /// Show long lists in full
+    #[arg(short, long)]
+    all: bool,
+
+    /// Refresh every TIME until interrupted [default: 2s]
+    #[arg(short, long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "2s")]
+    #[arg(value_parser = humantime::parse_duration, hide_default_value = true)]
+    watch: Option<Duration>,
+}
+
+pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    let mut fragment: RebootdFragment = context.section()?;
+    fragment.group = args.group.or(fragment.group);
+    let group = RebootdSettings::try_from(fragment)?.group;
+    // Unreadable certificates count as denied access, not as a cluster failure.
+    let client = Client::new(&context.client_settings()?)
+        .map_err(|error| Failure::with_code(OverallHealth::Refused.exit_status(), error))?;
+    let options = RenderOptions { colours: ColourMode::detect_for_stdout(), show_all: args.all };
+    block_on(async {
+        let Some(interval) = args.watch else {
+            let report = fetch::fetch_report(&client, &group).await;
+            if let Some(error) = report.store_unreachable_error() {
+                let health =
+                    if report.is_access_denied { OverallHealth::Refused } else { OverallHealth::NoQuorum };
+                if context.output == Format::Json {
+                    jsonln!(json!({ "health": health, "problems": [error] }));
+                }
+                return Err(Failure::with_code(health.exit_status(), error));
+            }
+            options.colours.print(context.output, &format_report(&report, context.output, options)?)?;
+            return match assess_health(&report, wall_time()).0.exit_status() {
+                0 => Ok(()),
+                code => Err(Failure::with_code(code, "")),
+            };
+        };
+        let mut screen = RefreshingScreen::new(context.output);
+        let mut live = live::StatusWatcher::open(&client, &group, context.output).await;
+        loop {
+            let report = live.report().await;
+            screen.show(match report.store_unreachable_error() {
+                Some(error) => format!("{error}\n"),
+                None => format_report(&report, context.output, options)?,
+            })?;
+            tokio::time::sleep(interval).await;
+        }
+    })
+}
+
+/// Returns one sentence per cluster problem, or `None` if access is denied.
+pub(in crate::cli) async fn fetch_problems(client: &Client) -> Option<Vec<String>> {
+    let report = fetch::fetch_report(client, &RebootGroup::default()).await;
+    let (health, problems) = assess_health(&report, wall_time());
+    (health != OverallHealth::Refused && !report.is_access_denied).then_some(problems)
+}
+
+/// Returns whether the cluster is healthy, and the rendered status screen.
+pub(in crate::cli) async fn fetch_health_and_status_text(client: &Client) -> (bool, String) {
+    let report = fetch::fetch_report(client, &RebootGroup::default()).await;
+    let now = wall_time();
+    let options = RenderOptions { colours: ColourMode::detect_for_stdout(), show_all: false };
+    (assess_health(&report, now).0 == OverallHealth::Well, render::render_screen(&report, now, options))
+}
+
+fn format_report(report: &StatusReport, format: Format, options: RenderOptions) -> Result<String, Failure> {
+    let now = wall_time();
+    if format != Format::Json {
+        return Ok(render::render_screen(report, now, options));
+    }
+    let (health, problems) = assess_health(report, now);
+    let mut document = json!(report);
+    document["health"] = json!(health);
+    document["problems"] = json!(problems);
+    Ok(format!("{document}\n"))
+}

@@ -1,0 +1,212 @@
+//! `muster timeline` and `muster why`.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+
+use super::journal::parse_time;
+use super::unit::unit_name;
+use crate::cli::terminal::machines::MachineLookup;
+use crate::cli::terminal::screen::{Colour, ColourMode};
+use crate::cli::{Context, Failure, Format, block_on};
+use crate::client::Client;
+use crate::clock::wall_time;
+use crate::timeline::{
+    self, Explanation, ExplanationSubject, MAX_EVENTS, Severity, TimelineError, TimelineEvent, TimelineFeed,
+    TimelineQuery,
+};
+
+/// Number of events shown if neither `--since` nor `--lines` is given.
+const DEFAULT_EVENT_LIMIT: usize = 200;
+
+/// Delay before `--follow` tries an unreachable store again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Show what happened in the cluster, one line per event
+///
+/// Lists starts, failures, moves, updates, reboots, lost heartbeats, elections, member changes and who changed what, in
+/// the order of the store's log. Times are local.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "With -o json, each line is one JSON object.\n\n\
+    Examples:\n  muster timeline --since 2h\n  muster timeline --unit web@ --follow\n  \
+    muster timeline --machine m2 --since 02:30 --until 03:30")]
+pub struct TimelineArgs {
+    /// Start at this time: a duration such as 2h, or a time such as today, 14:30 or '2026-12-24 18:00'
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    since: Option<String>,
+
+    /// End at this time
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, conflicts_with = "follow")]
+    until: Option<String>,
+
+    /// Show only this unit; a template such as web@ includes its instances
+    #[arg(long, value_name = "UNIT")]
+    unit: Option<String>,
+
+    /// Show only this machine and the units on it
+    #[arg(long, value_name = "MACHINE")]
+    machine: Option<String>,
+
+    /// Show the last N events, at most 20000 [default: 200, or all with --since]
+    #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u64).range(..=MAX_EVENTS as u64))]
+    lines: Option<u64>,
+
+    /// Keep printing new events
+    #[arg(short, long)]
+    follow: bool,
+}
+
+/// Explain why a unit or machine is in its present state
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Exit status: 0 explained; 1 unknown name, or no journal; 64 usage error.\n\n\
+    Examples:\n  muster why web@2\n  muster why m2")]
+pub struct WhyArgs {
+    /// A unit or a machine; add .service to name a unit that is called like a machine
+    #[arg(value_name = "MACHINE|UNIT")]
+    name: String,
+}
+
+/// Formats `time` in the local time zone, with its date.
+pub(in crate::cli) fn local_time(time: Timestamp) -> String {
+    time.to_zoned(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string()
+}
+
+impl TimelineArgs {
+    pub fn run(self, context: &Context) -> Result<(), Failure> {
+        let parse = |text: &Option<String>| {
+            let time = text.as_ref().map(|text| parse_time(text, wall_time(), &TimeZone::system()));
+            time.transpose().map_err(Failure::usage)
+        };
+        let (since, until) = (parse(&self.since)?, parse(&self.until)?);
+        if since.zip(until).is_some_and(|(since, until)| since > until) {
+            return Err(Failure::usage("--since is later than --until"));
+        }
+        let unit = self.unit.as_deref().map(unit_name).transpose()?.map(|unit| unit.to_string());
+        let limit = self.lines.map(|lines| lines as usize).or(since.is_none().then_some(DEFAULT_EVENT_LIMIT));
+        let client = Client::new(&context.client_settings()?)?;
+        block_on(async {
+            let machine = match &self.machine {
+                Some(name) => {
+                    Some(MachineLookup::load(&client, []).await?.find_or_parse_id(name)?.to_string())
+                }
+                None => None,
+            };
+            let query = TimelineQuery { since, until, unit, machine, limit };
+            let past = timeline::fetch(&client, &query).await?;
+            if past.truncated && self.lines.is_none() && !self.follow {
+                errln!(
+                    "muster: showing the last {} events; use --since and --until for others",
+                    past.events.len()
+                );
+            } else if let Some(begin) =
+                past.journal_since.filter(|begin| since.is_some_and(|since| since < *begin))
+            {
+                errln!("muster: the journal begins at {}", local_time(begin));
+            }
+            if past.events.is_empty() && !self.follow && context.output != Format::Json {
+                errln!("muster: no events");
+            }
+            print_events(&past.events, context.output)?;
+            match self.follow {
+                true => {
+                    follow_events(TimelineFeed::from_position(client, query, past.position), context.output)
+                        .await
+                }
+                false => Ok(()),
+            }
+        })
+    }
+}
+
+async fn follow_events(mut feed: TimelineFeed, format: Format) -> Result<(), Failure> {
+    let mut is_connected = true;
+    loop {
+        match feed.next().await {
+            Ok(events) => {
+                is_connected = true;
+                print_events(&events, format)?;
+            }
+            Err(TimelineError::Client(error)) if error.is_unavailable() => {
+                if std::mem::take(&mut is_connected) {
+                    errln!("muster: {error}; retrying");
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+fn print_events(events: &[TimelineEvent], format: Format) -> Result<(), Failure> {
+    let colours = ColourMode::detect_for_stdout();
+    for event in events {
+        if format == Format::Json {
+            jsonln!(serde_json::to_string(event)?);
+            continue;
+        }
+        let by = event.user.as_ref().map(|user| format!(" (by {user})")).unwrap_or_default();
+        let index = if format == Format::Extended { format!("{:>8}  ", event.index) } else { String::new() };
+        let text = format!("{}{by}", event.text).replace(char::is_control, "\u{fffd}");
+        let text = match event.severity {
+            Severity::Info => text,
+            Severity::Warning => colours.paint(&text, Colour::Yellow),
+            Severity::Error => colours.paint(&text, Colour::Red),
+        };
+        colours.print(format, &format!("{}  {index}{text}\n", local_time(event.time)))?;
+    }
+    Ok(())
+}
+
+impl WhyArgs {
+    pub fn run(self, context: &Context) -> Result<(), Failure> {
+        let client = Client::new(&context.client_settings()?)?;
+        let explanation = block_on(self.explain(&client))?;
+        if context.output == Format::Json {
+            jsonln!(serde_json::to_string_pretty(&explanation)?);
+        } else {
+            out!("{}", format_explanation(&explanation, wall_time(), &TimeZone::system()));
+        }
+        Ok(())
+    }
+
+    /// Explains the state of the machine or unit given on the command line. Looks for an exact machine name or ID
+    /// first, then for a unit, and last for a prefix of a machine name or ID.
+    async fn explain(&self, client: &Client) -> Result<Explanation, Failure> {
+        let machines = MachineLookup::load(client, []).await?;
+        let is_machine = machines.names_and_ids().any(|name| name == self.name);
+        if !is_machine && let Ok(unit) = unit_name(&self.name) {
+            let explanation =
+                timeline::fetch_explanation(client, &ExplanationSubject::Unit(unit.to_string())).await?;
+            if explanation.state.is_some() {
+                return Ok(explanation);
+            }
+        }
+        let id = machines.find_or_parse_id(&self.name).map_err(|failure| match is_machine {
+            true => failure,
+            false => Failure::new(format!("no unit is named {}, and {}", self.name, failure.message)),
+        })?;
+        let explanation =
+            timeline::fetch_explanation(client, &ExplanationSubject::Machine(id.to_string())).await?;
+        if explanation.state.is_some() { Ok(explanation) } else { Err(Failure::new(explanation.summary)) }
+    }
+}
+
+/// Formats the output of `muster why`: the state, then one line per cause. Omits the date from today's timestamps.
+fn format_explanation(explanation: &Explanation, now: Timestamp, zone: &TimeZone) -> String {
+    let clock = |time: Timestamp| {
+        let time = time.to_zoned(zone.clone());
+        let is_today = time.date() == now.to_zoned(zone.clone()).date();
+        time.strftime(if is_today { "%H:%M:%S" } else { "%Y-%m-%d %H:%M:%S" }).to_string()
+    };
+    let since = explanation.since.map(|since| format!(" since {}", clock(since))).unwrap_or_default();
+    let mut text = format!("{}{since}", explanation.summary);
+    text += if explanation.causes.is_empty() { "\n" } else { ", because\n" };
+    for cause in &explanation.causes {
+        text += &format!("  {}  {}\n", clock(cause.time), cause.text);
+    }
+    for note in &explanation.notes {
+        text += &format!("note: {note}\n");
+    }
+    text
+}

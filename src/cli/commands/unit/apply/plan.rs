@@ -1,0 +1,446 @@
+//! Compares a folder of unit files with the stored units. Does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+use super::folder::{FolderFile, UnitFolder};
+use crate::ids::{MachineId, UnitName};
+use crate::model::records::unit::{DesiredUnitState, UNMET_CONDITION_PREFIX, UnitRecord};
+use crate::model::unitfile::specifiers::HostSpecifiers;
+use crate::model::unitfile::trigger;
+use crate::model::{replicas, unitfile};
+use crate::status::ClusterView;
+use crate::status::update_status::{UpdateState, UpdateStatus};
+
+const PLAN_ID_DIGITS: usize = 8;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum ApplyAction {
+    Prune,
+    Create,
+    /// Replace the stored unit file.
+    Update,
+    /// Load or start a unit whose file is unchanged.
+    Start,
+    /// Reset the replica count to the unit file's `Replicas=` value, undoing `muster unit scale`.
+    Scale,
+    Unchanged,
+}
+
+impl ApplyAction {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Prune => "prune",
+            Self::Create => "create",
+            Self::Update => "update",
+            Self::Start => "start",
+            Self::Scale => "scale",
+            Self::Unchanged => "unchanged",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct ApplyStep {
+    pub unit: UnitName,
+    pub action: ApplyAction,
+    /// The step raises the unit's desired state to at least this value, in the order inactive < loaded < launched.
+    pub desired: DesiredUnitState,
+    pub file: Option<String>,
+    pub stored_hash: Option<String>,
+    pub hash: Option<String>,
+    /// Replica count to restore: the unit file's `Replicas=` value. `None` if the cluster already has that count.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scale_to: Option<u32>,
+    /// Whether the unit is a template with `Update=`. The scheduler then restarts the replicas, so `muster apply`
+    /// reserves no disruption budget for them.
+    #[serde(skip)]
+    pub has_update_policy: bool,
+    pub notes: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(super) struct ApplyPlan {
+    /// Name that marks the stored units as belonging to this folder.
+    pub folder_name: String,
+    pub steps: Vec<ApplyStep>,
+    /// Units that are still in the store although their files were deleted from this folder. With `--prune`, this list
+    /// is empty and the plan destroys those units.
+    pub orphans: Vec<UnitName>,
+    /// Whether no unit in this folder has been applied under `folder_name` before. Another folder may then be using the
+    /// same name, and `--prune` would destroy that folder's units.
+    pub is_folder_unfamiliar: bool,
+}
+
+impl ApplyPlan {
+    /// Computes the steps that make the cluster match `folder`. Units in `same_text` count as unchanged: their files
+    /// differ only in line endings or a byte order mark.
+    pub fn new(
+        folder: &UnitFolder,
+        folder_name: &str,
+        view: &ClusterView,
+        same_text: &BTreeSet<UnitName>,
+        prune: bool,
+    ) -> Self {
+        let triggers = triggers_by_target(folder);
+        let step = |(unit, file): (&UnitName, &FolderFile)| {
+            let mut step = plan_step_for_file(unit, file, view, triggers.get(unit), same_text.contains(unit));
+            let previous = stored_record(view, unit).and_then(|record| record.folder.as_deref());
+            let previous = previous.filter(|previous| *previous != folder_name);
+            step.notes.extend(previous.map(|previous| format!("taken over from folder {previous}")));
+            step
+        };
+        let mut steps: Vec<ApplyStep> = folder.files.iter().map(step).collect();
+        let is_own = |unit: &&UnitName| {
+            stored_record(view, unit).is_some_and(|record| record.folder.as_deref() == Some(folder_name))
+        };
+        let mut orphans: Vec<UnitName> = view
+            .units
+            .keys()
+            .filter(is_own)
+            .filter(|unit| !folder.files.contains_key(*unit))
+            .cloned()
+            .collect();
+        if prune {
+            steps.extend(orphans.drain(..).map(|unit| prune_step(view, unit)));
+        }
+        steps.sort_by(|a, b| (a.action, &a.unit).cmp(&(b.action, &b.unit)));
+        let is_folder_unfamiliar = !folder.files.keys().any(|unit| is_own(&unit));
+        Self { folder_name: folder_name.into(), steps, orphans, is_folder_unfamiliar }
+    }
+
+    pub fn changes(&self) -> impl Iterator<Item = &ApplyStep> {
+        self.steps.iter().filter(|step| step.action != ApplyAction::Unchanged)
+    }
+
+    pub fn pruned_units(&self) -> Vec<UnitName> {
+        self.changes()
+            .filter(|step| step.action == ApplyAction::Prune)
+            .map(|step| step.unit.clone())
+            .collect()
+    }
+
+    /// Finds a unit that `--prune` would destroy while a timer or similar unit in the folder still activates it.
+    /// Returns the pruned unit and the activating unit.
+    pub fn find_pruned_trigger_target(&self, folder: &UnitFolder) -> Option<(UnitName, UnitName)> {
+        let pruned = self.pruned_units();
+        triggers_by_target(folder).into_iter().find(|(target, _)| pruned.contains(target))
+    }
+
+    /// Returns the plan's ID for `--if-plan`: a hash of the steps and of the old and new content of each changed file.
+    /// Paths and machines are left out, so that the ID is the same in every copy of the folder.
+    pub fn id(&self) -> String {
+        let line = |step: &ApplyStep| {
+            let ApplyStep { unit, action, desired, stored_hash, hash, scale_to, .. } = step;
+            let [from, to] = [stored_hash, hash].map(|hash| hash.as_deref().unwrap_or_default());
+            let scale = scale_to.map(|count| count.to_string()).unwrap_or_default();
+            format!("{} {unit} {desired} {from} {to} {scale}\n", action.as_str())
+        };
+        let lines: String = self.changes().map(line).collect();
+        unitfile::hash(&format!("{}\n{lines}", self.folder_name)).chars().take(PLAN_ID_DIGITS).collect()
+    }
+}
+
+/// Returns the record stored for `unit`. Returns `None` for a replica, which only shares its template's record.
+pub(super) fn stored_record<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a UnitRecord> {
+    view.units.get(unit).filter(|_| view.unit_modified_indexes.contains_key(unit))
+}
+
+/// Returns the replicas of `unit` if it is a replicated template, and otherwise only `unit`.
+pub(super) fn replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
+    match view.units.get(unit).and_then(|record| replicas::count(unit, record)) {
+        Some(count) => {
+            replicas::instance_names(unit, count).filter(|it| stored_record(view, it).is_none()).collect()
+        }
+        None => vec![unit.clone()],
+    }
+}
+
+pub(super) fn running_replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
+    replicas_or_self(view, unit)
+        .into_iter()
+        .filter(|unit| view.machine_running_unit(unit).is_some())
+        .collect()
+}
+
+/// Finds the folder's timer, path, socket and automount units. Returns them keyed by the unit that each activates.
+fn triggers_by_target(folder: &UnitFolder) -> BTreeMap<UnitName, UnitName> {
+    let pair = |(unit, file): (&UnitName, &FolderFile)| {
+        Some((trigger::triggered_unit(unit, &file.parsed.text, &HostSpecifiers::new())?, unit.clone()))
+    };
+    folder.files.iter().filter_map(pair).collect()
+}
+
+fn plan_step_for_file(
+    unit: &UnitName,
+    file: &FolderFile,
+    view: &ClusterView,
+    trigger: Option<&UnitName>,
+    has_same_text: bool,
+) -> ApplyStep {
+    let (record, stored) = (&file.parsed.record, stored_record(view, unit));
+    let count = replicas::count(unit, record);
+    let (desired, role) = desired_state_and_role(unit, trigger, count);
+    // A changed `Replicas=` needs no scale step: replacing the file clears the count set by `muster unit scale`.
+    let stored_count = stored
+        .filter(|stored| stored.options.replicas == record.options.replicas)
+        .and_then(|stored| replicas::count(unit, stored));
+    let scale_to = count.filter(|count| stored_count.is_some_and(|stored| stored != *count));
+    let stopped_on = machine_with_stopped_copy(view, unit).filter(|_| desired == DesiredUnitState::Launched);
+    let action = match stored {
+        None => ApplyAction::Create,
+        Some(stored) if stored.hash != record.hash && !has_same_text => ApplyAction::Update,
+        Some(stored) if stored.desired < desired || stopped_on.is_some() => ApplyAction::Start,
+        Some(_) if scale_to.is_some() => ApplyAction::Scale,
+        Some(_) => ApplyAction::Unchanged,
+    };
+    let mut notes: Vec<String> = role.into_iter().collect();
+    notes.extend(scale_to.and(stored_count).map(|count| format!("was scaled to {count} by hand")));
+    let has_update_policy = record.options.update.is_some();
+    let is_launched = stored.is_some_and(|stored| stored.desired == DesiredUnitState::Launched);
+    let had_replicas = stored.is_some_and(|stored| replicas::count(unit, stored).is_some());
+    match action {
+        ApplyAction::Update if had_replicas && count.is_none() => {
+            notes.push("no longer has Replicas=, so all replicas are removed".into());
+        }
+        ApplyAction::Update if has_update_policy => notes.push("rolling update".into()),
+        ApplyAction::Update if trigger.is_some() && !is_launched => {
+            let mut states = view.states.get(unit).into_iter().flat_map(BTreeMap::values);
+            let is_busy = states.any(|state| matches!(state.active.as_str(), "active" | "activating"));
+            notes.extend(is_busy.then(|| "stops until it is activated again".into()));
+        }
+        ApplyAction::Update if !running_replicas_or_self(view, unit).is_empty() => {
+            notes.push("restarts".into())
+        }
+        ApplyAction::Start => {
+            notes.extend(stopped_on.map(|id| format!("inactive on {}", view.machine_name(id))))
+        }
+        ApplyAction::Unchanged => notes.extend(unchanged_unit_note(view, unit)),
+        _ => {}
+    }
+    let (stored_hash, hash) = (stored.map(|stored| stored.hash.clone()), Some(record.hash.clone()));
+    let file = Some(file.path.clone());
+    ApplyStep {
+        unit: unit.clone(),
+        action,
+        desired,
+        file,
+        stored_hash,
+        hash,
+        scale_to,
+        has_update_policy,
+        notes,
+    }
+}
+
+/// Returns the state that the folder asks for, and a note that explains it. `count` is the number of replicas.
+fn desired_state_and_role(
+    unit: &UnitName,
+    trigger: Option<&UnitName>,
+    count: Option<u32>,
+) -> (DesiredUnitState, Option<String>) {
+    match (trigger, count) {
+        (_, None) if unit.is_template() => (DesiredUnitState::Inactive, Some("template, only stored".into())),
+        (Some(trigger), _) => {
+            // A timer's service can stay inactive, because Muster loads it automatically along with the timer.
+            let is_timer_service = trigger.suffix() == "timer" && unit.suffix() == "service";
+            let desired =
+                if is_timer_service { DesiredUnitState::Inactive } else { DesiredUnitState::Loaded };
+            (desired, Some(format!("activated by {trigger}")))
+        }
+        (None, count) => (DesiredUnitState::Launched, count.map(|count| format!("{count} replica(s)"))),
+    }
+}
+
+/// Returns whether `unit` is started and is expected to run all the time.
+pub(super) fn should_be_running(view: &ClusterView, unit: &UnitName) -> bool {
+    let is_started =
+        |it: &UnitRecord| it.desired == DesiredUnitState::Launched && !it.options.job.is_scheduled();
+    view.units.get(unit).is_some_and(is_started) && !view.is_finished(unit)
+}
+
+/// Returns a machine on which `unit` or one of its replicas should run but is inactive, if a start can change that.
+fn machine_with_stopped_copy<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a MachineId> {
+    if UpdateStatus::latest_for_template(view, unit).is_some_and(|update| update.state != UpdateState::Done) {
+        return None;
+    }
+    replicas_or_self(view, unit).iter().filter(|unit| should_be_running(view, unit)).find_map(|unit| {
+        let is_global = view.units.get(unit)?.options.global;
+        let (id, _) = view.states.get(unit)?.iter().find(|(id, state)| {
+            let is_expected =
+                state.finished || state.refused || state.error.starts_with(UNMET_CONDITION_PREFIX);
+            state.active == "inactive" && !is_expected && (is_global || view.placed_on(unit) == Some(*id))
+        })?;
+        Some(id)
+    })
+}
+
+/// Returns a note for the plan if a unit's file is unchanged, but the unit has failed or its rolling update is
+/// incomplete.
+fn unchanged_unit_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
+    if let Some(update) =
+        UpdateStatus::latest_for_template(view, unit).filter(|update| update.state != UpdateState::Done)
+    {
+        return Some(format!("update not complete ({}); see `muster unit status {unit}`", update.state));
+    }
+    let units = replicas_or_self(view, unit);
+    let mut states = units.iter().filter_map(|unit| view.states.get(unit)).flatten();
+    let (id, _) = states.find(|(_, state)| state.active == "failed")?;
+    let is_job = view.units.get(unit).is_some_and(|record| record.options.job.is_scheduled());
+    let command = if is_job { "run-now" } else { "start" };
+    Some(format!("failed on {}; run `muster unit {command} {unit}` to retry", view.machine_name(id)))
+}
+
+fn prune_step(view: &ClusterView, unit: UnitName) -> ApplyStep {
+    let is_running = !running_replicas_or_self(view, &unit).is_empty();
+    ApplyStep {
+        action: ApplyAction::Prune,
+        desired: DesiredUnitState::Inactive,
+        file: None,
+        stored_hash: view.units.get(&unit).map(|record| record.hash.clone()),
+        hash: None,
+        scale_to: None,
+        has_update_policy: false,
+        notes: is_running.then(|| "stops".into()).into_iter().collect(),
+        unit,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ops::parse_unit;
+
+    const SERVICE: &str = "[Service]\nExecStart=/bin/true\n";
+    const REPLICAS: &str = "[Service]\nExecStart=/bin/true\n[X-Muster]\nReplicas=2\n";
+
+    fn folder(files: &[(&str, &str)]) -> UnitFolder {
+        let file = |(name, text): &(&str, &str)| {
+            let unit: UnitName = name.parse().unwrap();
+            let parsed = parse_unit(&unit, text.to_string()).unwrap();
+            (unit, FolderFile { path: name.to_string(), parsed })
+        };
+        UnitFolder { files: files.iter().map(file).collect(), skipped: Vec::new() }
+    }
+
+    /// Returns the cluster after `files` have been applied as the folder `prod`.
+    fn applied(files: &[(&str, &str)]) -> ClusterView {
+        let (folder, mut view) = (folder(files), ClusterView::default());
+        for step in ApplyPlan::new(&folder, "prod", &view, &BTreeSet::new(), false).steps {
+            let record = folder.files[&step.unit].parsed.record.clone();
+            let record = UnitRecord { desired: step.desired, folder: Some("prod".into()), ..record };
+            view.unit_modified_indexes.insert(step.unit.clone(), 1);
+            view.units.insert(step.unit, record);
+        }
+        replicas::expand_templates(&mut view.units);
+        view
+    }
+
+    fn plan(files: &[(&str, &str)], view: &ClusterView, name: &str) -> ApplyPlan {
+        ApplyPlan::new(&folder(files), name, view, &BTreeSet::new(), true)
+    }
+
+    fn changes(plan: &ApplyPlan) -> Vec<String> {
+        plan.changes()
+            .map(|step| format!("{} {} {}", step.action.as_str(), step.unit, step.desired))
+            .collect()
+    }
+
+    #[test]
+    fn templates_and_triggered_services_are_not_started() {
+        let timer = "[Timer]\nOnCalendar=daily\nUnit=job.service\n";
+        let files = [
+            ("a@.service", SERVICE),
+            ("b@.service", REPLICAS),
+            ("job.service", SERVICE),
+            ("p.path", "[Path]\nPathExists=/a\n"),
+            ("p.service", SERVICE),
+            ("t.timer", timer),
+        ];
+        assert_eq!(
+            changes(&plan(&files, &ClusterView::default(), "prod")),
+            [
+                "create a@.service inactive",
+                "create b@.service launched",
+                "create job.service inactive",
+                "create p.path launched",
+                "create p.service loaded",
+                "create t.timer launched"
+            ]
+        );
+        assert_eq!(changes(&plan(&files, &applied(&files), "prod")), [""; 0]);
+    }
+
+    #[test]
+    fn pruning_the_service_of_a_remaining_timer_is_noticed() {
+        let files = [("r.timer", "[Timer]\nOnCalendar=daily\n"), ("r.service", SERVICE)];
+        let target = |kept| plan(kept, &applied(&files), "prod").find_pruned_trigger_target(&folder(kept));
+        assert_eq!(target(&files[..1]).unwrap().0.as_str(), "r.service");
+        assert_eq!(target(&files[1..]), None);
+    }
+
+    #[test]
+    fn plan_says_that_dropping_the_replica_count_removes_the_replicas() {
+        let steps = plan(&[("b@.service", SERVICE)], &applied(&[("b@.service", REPLICAS)]), "prod").steps;
+        assert!(steps[0].notes.join("; ").contains("all replicas are removed"), "{steps:?}");
+    }
+
+    #[test]
+    fn changes_by_hand_are_undone() {
+        let files = [("a.service", SERVICE), ("b@.service", REPLICAS)];
+        let mut view = applied(&files);
+        view.units.get_mut(&"a.service".parse().unwrap()).unwrap().desired = DesiredUnitState::Loaded;
+        view.units.get_mut(&"b@.service".parse().unwrap()).unwrap().replicas_override = Some(5);
+        assert_eq!(
+            changes(&plan(&files, &view, "prod")),
+            ["start a.service launched", "scale b@.service launched"]
+        );
+    }
+
+    #[test]
+    fn prune_removes_only_records_of_the_same_folder() {
+        let mut view =
+            applied(&[("a.service", SERVICE), ("b@.service", REPLICAS), ("hand.service", SERVICE)]);
+        view.units.get_mut(&"hand.service".parse().unwrap()).unwrap().folder = None;
+        let kept = [("a.service", SERVICE)];
+        assert_eq!(changes(&plan(&kept, &view, "prod")), ["prune b@.service inactive"]);
+        assert_eq!(changes(&plan(&kept, &view, "test")), [""; 0]);
+        let without_prune = ApplyPlan::new(&folder(&kept), "prod", &view, &BTreeSet::new(), false);
+        assert_eq!((without_prune.changes().count(), without_prune.orphans.len()), (0, 1));
+        assert!(!without_prune.is_folder_unfamiliar);
+        assert!(plan(&[("other.service", SERVICE)], &view, "prod").is_folder_unfamiliar);
+    }
+
+    #[test]
+    fn plan_id_depends_on_both_versions_of_a_file() {
+        let id = |stored: &str, new: &str| {
+            let (stored, new) = (format!("{SERVICE}#{stored}"), format!("{SERVICE}#{new}"));
+            plan(&[("a.service", &new)], &applied(&[("a.service", &stored)]), "prod").id()
+        };
+        assert_eq!(id("1", "2"), id("1", "2"));
+        assert!(id("1", "2") != id("1", "3") && id("1", "2") != id("0", "2"));
+    }
+
+    #[test]
+    fn a_unit_that_should_run_and_is_inactive_is_started() {
+        let files = [("a.service", SERVICE), ("b@.service", REPLICAS)];
+        let changes_with = |unit: &str, machine: &str, fields: &str| {
+            let mut view = applied(&files);
+            let placement = r#"{"machine":"m1","generation":7,"reason":"","since":""}"#;
+            let state = format!(
+                r#"{{"{machine}":{{"load":"loaded","active":"inactive","sub":"dead","generation":7{fields}}}}}"#
+            );
+            view.placements.insert(unit.parse().unwrap(), serde_json::from_str(placement).unwrap());
+            view.states.insert(unit.parse().unwrap(), serde_json::from_str(&state).unwrap());
+            changes(&plan(&files, &view, "prod"))
+        };
+        assert_eq!(changes_with("a.service", "m1", ""), ["start a.service launched"]);
+        assert_eq!(changes_with("b@2.service", "m1", ""), ["start b@.service launched"]);
+        assert_eq!(changes_with("a.service", "m2", ""), [""; 0]);
+        for expected in [r#","finished":true"#, r#","refused":true"#, r#","problem":"not started: x""#] {
+            assert_eq!(changes_with("a.service", "m1", expected), [""; 0]);
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! `muster unit edit`.
+
+use std::env;
+use std::process::Command;
+
+use super::change::{replace_unit_file, wait_and_combine_failures};
+use super::progress::AwaitedUnitState;
+use super::temp_dir::PrivateTempDir;
+use super::verify::verify_unit_texts;
+use super::{WaitArgs, source, unit_name};
+use crate::cli::Failure;
+use crate::client::Client;
+use crate::model::records::unit::DesiredUnitState;
+use crate::ops;
+
+/// Variables that select the editor, in order of precedence. `FALLBACK_EDITORS` applies if none is set.
+const EDITOR_VARIABLES: [&str; 3] = ["SYSTEMD_EDITOR", "VISUAL", "EDITOR"];
+const FALLBACK_EDITORS: [&str; 4] = ["editor", "nano", "vim", "vi"];
+
+/// Opens a unit's text in an editor and stores the result.
+pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -> Result<(), Failure> {
+    let unit = unit_name(argument)?;
+    let stored = ops::read_record(client, &unit).await?;
+    let record = stored.ok_or_else(|| source::unknown_unit_error(&unit))?.record;
+    let before = ops::read_stored_unit_file(client, &unit, &record.hash).await?;
+    let directory = PrivateTempDir::new()?;
+    let path = directory.write(&unit, &before)?;
+    let text = loop {
+        run_editor(&path)?;
+        let read = std::fs::read_to_string(&path);
+        let text = read.map_err(|error| Failure::new(format!("{}: {error}", path.display())))?;
+        if text == before {
+            outln!("{unit}: unchanged");
+            return Ok(());
+        }
+        let checked = match ops::parse_unit(&unit, text) {
+            Ok(text) => verify_unit_texts(&[(unit.clone(), text.text.clone())]).await.map(|()| text),
+            Err(error) => Err(error.into()),
+        };
+        match checked {
+            Ok(text) => break text,
+            Err(failure) if prompt_retry(&failure)? => {}
+            Err(failure) => return Err(failure),
+        }
+    };
+    let generation = replace_unit_file(client, &unit, &text, |_| {}).await?;
+    outln!("{unit}: replaced");
+    if record.desired != DesiredUnitState::Launched {
+        return Ok(());
+    }
+    wait_and_combine_failures(
+        client,
+        vec![(unit, AwaitedUnitState::Started(generation))],
+        Vec::new(),
+        wait_args,
+    )
+    .await
+}
+
+/// Prints `failure` and asks whether to reopen the editor.
+fn prompt_retry(failure: &Failure) -> Result<bool, Failure> {
+    err!("muster: {}\nEdit it again? [Y/n] ", failure.message);
+    let mut answer = String::new();
+    let read = std::io::stdin().read_line(&mut answer)?;
+    Ok(read > 0 && !answer.trim().eq_ignore_ascii_case("n"))
+}
+
+fn run_editor(path: &std::path::Path) -> Result<(), Failure> {
+    let configured =
+        EDITOR_VARIABLES.iter().find_map(|name| env::var(name).ok().filter(|value| !value.trim().is_empty()));
+    let choices: Vec<String> = match configured {
+        Some(configured) => vec![configured],
+        None => FALLBACK_EDITORS.map(String::from).into(),
+    };
+    for editor in &choices {
+        let mut words = editor.split_whitespace();
+        let Some(program) = words.next() else { continue };
+        match Command::new(program).args(words).arg(path).status() {
+            Ok(status) if status.success() => return Ok(()),
+            Ok(status) => {
+                return Err(Failure::new(format!("{program} failed ({status}); nothing was changed")));
+            }
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => return Err(Failure::new(format!("{program}: {error}"))),
+        }
+    }
+    Err(Failure::new(format!("no editor found (tried {}); set EDITOR", choices.join(", "))))
+}

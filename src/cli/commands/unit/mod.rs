@@ -1,0 +1,400 @@
+//! `muster unit`.
+
+mod adopt;
+pub(in crate::cli) mod apply;
+mod change;
+mod drain;
+mod drift;
+mod edit;
+mod failures;
+mod jobs;
+mod lifecycle;
+mod list;
+mod logs;
+mod names;
+mod preview;
+mod progress;
+mod rebalance;
+mod scale;
+mod show;
+mod source;
+mod temp_dir;
+mod timer_service;
+mod update;
+mod update_watch;
+mod verify;
+mod wait;
+
+pub(in crate::cli) use drain::{drain, set_machine_leaving};
+pub(in crate::cli) use list::{COLUMNS, row_cells, simple_table as table};
+pub(in crate::cli) use preview::DryRunArgs;
+pub(in crate::cli) use temp_dir::PrivateTempDir;
+pub(in crate::cli) use verify::verify_unit_texts;
+
+pub(in crate::cli) use crate::status::{ClusterView, UnitRow, unit_rows};
+
+use std::time::Duration;
+
+use clap::Subcommand;
+
+use crate::cli::braces::expand_all_braces;
+use crate::cli::{Context, Failure, block_on};
+use crate::client::Client;
+use crate::ids::{UNIT_SUFFIXES, UnitName};
+use crate::model::nearest::most_similar_word;
+use crate::model::options::MAX_REPLICAS;
+
+/// Submit, start, stop and inspect units.
+///
+/// A name without a suffix is a service. A unit is looked up in this order: the store, a local file, a template in the
+/// store, a local template file. A Quadlet file such as web.container is the unit web.service; see `muster help
+/// containers`.
+#[derive(clap::Args, Debug)]
+#[command(subcommand_required = true, arg_required_else_help = false)]
+pub struct Args {
+    #[command(subcommand)]
+    command: UnitSubcommand,
+}
+
+#[derive(Subcommand, Debug)]
+enum UnitSubcommand {
+    /// Store units in the cluster without starting them
+    Submit(SubmitUnitsArgs),
+    /// Start units on eligible machines and wait until they are active
+    Start(StartUnitsArgs),
+    /// Stop units and wait until they are inactive; they keep their placement
+    Stop(UnitActionArgs),
+    /// Restart units, or start them if they do not run
+    Restart(UnitActionArgs),
+    /// Reload the configuration of running units
+    Reload(UnitActionArgs),
+    /// Place units and load them into systemd without starting them
+    Load(UnitActionArgs),
+    /// Stop units and remove them from their machines; they stay in the store
+    Unload(UnitActionArgs),
+    /// Edit a unit file; a running unit is restarted
+    Edit(EditUnitArgs),
+    #[command(flatten)]
+    Update(update::UpdateCommand),
+    /// Set a template's number of replicas and wait for them
+    Scale(ScaleArgs),
+    /// Run a scheduled job now, wait for it and exit with its status
+    RunNow(jobs::RunNowArgs),
+    /// List the last runs of a scheduled job and its next due time
+    Runs(jobs::ListJobRunsArgs),
+    /// Stop units and delete them from the store
+    #[command(visible_alias = "rm")]
+    Destroy(UnitActionArgs),
+    Adopt(adopt::AdoptArgs),
+    Release(adopt::ReleaseArgs),
+    /// List units with their machine, state and problems
+    #[command(visible_alias = "list")]
+    Ls(ListUnitsArgs),
+    /// List units masked, edited or extended locally on a machine; status 0: none, 2: some
+    Drift(DriftArgs),
+    /// Spread units evenly across machines, one move at a time
+    Rebalance(RebalanceArgs),
+    /// Print stored unit files
+    Cat(UnitNamesArgs),
+    /// Show the cluster state and systemd status of units
+    Status(UnitNamesArgs),
+    #[command(visible_alias = "journal")]
+    Logs(logs::Args),
+}
+
+impl UnitSubcommand {
+    /// Fails if the command needs cluster units but an argument names an adopted one.
+    async fn refuse_adopted_units(&self, client: &Client) -> Result<(), Failure> {
+        let (outcome, arguments) = match self {
+            Self::Submit(args) => ("submitted", args.units.as_slice()),
+            Self::Start(args) => ("started", args.units.as_slice()),
+            Self::Stop(args) => ("stopped", args.units.as_slice()),
+            Self::Restart(args) => ("restarted", args.units.as_slice()),
+            Self::Reload(args) => ("reloaded", args.units.as_slice()),
+            Self::Load(args) => ("loaded", args.units.as_slice()),
+            Self::Unload(args) => ("unloaded", args.units.as_slice()),
+            Self::Destroy(args) => ("destroyed", args.units.as_slice()),
+            Self::Edit(args) => ("edited", std::slice::from_ref(&args.unit)),
+            Self::Cat(args) => ("printed", args.units.as_slice()),
+            _ => return Ok(()),
+        };
+        let arguments = expand_all_braces(arguments)?;
+        let abort = failures::append_unprocessed_units(outcome, &arguments);
+        adopt::refuse_adopted_units(client, &arguments).await.map_err(abort)
+    }
+}
+
+#[derive(clap::Args, Debug)]
+struct SubmitUnitsArgs {
+    /// Unit files, or names of instances of a template
+    #[arg(required = true, value_name = "UNIT")]
+    units: Vec<String>,
+
+    /// Replace the stored unit file; a running unit is restarted
+    #[arg(long)]
+    replace: bool,
+}
+
+#[derive(clap::Args, Debug)]
+struct StartUnitsArgs {
+    /// Names or files of units
+    #[arg(required = true, value_name = "UNIT")]
+    units: Vec<String>,
+
+    /// Replace the stored unit file first
+    #[arg(long)]
+    replace: bool,
+
+    #[command(flatten)]
+    caution: DryRunArgs,
+
+    /// Do not wait for the result
+    #[arg(long)]
+    no_block: bool,
+
+    /// How long to wait, such as 5m, including for an eligible machine [default: 90s; fail at once if there is none]
+    #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", conflicts_with = "no_block")]
+    wait: Option<Duration>,
+}
+
+#[derive(clap::Args, Debug)]
+struct ScaleArgs {
+    /// Name of a template with Replicas=, such as web@
+    #[arg(value_name = "TEMPLATE")]
+    template: String,
+
+    /// Number of replicas
+    #[arg(value_name = "N", value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_REPLICAS)))]
+    count: u32,
+
+    #[command(flatten)]
+    caution: DryRunArgs,
+
+    #[command(flatten)]
+    how: WaitArgs,
+}
+
+#[derive(clap::Args, Debug)]
+struct EditUnitArgs {
+    /// Name of a unit
+    #[arg(value_name = "UNIT")]
+    unit: String,
+
+    /// Do not wait for the restart
+    #[arg(long)]
+    no_block: bool,
+}
+
+#[derive(clap::Args, Debug)]
+struct UnitActionArgs {
+    /// Names of units, or patterns such as 'web@*'
+    #[arg(required = true, value_name = "UNIT")]
+    units: Vec<String>,
+
+    #[command(flatten)]
+    how: WaitArgs,
+}
+
+// Without `--wait`, a command uses the default timeout and fails at once if a unit cannot be placed.
+#[derive(clap::Args, Clone, Copy, Debug)]
+struct WaitArgs {
+    /// Do not wait for the result
+    #[arg(long)]
+    no_block: bool,
+
+    /// How long to wait, such as 5m [default: 90s]
+    #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", conflicts_with = "no_block")]
+    wait: Option<Duration>,
+
+    /// Proceed even if a budget would be exceeded
+    #[arg(long)]
+    force: bool,
+}
+
+impl UnitActionArgs {
+    fn names(&self) -> Result<Vec<String>, Failure> {
+        expand_all_braces(&self.units)
+    }
+}
+
+#[derive(clap::Args, Debug)]
+struct ListUnitsArgs {
+    /// Only these units, or those that match a pattern such as 'web@*'
+    #[arg(value_name = "UNIT")]
+    units: Vec<String>,
+
+    /// Include templates and units that are not started
+    #[arg(short, long)]
+    all: bool,
+
+    /// Refresh the list on every change until interrupted
+    #[arg(short, long)]
+    watch: bool,
+}
+
+#[derive(clap::Args, Debug)]
+struct RebalanceArgs {
+    #[command(flatten)]
+    caution: DryRunArgs,
+
+    /// Do not wait for the result
+    #[arg(long)]
+    no_block: bool,
+
+    /// How long to wait, such as 5m [default: 90s]
+    #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", conflicts_with = "no_block")]
+    wait: Option<Duration>,
+}
+
+#[derive(clap::Args, Debug)]
+struct DriftArgs {
+    /// Only these units, or those that match a pattern such as 'web@*'
+    #[arg(value_name = "UNIT")]
+    units: Vec<String>,
+}
+
+#[derive(clap::Args, Debug)]
+struct UnitNamesArgs {
+    /// Names of units, or patterns such as 'web@*'
+    #[arg(required = true, value_name = "UNIT")]
+    units: Vec<String>,
+}
+
+pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    let settings = context.client_settings()?;
+    let client = Client::new(&settings)?;
+    block_on(async {
+        args.command.refuse_adopted_units(&client).await?;
+        match args.command {
+            UnitSubcommand::Adopt(args) => adopt::adopt_units(&client, args, context.output).await,
+            UnitSubcommand::Release(args) => adopt::release_units(&client, args, context.output).await,
+            UnitSubcommand::Submit(args) => {
+                change::submit_units(&client, &expand_all_braces(&args.units)?, args.replace).await
+            }
+            UnitSubcommand::Start(args) => {
+                let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
+                let units = expand_all_braces(&args.units)?;
+                if args.caution != DryRunArgs::default() {
+                    let starts = preview::planned_starts(&client, &units, args.replace).await?;
+                    if !args.caution.should_start_units(&client, &starts).await? {
+                        return Ok(());
+                    }
+                }
+                change::start_units(&client, &units, args.replace, wait_args).await
+            }
+            UnitSubcommand::Stop(args) => change::stop_units(&client, &args.names()?, args.how).await,
+            UnitSubcommand::Restart(args) => {
+                lifecycle::restart_units(&client, &args.names()?, args.how).await
+            }
+            UnitSubcommand::Reload(args) => lifecycle::reload_units(&client, &args.names()?, args.how).await,
+            UnitSubcommand::Load(args) => lifecycle::load_units(&client, &args.names()?, args.how).await,
+            UnitSubcommand::Unload(args) => lifecycle::unload_units(&client, &args.names()?, args.how).await,
+            UnitSubcommand::Edit(args) => {
+                edit::edit(
+                    &client,
+                    &args.unit,
+                    WaitArgs { no_block: args.no_block, wait: None, force: false },
+                )
+                .await
+            }
+            UnitSubcommand::Update(command) => update::run(&client, command, context.output).await,
+            UnitSubcommand::Scale(args) => {
+                scale::scale(&client, &args.template, args.count, &args.caution, args.how).await
+            }
+            UnitSubcommand::RunNow(args) => jobs::run_now(&client, &args, context.output).await,
+            UnitSubcommand::Runs(args) => jobs::list_runs(&client, &args, context.output).await,
+            UnitSubcommand::Destroy(args) => change::destroy_units(&client, &args.names()?, args.how).await,
+            UnitSubcommand::Ls(args) => {
+                let filter = list::UnitFilter::new(&expand_all_braces(&args.units)?, args.all)?;
+                list::list_units(&client, &filter, args.watch, context.output).await
+            }
+            UnitSubcommand::Drift(args) => {
+                let filter = list::UnitFilter::new(&expand_all_braces(&args.units)?, true)?;
+                drift::list_drift(&client, &filter, context.output).await
+            }
+            UnitSubcommand::Rebalance(args) => {
+                let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
+                rebalance::rebalance(&client, &args.caution, wait_args).await
+            }
+            UnitSubcommand::Cat(args) => {
+                show::print_unit_files(&client, &expand_all_braces(&args.units)?).await
+            }
+            UnitSubcommand::Status(args) => {
+                show::print_unit_status(&client, &settings, &expand_all_braces(&args.units)?, context.output)
+                    .await
+            }
+            UnitSubcommand::Logs(args) => logs::print_logs(&client, &settings, &args, context.output).await,
+        }
+    })
+}
+
+/// Parses an argument as a unit name. Strips the directory and appends `.service` if there is no suffix.
+/// `web.container` names `web.service`.
+pub(in crate::cli) fn unit_name(argument: &str) -> Result<UnitName, Failure> {
+    let name = argument.rsplit('/').next().unwrap_or_default();
+    if let Some(stem) = name.strip_suffix(crate::model::unitfile::quadlet::CONTAINER_SUFFIX) {
+        return format!("{stem}.service").parse().map_err(Failure::usage);
+    }
+    if let Some((stem, suffix)) = name.rsplit_once('.')
+        && name.parse::<UnitName>().is_err()
+        && format!("{name}.service").parse::<UnitName>().is_ok()
+        && let Some(meant) = most_similar_word(suffix, UNIT_SUFFIXES.iter().map(|suffix| &suffix[1..]))
+    {
+        return Err(Failure::usage(format!(
+            "unknown unit type in \"{name}\": did you mean {stem}.{meant} or {name}.service?"
+        )));
+    }
+    let service = || format!("{name}.service").parse();
+    let has_suffix = UNIT_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
+    name.parse()
+        .or_else(|refusal| {
+            service().map_err(|other| if has_suffix || name.is_empty() { refusal } else { other })
+        })
+        .map_err(Failure::usage)
+}
+
+fn unit_names(arguments: &[String]) -> Result<Vec<UnitName>, Failure> {
+    let mut names = Vec::new();
+    for argument in arguments {
+        let name = unit_name(argument)?;
+        if !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    Ok(names)
+}
+
+/// Joins failures into one with the highest exit status. Returns `Ok` if there are none.
+fn combine_failures(failures: Vec<Failure>) -> Result<(), Failure> {
+    match failures.as_slice() {
+        [] => Ok(()),
+        [only] => Err(Failure::with_code(only.code, &only.message)),
+        several => {
+            let code = several.iter().map(|failure| failure.code).max().unwrap_or(1);
+            let lines: Vec<&str> = several.iter().map(|failure| failure.message.as_str()).collect();
+            Err(Failure::with_code(code, lines.join("\nmuster: ")))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unit_name_defaults_to_service_and_ignores_directories() {
+        for (argument, name) in [
+            ("web", "web.service"),
+            ("web@1", "web@1.service"),
+            ("units/a.timer", "a.timer"),
+            ("a.b", "a.b.service"),
+            ("units/web@.container", "web@.service"),
+        ] {
+            assert_eq!(unit_name(argument).unwrap().as_str(), name);
+        }
+        assert!(unit_name("web@3.servic").unwrap_err().message.contains("web@3.service"));
+        assert!(unit_name("units/").is_err());
+        assert!(!unit_name(&"x".repeat(300)).unwrap_err().message.contains("must end in"));
+        assert_eq!(unit_name("a b").unwrap_err().code, crate::cli::EX_USAGE);
+    }
+}

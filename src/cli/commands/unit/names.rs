@@ -1,0 +1,111 @@
+//! Resolves unit arguments: matches patterns against the stored units.
+
+use super::{unit_name, unit_names};
+use crate::cli::Failure;
+use crate::cli::terminal::tree::read_tree;
+use crate::client::Client;
+use crate::ids::UnitName;
+use crate::model::options::UnitPatterns;
+use crate::model::tree::DirectoryTree;
+use crate::model::{self, UNITS_DIR, replicas};
+use crate::ops::{self, RegistryError};
+
+/// Converts command-line arguments to unit names. A pattern such as `web@*` expands to the matching units in the store.
+///
+/// # Errors
+/// Fails if a name is invalid or a pattern matches nothing.
+pub(super) async fn resolve_units(client: &Client, arguments: &[String]) -> Result<Vec<UnitName>, Failure> {
+    if !arguments.iter().any(|argument| is_pattern(argument)) {
+        return unit_names(arguments);
+    }
+    let all = read_tree(client, UNITS_DIR).await?;
+    let all: Vec<UnitName> = all.files.keys().filter_map(|key| model::parse_unit_key(key)).collect();
+    let mut resolved: Vec<UnitName> = Vec::new();
+    for argument in arguments {
+        let before = resolved.len();
+        if is_pattern(argument) {
+            let pattern = parse_pattern(argument)?;
+            resolved.extend(all.iter().filter(|unit| pattern.matches(unit)).cloned());
+            if resolved.len() == before {
+                return Err(Failure::new(format!("no unit matches \"{argument}\"")));
+            }
+        } else {
+            resolved.push(unit_name(argument)?);
+        }
+    }
+    let mut seen = std::collections::BTreeSet::new();
+    resolved.retain(|unit| seen.insert(unit.clone()));
+    Ok(resolved)
+}
+
+/// Like [`resolve_units`], but also prefetches all unit records if there is more than one unit.
+pub(super) async fn resolve_units_and_read_records(
+    client: &Client,
+    arguments: &[String],
+) -> Result<(Vec<UnitName>, DirectoryTree), Failure> {
+    let units = resolve_units(client, arguments).await?;
+    let records =
+        if units.len() > 1 { read_tree(client, UNITS_DIR).await? } else { DirectoryTree::default() };
+    Ok((units, records))
+}
+
+/// Replaces patterns with the matching stored units. Other arguments stay unchanged, because they may be paths.
+///
+/// # Errors
+/// A pattern matches nothing.
+pub(super) async fn expand_patterns(client: &Client, arguments: &[String]) -> Result<Vec<String>, Failure> {
+    let mut all = Vec::new();
+    for argument in arguments {
+        if is_pattern(argument) {
+            let units = resolve_units(client, std::slice::from_ref(argument)).await?;
+            // Skip templates, which cannot run.
+            all.extend(units.iter().filter(|unit| !unit.is_template()).map(UnitName::to_string));
+        } else {
+            all.push(argument.clone());
+        }
+    }
+    Ok(all)
+}
+
+/// Returns `units` with each template that sets `Replicas=` replaced by the names of its instances.
+pub(super) async fn expand_replicas(client: &Client, units: &[UnitName]) -> Result<Vec<UnitName>, Failure> {
+    let mut all = Vec::new();
+    for unit in units {
+        let count = match unit.is_template() {
+            true => match ops::read_record(client, unit).await {
+                Ok(stored) => stored.and_then(|stored| replicas::count(unit, &stored.record)),
+                // The replica count of a damaged record is unknown.
+                Err(RegistryError::Corrupt(_)) => None,
+                Err(error) => return Err(error.into()),
+            },
+            false => None,
+        };
+        match count {
+            Some(count) => all.extend(replicas::instance_names(unit, count)),
+            None => all.push(unit.clone()),
+        }
+    }
+    Ok(all)
+}
+
+fn is_pattern(text: &str) -> bool {
+    // Check only the file name, because directory names in a path may contain wildcard characters.
+    text.rsplit('/').next().unwrap_or(text).contains(['*', '?', '['])
+}
+
+/// Compiles a pattern or unit name into a matcher.
+pub(super) fn parse_pattern(text: &str) -> Result<UnitPatterns, Failure> {
+    // The `.service` suffix is optional, as in unit names.
+    let texts = match is_pattern(text) {
+        true => {
+            let stem = text.strip_suffix(model::unitfile::quadlet::CONTAINER_SUFFIX).unwrap_or(text);
+            vec![text.to_string(), format!("{stem}.service")]
+        }
+        false => vec![unit_name(text)?.to_string()],
+    };
+    let pattern = UnitPatterns::new(&texts);
+    if pattern.is_empty() {
+        return Err(Failure::usage(format!("invalid unit pattern \"{text}\"")));
+    }
+    Ok(pattern)
+}

@@ -1,0 +1,80 @@
+//! `muster unit rebalance`.
+
+use std::collections::BTreeMap;
+
+use tokio::time::{Instant, sleep_until};
+
+use super::wait::DEFAULT_TIMEOUT;
+use super::{DryRunArgs, WaitArgs};
+use crate::cli::Failure;
+use crate::client::{Client, Mirror, PutOptions};
+use crate::clock::wall_time;
+use crate::ids::{MachineId, UnitName};
+use crate::model::{REBALANCE_DIR, REBALANCE_REQUEST_KEY, RecordTime};
+use crate::schedule::balance::{plan_all_moves, units_in_transition};
+use crate::status::preview::load_cluster;
+use crate::status::{ClusterView, LiveClusterView};
+
+/// Requests a rebalance and prints each move.
+pub(super) async fn rebalance(
+    client: &Client,
+    dry_run: &DryRunArgs,
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    if !dry_run.should_apply_plan(client, plan_all_moves).await? {
+        return Ok(());
+    }
+    let before = machine_by_unit(&ClusterView::load(client).await?);
+    let value = serde_json::json!({ "since": RecordTime::new(wall_time()) }).to_string();
+    let request_index =
+        client.put(REBALANCE_REQUEST_KEY, &PutOptions { value: Some(value), ..Default::default() }).await;
+    let request_index = request_index?.node.modified_index;
+    if wait_args.no_block {
+        return Ok(());
+    }
+    let (mut live, mut request) = (LiveClusterView::open(client), Mirror::open(client, REBALANCE_DIR));
+    let mut deadline = Instant::now() + wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
+    let mut reported = before.clone();
+    loop {
+        // Read the rebalance request before the placements. The scheduler deletes the request only after it has written
+        // the moves.
+        let is_done = request
+            .read(|tree| tree.index >= request_index && !tree.files.contains_key(REBALANCE_REQUEST_KEY));
+        if let Some(view) = live.view() {
+            for (unit, id) in machine_by_unit(&view) {
+                if reported.insert(unit.clone(), id.clone()).is_some_and(|from| from != id) {
+                    outln!("{unit}: moving to {}", view.machine_name(&id));
+                    // Each move waits for health, so the default timeout applies to one move.
+                    if wait_args.wait.is_none() {
+                        deadline = Instant::now() + DEFAULT_TIMEOUT;
+                    }
+                }
+            }
+            if is_done == Some(true) {
+                let moved =
+                    reported.iter().filter(|(unit, id)| before.get(*unit).is_some_and(|from| from != *id));
+                outln!("{} unit(s) moved", moved.count());
+                return Ok(());
+            }
+        }
+        tokio::select! {
+            () = live.changed() => {}
+            () = request.changed() => {}
+            () = sleep_until(deadline) => {
+                let pending = units_in_transition(&load_cluster(client).await?);
+                let pending: Vec<&str> = pending.iter().map(UnitName::as_str).collect();
+                let pending = if pending.is_empty() { "the next move".into() } else { pending.join(", ") };
+                return Err(Failure::new(format!(
+                    "timed out waiting for {pending}; rebalancing continues; run `muster unit ls` to check it"
+                )));
+            }
+        }
+    }
+}
+
+fn machine_by_unit(view: &ClusterView) -> BTreeMap<UnitName, MachineId> {
+    view.placements
+        .iter()
+        .filter_map(|(unit, placement)| Some((unit.clone(), placement.machine.clone()?)))
+        .collect()
+}

@@ -1,0 +1,291 @@
+//! `muster unit cat` and `muster unit status`.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt, stream};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{adopt, combine_failures, names, source};
+use crate::cli::terminal::say::{self, strip_controls};
+use crate::cli::terminal::this_machine;
+use crate::cli::{Failure, Format};
+use crate::client::{AgentClient, Client};
+use crate::config::ClientSettings;
+use crate::ids::{MachineId, UnitName};
+use crate::model::options::failure::FailureHistory;
+use crate::model::records::unit::{
+    DesiredUnitState, PartitionPolicy, PlacementRecord, UnitRecord, UnitState,
+};
+use crate::model::replicas;
+use crate::ops;
+use crate::status::ClusterView;
+use crate::status::update_status::UpdateStatus;
+use crate::status::{adoption_note, job_status};
+
+pub(super) async fn print_unit_files(client: &Client, arguments: &[String]) -> Result<(), Failure> {
+    let units = names::resolve_units(client, arguments).await?;
+    let several = units.len() > 1;
+    for unit in units {
+        let stored = ops::read_record(client, &unit).await?;
+        let record = stored.ok_or_else(|| source::unknown_unit_error(&unit))?.record;
+        let text = ops::read_stored_unit_file(client, &unit, &record.hash).await?;
+        if several {
+            outln!("# {unit}");
+        }
+        say::print_data(&text)?;
+        if !text.ends_with('\n') {
+            outln!();
+        }
+    }
+    Ok(())
+}
+
+const MAX_CONCURRENT_REQUESTS: usize = 32;
+
+/// Exit status of `muster unit status` if a unit is not active, as in systemctl(1).
+const NOT_ACTIVE_EXIT_STATUS: u8 = 3;
+
+pub(super) async fn print_unit_status(
+    client: &Client,
+    settings: &ClientSettings,
+    arguments: &[String],
+    format: Format,
+) -> Result<(), Failure> {
+    let units = names::resolve_units(client, arguments).await?;
+    let view = ClusterView::load(client).await?;
+    let (units, unknown): (Vec<UnitName>, Vec<UnitName>) =
+        units.into_iter().partition(|unit| is_cluster_unit(&view, unit) || is_adopted_only(&view, unit));
+    let unknown = unknown.iter().map(source::unknown_unit_error).collect();
+    // Show a template together with its replicas.
+    let with_replicas = |unit: UnitName| {
+        let instances = replicas::instance_names(&unit, replica_count(&view, &unit).unwrap_or_default())
+            .collect::<Vec<_>>();
+        std::iter::once(unit).chain(instances)
+    };
+    let units: Vec<UnitName> = units.into_iter().flat_map(with_replicas).collect();
+    if units.is_empty() {
+        return combine_failures(unknown);
+    }
+    if format == Format::Json {
+        let all: Vec<_> = units.iter().map(|unit| unit_status_json(&view, unit)).collect();
+        jsonln!(serde_json::to_string_pretty(&all)?);
+    } else {
+        let systemd_texts = fetch_systemd_status(settings, &view, &units).await?;
+        let blocks: Vec<String> =
+            units.iter().map(|unit| format_status(&view, unit, &systemd_texts)).collect();
+        out!("{}", blocks.join("\n"));
+    }
+    combine_failures(unknown)?;
+    if units.iter().all(|unit| {
+        replica_count(&view, unit).is_some()
+            || is_active(&view, unit)
+            || job_status::is_healthy_job(&view, unit)
+    }) {
+        Ok(())
+    } else {
+        Err(Failure::with_code(NOT_ACTIVE_EXIT_STATUS, ""))
+    }
+}
+
+/// systemd's status text per unit and machine.
+type SystemdStatusTexts = BTreeMap<(UnitName, MachineId), String>;
+
+/// Fetches systemd's status text for each unit from the agents on its machines. Skips agents without a known API
+/// address.
+async fn fetch_systemd_status(
+    settings: &ClientSettings,
+    view: &ClusterView,
+    units: &[UnitName],
+) -> Result<SystemdStatusTexts, Failure> {
+    let local_id = this_machine::machine_id_or_local(None).ok();
+    let agents = AgentClient::new(settings, &view.machines, local_id)?;
+    let locations = |unit: &UnitName| {
+        let machines = view.states.get(unit).into_iter().flat_map(|states| states.keys().cloned());
+        let machines = machines.chain(view.adoptions_of(unit).map(|adopted| adopted.machine.clone()));
+        machines.map(|machine| (unit.clone(), machine)).collect::<Vec<_>>()
+    };
+    let locations = units.iter().flat_map(locations).filter(|(_, machine)| agents.has_address(machine));
+    let fetch = async |(unit, machine): (UnitName, MachineId)| {
+        let fetch = async {
+            let response =
+                agents.get(&machine, "status", &[("unit", unit.to_string())]).await?.read_to_end().await?;
+            serde_json::from_str::<AgentStatusText>(&response).map_err(|error| error.to_string())
+        };
+        let text = match fetch.await {
+            Ok(status) => status.text.lines().map(|line| strip_controls(line) + "\n").collect(),
+            // Not fatal: the state from the store is still printed.
+            Err(reason) => {
+                strip_controls(&format!(
+                    "cannot get the systemd status from {}: {reason}",
+                    view.machine_name(&machine)
+                )) + "\n"
+            }
+        };
+        ((unit, machine), text)
+    };
+    Ok(stream::iter(locations).map(fetch).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await)
+}
+
+/// Body of an agent's response to a unit status request.
+#[derive(Deserialize)]
+struct AgentStatusText {
+    text: String,
+}
+
+fn replica_count(view: &ClusterView, unit: &UnitName) -> Option<u32> {
+    replicas::count(unit, view.units.get(unit)?)
+}
+
+/// Returns whether the unit is running on at least one machine and has not failed on any. An adopted unit must be
+/// healthy on all its machines.
+fn is_active(view: &ClusterView, unit: &UnitName) -> bool {
+    if is_adopted_only(view, unit) {
+        return view.adoptions_of(unit).all(|adopted| adopted.is_healthy());
+    }
+    let states = || view.states.get(unit).into_iter().flat_map(|states| states.values());
+    states().any(|state| matches!(state.active.as_str(), "active" | "reloading"))
+        && states().all(|state| state.active != "failed")
+}
+
+fn is_cluster_unit(view: &ClusterView, unit: &UnitName) -> bool {
+    view.units.contains_key(unit) || view.states.contains_key(unit) || view.parse_errors.contains_key(unit)
+}
+
+fn is_adopted_only(view: &ClusterView, unit: &UnitName) -> bool {
+    !is_cluster_unit(view, unit) && view.adoptions_of(unit).next().is_some()
+}
+
+fn format_adopted_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdStatusTexts) -> String {
+    let (mut text, mut details) = (format!("{unit}\n  Desired:  none (adopted)\n"), String::new());
+    let mut add_line = |name: &str, value: &str| text += &format!("  {name:<10}{}\n", strip_controls(value));
+    for adopted in view.adoptions_of(unit) {
+        let state = adopted.report.as_ref().map_or("unknown".into(), |report| format_state(&report.state));
+        add_line("Machine:", &format!("{}: {state}", view.machine_name(&adopted.machine)));
+        if let Some(options) = adopted.record.as_ref().map(adopt::format_options).filter(|it| !it.is_empty())
+        {
+            add_line("Options:", &options);
+        }
+        if !adopted.is_healthy() {
+            add_line("Problem:", adoption_note(view, adopted).trim_start_matches("adopted; "));
+        }
+        if let Some(status) = systemd_texts.get(&(unit.clone(), adopted.machine.clone())) {
+            details += &format!("\nOn {}:\n{}\n", view.machine_name(&adopted.machine), status.trim_end());
+        }
+    }
+    text + &details
+}
+
+fn unit_status_json(view: &ClusterView, unit: &UnitName) -> serde_json::Value {
+    json!({
+        "unit": unit,
+        "record": view.units.get(unit),
+        "schedule": view.placements.get(unit),
+        "states": view.states.get(unit),
+        "error": view.parse_errors.get(unit),
+        "adopted": view.adoptions_of(unit).map(adopt::to_json).collect::<Vec<_>>(),
+    })
+}
+
+fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdStatusTexts) -> String {
+    if is_adopted_only(view, unit) {
+        return format_adopted_status(view, unit, systemd_texts);
+    }
+    let mut lines = vec![unit.to_string()];
+    let mut add_line =
+        |name: &str, text: String| lines.push(format!("  {name:<10}{}", strip_controls(&text)));
+    if let Some(error) = view.parse_errors.get(unit) {
+        add_line("Error:", error.clone());
+    }
+    match view.units.get(unit) {
+        Some(record) => {
+            add_line("Desired:", format!("{} (request {})", record.desired, record.generation));
+            add_line("Hash:", record.hash.chars().take(7).collect());
+            let partition =
+                (record.on_partition == PartitionPolicy::Stop).then(|| "OnPartition=stop".to_string());
+            for (line, option) in record.options.to_unit_file_lines().into_iter().chain(partition).enumerate()
+            {
+                add_line(if line == 0 { "Options:" } else { "" }, option);
+            }
+            match view.placements.get(unit) {
+                _ if record.options.global => add_line("Placed:", "on every eligible machine".into()),
+                Some(placement) => {
+                    let location =
+                        placement.machine.as_ref().map_or("nowhere".into(), |id| view.machine_name(id));
+                    let (since, generation) = (&placement.since, placement.generation);
+                    add_line("Placed:", format!("{location} since {since} (generation {generation})"));
+                    add_line("Reason:", placement.reason.clone());
+                    let failures = failure_history(view, unit, record, placement);
+                    if failures.count > 1 || !placement.failures.is_none() {
+                        add_line("Failures:", format_failures(view, &failures));
+                    }
+                }
+                None if unit.is_template() => {
+                    if let Some(count) = replicas::count(unit, record) {
+                        add_line("Replicas:", count.to_string());
+                    }
+                    UpdateStatus::latest_for_template(view, unit)
+                        .into_iter()
+                        .for_each(|it| add_line("Update:", it.summary()));
+                }
+                None if record.desired > DesiredUnitState::Inactive => add_line("Placed:", "not yet".into()),
+                None => {}
+            }
+        }
+        None => add_line("Desired:", "none (destroyed)".into()),
+    }
+    job_status::status_lines(view, unit).into_iter().for_each(|(name, text)| add_line(name, text));
+    let mut status_texts = Vec::new();
+    for (id, state) in view.states.get(unit).into_iter().flatten() {
+        add_line("Machine:", format!("{}: {}", view.machine_name(id), format_state(state)));
+        state.drift.iter().for_each(|drift| add_line("Drift:", drift.clone()));
+        if !state.error.is_empty() {
+            add_line("Problem:", state.error.clone());
+        }
+        match systemd_texts.get(&(unit.clone(), id.clone())) {
+            Some(text) => status_texts.push(text.trim_end().to_string()),
+            None => state.log.iter().for_each(|line| add_line("", line.clone())),
+        }
+    }
+    for text in status_texts {
+        lines.extend([String::new(), text]);
+    }
+    lines.push(String::new());
+    lines.join("\n")
+}
+
+/// Returns a unit's consecutive failures. The placement record lists only the failures that the scheduler has already
+/// retried, so the latest failure is added from the state that the machine reports.
+fn failure_history(
+    view: &ClusterView,
+    unit: &UnitName,
+    record: &UnitRecord,
+    placement: &PlacementRecord,
+) -> FailureHistory {
+    let recorded = placement.failures.clone();
+    let state = |id: &MachineId| view.states.get(unit)?.get(id);
+    let is_last = |state: &UnitState| state.active == "failed" && state.generation == placement.generation;
+    match placement.machine.as_ref().filter(|id| state(id).is_some_and(is_last)) {
+        Some(id) => recorded.with_failure_on(record.generation, id),
+        None => recorded,
+    }
+}
+
+fn format_failures(view: &ClusterView, failures: &FailureHistory) -> String {
+    let machines: Vec<String> = failures.machines.iter().map(|id| view.machine_name(id)).collect();
+    format!("{} in a row, on {}", failures.count, machines.join(", "))
+}
+
+fn format_state(state: &UnitState) -> String {
+    let mut text = format!("{} ({})", state.active, state.sub);
+    if !state.since.is_empty() {
+        text.push_str(&format!(" since {}", state.since));
+    }
+    if let Some(pid) = state.main_pid {
+        text.push_str(&format!(", main PID {pid}"));
+    }
+    if state.active == "failed" && !state.result.is_empty() {
+        text.push_str(&format!(", result: {}", state.result));
+    }
+    text
+}

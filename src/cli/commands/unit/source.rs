@@ -1,0 +1,171 @@
+//! Finds a unit's text in a local file or a template.
+
+use std::path::{Path, PathBuf};
+
+use super::unit_name;
+use crate::cli::Failure;
+use crate::client::Client;
+use crate::ids::UnitName;
+use crate::model::records::unit::UnitRecord;
+use crate::model::replicas;
+use crate::model::unitfile;
+use crate::model::unitfile::quadlet::{self, CONTAINER_SUFFIX, QuadletFiles};
+use crate::ops::{ParsedUnit, RegistryError, parse_unit, read_record, read_stored_unit_file};
+use crate::status::ClusterView;
+
+/// Reads and validates the file that `argument` names, if it exists.
+pub(super) fn read_local_unit(argument: &str, unit: &UnitName) -> Result<Option<ParsedUnit>, Failure> {
+    let text = match read_unit_file(Path::new(argument))? {
+        None => read_sibling_unit_file(argument, unit)?,
+        found => found,
+    };
+    Ok(text.map(|text| parse_unit(unit, text)).transpose()?)
+}
+
+/// Reads the file for the unit `name` from the directory of the path `argument`. A service may have a `.container` file
+/// instead of a `.service` file.
+fn read_sibling_unit_file(argument: &str, name: &UnitName) -> Result<Option<String>, Failure> {
+    let read = |file: &str| read_unit_file(&PathBuf::from(argument).with_file_name(file));
+    if !argument.ends_with(CONTAINER_SUFFIX)
+        && let Some(text) = read(name.as_str())?
+    {
+        return Ok(Some(text));
+    }
+    if name.suffix() == "service" { read(&quadlet::file_name(name)) } else { Ok(None) }
+}
+
+/// Returns the unit file for a unit that is not stored yet: the local file if there is one, otherwise the template's.
+pub(super) async fn find_unit_text(
+    client: &Client,
+    argument: &str,
+    unit: &UnitName,
+) -> Result<ParsedUnit, Failure> {
+    if let Some(found) = read_local_unit(argument, unit)? {
+        return Ok(found);
+    }
+    if let Some(found) = unit_file_from_template(client, argument, unit).await? {
+        return Ok(found);
+    }
+    let template = unit.template().map(|template| format!(", nor was its template {template}"));
+    let template = template.unwrap_or_default();
+    Err(Failure::new(format!("unit {unit} was not found in the store or as a local file{template}")))
+}
+
+/// Returns the unit file for a template instance. Uses the template in the store if there is one. Otherwise reads the
+/// local template file next to the path that the user gave in `argument`.
+pub(super) async fn unit_file_from_template(
+    client: &Client,
+    argument: &str,
+    unit: &UnitName,
+) -> Result<Option<ParsedUnit>, Failure> {
+    let Some(template) = unit.template() else { return Ok(None) };
+    if let Some(stored) = read_record(client, &template).await? {
+        return Ok(Some(parse_unit(
+            unit,
+            read_stored_unit_file(client, &template, &stored.record.hash).await?,
+        )?));
+    }
+    read_local_template(argument, &template, unit)
+}
+
+/// Reads the local unit file `template` and parses it for the instance `unit`. Looks for the file next to the path that
+/// the user gave in `argument`.
+pub(super) fn read_local_template(
+    argument: &str,
+    template: &UnitName,
+    unit: &UnitName,
+) -> Result<Option<ParsedUnit>, Failure> {
+    Ok(read_sibling_unit_file(argument, template)?.map(|text| parse_unit(unit, text)).transpose()?)
+}
+
+/// Reads a unit file and returns the text to store. For a Quadlet file, bundles the files that it refers to.
+fn read_unit_file(path: &Path) -> Result<Option<String>, Failure> {
+    let Some(text) = read_text(path).map_err(Failure::new)? else { return Ok(None) };
+    let refuse = |problem: String| Failure::new(format!("{}: {problem}", path.display()));
+    reject_unsupported_quadlet(path, &text).map_err(refuse)?;
+    quadlet::bundle(text, |name| read_text(&path.with_file_name(name))).map(Some).map_err(refuse)
+}
+
+/// Rejects Quadlet files that Muster cannot run: unsupported types, companion files such as `.volume`, and `.container`
+/// files that have drop-ins or no image.
+fn reject_unsupported_quadlet(path: &Path, text: &str) -> Result<(), String> {
+    let name = path.to_string_lossy();
+    // A file with `ExecStart=` is a plain service despite its extension. Older releases accepted `a.image` as a
+    // service.
+    let is_service = text.lines().any(|line| line.trim_start().starts_with("ExecStart="));
+    if name.ends_with(CONTAINER_SUFFIX) {
+        if matches!(QuadletFiles::parse(text), Ok(None)) {
+            return Err("the file has no [Container] section with Image= or Rootfs=".into());
+        }
+        if path.with_extension("container.d").is_dir() {
+            return Err(format!("drop-ins are not supported; merge {name}.d into the file"));
+        }
+    } else if quadlet::is_companion_file(&name) && !is_service {
+        return Err("this file is not a unit; it is submitted with each .container file that names it".into());
+    } else if [".build", ".kube", ".pod"].iter().any(|suffix| name.ends_with(suffix)) && !is_service {
+        return Err("this kind of Quadlet file is not supported; see `muster help containers`".into());
+    }
+    Ok(())
+}
+
+fn read_text(path: &Path) -> Result<Option<String>, String> {
+    if !path.is_file() {
+        return Ok(None);
+    }
+    let read =
+        std::fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| unitfile::decode(&bytes));
+    read.map(Some).map_err(|error| format!("cannot read {}: {error}", path.display()))
+}
+
+pub(super) fn unknown_unit_error(unit: &UnitName) -> Failure {
+    RegistryError::UnknownUnit(unit.clone()).into()
+}
+
+/// Parses an argument as the name of a unit that can be started. A template is accepted only if its unit file sets
+/// `Replicas=`.
+pub(super) fn parse_startable_unit(argument: &str, view: &ClusterView) -> Result<UnitName, Failure> {
+    let unit = unit_name(argument)?;
+    let has_replicas = |record: &UnitRecord| replicas::count(&unit, record).is_some();
+    let stored_has_replicas = || view.units.get(&unit).is_some_and(has_replicas);
+    let file_has_replicas =
+        || read_local_unit(argument, &unit).map(|text| text.is_some_and(|text| has_replicas(&text.record)));
+    if unit.is_template() && !stored_has_replicas() && !file_has_replicas()? {
+        let example = unit.as_str().replace('@', "@1");
+        return Err(Failure::usage(format!(
+            "{unit} is a template: specify an instance, such as {example}, or add Replicas= to the unit file"
+        )));
+    }
+    Ok(unit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn container_file_is_found_by_each_of_its_names() {
+        let directory = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).unwrap();
+        let read = |name: &str| {
+            let argument = directory.path().join(name).display().to_string();
+            let found = read_local_unit(&argument, &unit_name(&argument).unwrap());
+            found.map(|parsed| parsed.unwrap().text).map_err(|failure| failure.message)
+        };
+        write("web.container", "[Container]\nImage=a\nVolume=d.volume:/d\n");
+        write("d.volume", "[Volume]\n");
+        for name in ["web", "web.service", "web.container"] {
+            assert!(read(name).unwrap().ends_with("\n[d.volume/Volume]\n"), "{name}");
+        }
+        assert!(read("d.volume").unwrap_err().contains("is not a unit"));
+        write("web.service", "[Service]\nExecStart=/a\n");
+        assert!(read("web").unwrap().starts_with("[Service]"));
+        assert!(read("web.container").unwrap().starts_with("[Container]"));
+    }
+
+    #[test]
+    fn container_examples_are_valid() {
+        let argument = concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/examples/container/cache@.container");
+        let parsed = read_local_unit(argument, &unit_name(argument).unwrap()).unwrap().unwrap();
+        assert!(parsed.record.options.quadlet && parsed.text.contains("[backend.network/Network]"));
+    }
+}

@@ -1,0 +1,150 @@
+//! `muster unit update`, `pause` and `resume`.
+
+use std::path::Path;
+
+use crate::cli::commands::unit::change::replace_unit_file;
+use crate::cli::commands::unit::update_watch::{conclude_update, print_update_status, watch_update};
+use crate::cli::commands::unit::verify::verify_unit_texts;
+use crate::cli::commands::unit::{source, unit_name};
+use crate::cli::{Failure, Format};
+use crate::client::Client;
+use crate::ids::UnitName;
+use crate::model::records::unit::{DesiredUnitState, UnitRecord};
+use crate::ops::{self, ParsedUnit};
+use crate::status::ClusterView;
+use crate::status::update_status::{UpdateState, UpdateStatus};
+
+/// Submits the local file of a template if it has changed, and shows the template's latest update.
+pub(super) async fn update(
+    client: &Client,
+    argument: &str,
+    watch: bool,
+    format: Format,
+) -> Result<(), Failure> {
+    let (template, record) = read_template(client, argument).await?;
+    if let Some(text) = changed_local_file(argument, &template, &record)? {
+        if text.record.options.update.is_none() {
+            return Err(Failure::new(format!(
+                "{template}: the new unit file has no Update= in [X-Muster]; add Update=rolling, or run `muster unit \
+                 start --replace {argument}` to restart all replicas at once"
+            )));
+        }
+        if record.desired != DesiredUnitState::Launched || record.options.replicas.is_none() {
+            return Err(Failure::new(format!(
+                "{template} has no started replicas; run `muster unit start --replace {argument}`"
+            )));
+        }
+        verify_unit_texts(&[(template.clone(), text.text.clone())]).await?;
+        let id = replace_unit_file(client, &template, &text, |_| {}).await?;
+        if format != Format::Json {
+            outln!("{template}: submitted the changed unit file");
+        }
+        if watch {
+            return watch_update(client, &template, id, None, format).await;
+        }
+    }
+    show_latest_update(client, &template, watch, format).await
+}
+
+/// Returns the template's local unit file if it differs from the stored one. A local file that equals an earlier
+/// revision is probably outdated, and submitting it would roll the template back. Such a file is ignored unless
+/// `argument` is its exact path.
+fn changed_local_file(
+    argument: &str,
+    template: &UnitName,
+    record: &UnitRecord,
+) -> Result<Option<ParsedUnit>, Failure> {
+    let local = source::read_local_unit(argument, template)?.filter(|text| text.record.hash != record.hash);
+    let Some(text) = local else { return Ok(None) };
+    let earlier = record.history.iter().rfind(|revision| revision.hash == text.record.hash);
+    match earlier.filter(|_| !Path::new(argument).is_file()) {
+        None => Ok(Some(text)),
+        Some(earlier) => {
+            let number = earlier.revision;
+            errln!(
+                "muster: {template}: the local file holds the earlier revision {number}; give its full name to submit it"
+            );
+            Ok(None)
+        }
+    }
+}
+
+pub(super) async fn pause(client: &Client, argument: &str, format: Format) -> Result<(), Failure> {
+    let (template, _) = read_template(client, argument).await?;
+    let status = read_status(client, &template).await?;
+    match status
+        .filter(|it| matches!(it.state, UpdateState::Running | UpdateState::Paused | UpdateState::Canary))
+    {
+        Some(status) => {
+            ops::modify_update_request(client, &template, status.id, |it| it.paused = true).await?
+        }
+        None => return Err(Failure::new(format!("{template} has no update in progress"))),
+    }
+    show_latest_update(client, &template, false, format).await
+}
+
+pub(super) async fn resume(
+    client: &Client,
+    argument: &str,
+    watch: bool,
+    format: Format,
+) -> Result<(), Failure> {
+    let (template, record) = read_template(client, argument).await?;
+    let status = read_status(client, &template).await?.filter(|status| status.state != UpdateState::Done);
+    let status = status.ok_or_else(|| Failure::new(format!("{template} has no update to resume")))?;
+    if status.failure.is_empty() {
+        let promotes = status.state == UpdateState::Canary;
+        ops::modify_update_request(client, &template, status.id, |request| {
+            (request.paused, request.promoted) = (false, request.promoted || promotes);
+        })
+        .await?;
+    } else {
+        ops::retry_rolling_update(client, &template, &record).await?;
+    }
+    show_latest_update(client, &template, watch, format).await
+}
+
+async fn read_template(client: &Client, argument: &str) -> Result<(UnitName, UnitRecord), Failure> {
+    let template = unit_name(argument)?;
+    if !template.is_template() {
+        let example = format!("{}@.{}", template.prefix(), template.suffix());
+        return Err(Failure::usage(format!(
+            "only templates with Replicas=, such as {example}, are updated in steps; run `muster unit start --replace` \
+             to replace the file of {template}"
+        )));
+    }
+    let stored = ops::read_record(client, &template).await?;
+    let record = stored
+        .ok_or_else(|| {
+            Failure::new(format!("unit {template} not found; run `muster unit start` for its first version"))
+        })?
+        .record;
+    Ok((template, record))
+}
+
+async fn read_status(client: &Client, template: &UnitName) -> Result<Option<UpdateStatus>, Failure> {
+    Ok(UpdateStatus::latest_for_template(&ClusterView::load(client).await?, template))
+}
+
+async fn show_latest_update(
+    client: &Client,
+    template: &UnitName,
+    watch: bool,
+    format: Format,
+) -> Result<(), Failure> {
+    match read_status(client, template).await? {
+        Some(status) if watch => watch_update(client, template, status.id, None, format).await,
+        Some(status) => {
+            print_update_status(&status, format)?;
+            conclude_update(client, &status).await
+        }
+        None if format == Format::Json => {
+            jsonln!(serde_json::json!({"unit": template, "state": "none"}).to_string());
+            Ok(())
+        }
+        None => {
+            outln!("{template}: no update has been requested");
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Waits until the units changed by a command reach the requested state, such as started or stopped.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+
+use super::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
+use super::{WaitArgs, combine_failures};
+use crate::cli::Failure;
+use crate::cli::terminal::status_lines::StatusLines;
+use crate::client::{Client, GetOptions};
+use crate::ids::UnitName;
+use crate::model::SCHEDULER_LEASE_KEY;
+use crate::status::{ClusterView, LiveClusterView};
+
+/// Exit status after Ctrl-C, as shells report it.
+pub(super) const INTERRUPTED_EXIT_STATUS: u8 = 130;
+
+pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Waits until every unit has reached the state given for it in `goals`, and prints a line whenever one does.
+///
+/// # Errors
+/// Fails if a unit fails, cannot be placed or times out. The message has one line per such unit.
+pub(super) async fn wait_for_unit_states(
+    client: &Client,
+    goals: BTreeMap<UnitName, AwaitedUnitState>,
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    let mut live = LiveClusterView::open(client);
+    let deadline = Instant::now() + wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
+    let mut pending: BTreeMap<UnitName, (AwaitedUnitState, String)> = goals
+        .into_iter()
+        .map(|(unit, goal)| (unit, (goal, "no response from the store".to_string())))
+        .collect();
+    let mut failures = Vec::new();
+    let mut lines = StatusLines::new();
+    while !pending.is_empty() {
+        tokio::select! {
+            () = live.changed() => {}
+            _ = tokio::signal::ctrl_c() => {
+                lines.clear();
+                let units: Vec<&str> = pending.keys().map(UnitName::as_str).collect();
+                let units = units.join(" ");
+                let reason = format!("interrupted; the operation continues in the cluster; run `muster unit status {units}` to check it");
+                return Err(Failure::with_code(INTERRUPTED_EXIT_STATUS, reason));
+            }
+            () = sleep_until(deadline) => {
+                lines.clear();
+                let hint = no_scheduler_hint(client).await;
+                let timed_out = pending.iter().map(|(unit, (_, status))| Failure::new(format!("{unit}: timed out: {status}{hint}")));
+                failures.extend(timed_out);
+                break;
+            }
+        }
+        let Some(view) = live.view() else { continue };
+        let (mut reached, mut retry_errors) = (Vec::new(), Vec::new());
+        pending.retain(|unit, (goal, status)| match unit_operation_status(&view, unit, *goal) {
+            UnitOperationStatus::Reached(message) => {
+                reached.push(format!("{unit}: {message}"));
+                false
+            }
+            UnitOperationStatus::Failed(reason) => {
+                failures.push(Failure::new(format!("{unit}: {reason}")));
+                false
+            }
+            UnitOperationStatus::Blocked(reason) if wait_args.wait.is_none() => {
+                failures.push(unplaceable_error(&view, unit, &reason));
+                false
+            }
+            UnitOperationStatus::Retrying(reason) => {
+                retry_errors.extend(unprinted_failure_text(unit, status, &reason));
+                *status = reason;
+                true
+            }
+            UnitOperationStatus::Pending(new_status) | UnitOperationStatus::Blocked(new_status) => {
+                *status = new_status;
+                true
+            }
+        });
+        lines.clear();
+        for line in retry_errors {
+            errln!("{line}");
+        }
+        for line in reached {
+            outln!("{line}");
+        }
+        lines.show(pending.iter().map(|(unit, (_, status))| format!("{unit}: {status}")));
+    }
+    lines.clear();
+    combine_failures(failures)
+}
+
+fn unplaceable_error(view: &ClusterView, unit: &UnitName, reason: &str) -> Failure {
+    let running_note = view
+        .machine_running_unit(unit)
+        .map(|id| format!("; it keeps running unchanged on {}", view.machine_name(id)));
+    Failure::new(format!("{unit} cannot be placed: {reason}{}", running_note.unwrap_or_default()))
+}
+
+/// Returns the part of a unit's failure message that has not been printed yet. `reason` is the current message and
+/// `previous` is the one seen before. The message grows as the failed unit's log lines arrive.
+fn unprinted_failure_text(unit: &UnitName, previous: &str, reason: &str) -> Option<String> {
+    match reason.strip_prefix(previous) {
+        Some("") => None,
+        Some(more) => Some(more.trim_start_matches('\n').into()),
+        None => Some(format!("{unit}: {reason}")),
+    }
+}
+
+/// Returns a hint to append to a timeout message if no agent holds the scheduler's lease, and otherwise an empty string.
+pub(super) async fn no_scheduler_hint(client: &Client) -> String {
+    match client.get(SCHEDULER_LEASE_KEY, &GetOptions::linearizable()).await {
+        Err(error) if error.is_not_found() => {
+            "; no scheduler is active: check that muster-agent is running".into()
+        }
+        _ => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_text_is_not_repeated() {
+        let text_for = |previous: &str, reason: &str| {
+            unprinted_failure_text(&"a.service".parse().unwrap(), previous, reason)
+        };
+        assert_eq!(text_for("placed on m1", "failed on m1").as_deref(), Some("a.service: failed on m1"));
+        assert_eq!(text_for("failed on m1", "failed on m1"), None);
+        assert_eq!(
+            text_for("failed on m1", "failed on m1\n    no such file").as_deref(),
+            Some("    no such file")
+        );
+    }
+}

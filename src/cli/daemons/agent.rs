@@ -1,0 +1,101 @@
+//! `muster agent`.
+
+use std::io;
+
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::agent::api::AgentApiServer;
+use crate::agent::fencing::cluster_watchdog;
+use crate::agent::presence::{certificates, facts, members};
+use crate::agent::{self, AgentError, AgentMetrics, finished_updates};
+use crate::cli::terminal::signals::ShutdownSignals;
+use crate::cli::{Context, EX_USAGE, Failure, block_on, instance, logging, machine_id};
+use crate::client::Client;
+use crate::clock::wall_time;
+use crate::config::{AgentFragment, AgentSettings, ClientSettings};
+use crate::systemd::{Bus, sockets, systemd1, watchdog};
+use crate::util::error_chain::format_error_chain;
+
+/// Run this machine's agent: presence, units, scheduling.
+///
+/// The agent keeps the machine registered in the cluster and runs the units placed on it. While it holds the engine
+/// lease, it also schedules the cluster's units. Usually started by muster-agent.service and configured in [agent].
+///
+/// Stopping the agent stops no units.
+#[derive(clap::Args, Debug)]
+pub struct Args {}
+
+pub(in crate::cli) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
+    let settings: AgentSettings = context.section::<AgentFragment>()?.try_into()?;
+    let mut client_settings = context.machine_client_settings()?;
+    // Requests must time out early enough to refresh the presence key before it expires.
+    client_settings.request_timeout = client_settings.request_timeout.min(settings.presence_ttl / 4);
+    logging::init()?;
+    let id = settings.machine_id.clone().map_or_else(facts::machine_id, Ok).map_err(failure_with_causes)?;
+    machine_id::require_matching_certificate(&id, &client_settings)?;
+    instance::ensure_single_instance("muster-agent", &id, &client_settings)?;
+    instance::lock_directory("muster-agent", &settings.run_directory)?;
+    let metrics = AgentMetrics::new().map_err(failure_with_causes)?;
+    // A failure to start the API is not fatal: the machine's units matter more.
+    let api = sockets::take_inherited_listeners().and_then(|sockets| {
+        let (machine, cli) = (context.machine_client_settings(), context.client_settings());
+        let [machine, cli] =
+            [machine, cli].map(|settings| settings.map_err(|error| io::Error::other(error.message)));
+        let (listen, metrics) = (settings.listen.clone(), metrics.clone());
+        AgentApiServer { sockets, listen, machine_settings: machine?, cli_settings: cli?, metrics }.spawn()
+    });
+    if let Err(error) = api {
+        tracing::error!(%error, "cannot start the agent's HTTP API; units keep running without it");
+    }
+    block_on(async {
+        let stop = ShutdownSignals::cancellation_token()?;
+        tokio::spawn(watchdog::keep_alive(Vec::new()));
+        let info = facts::gather_machine_info(&settings, format!("{:.0}", wall_time()))
+            .map_err(failure_with_causes)?;
+        let client = Client::new(&client_settings).map_err(failure_with_causes)?;
+        client.choose_preferred_endpoint();
+        let endpoints = client_settings.endpoints.clone();
+        let member_tracker = tokio::spawn(members::track_members(client.clone(), endpoints, stop.clone()));
+        let _member_tracker = AbortOnDropHandle::new(member_tracker);
+        let systemd = systemd1::connect(Bus::system()).await.map_err(failure_with_causes)?;
+        // Configure the cluster watchdog in the background. Starting its unit waits for the store's unit, which can be
+        // slow.
+        let (manager, is_enabled) = (systemd.clone(), settings.machine_watchdog);
+        let watchdog_setup =
+            tokio::spawn(async move { cluster_watchdog::set_watchdog_enabled(&manager, is_enabled).await });
+        let _watchdog_setup = AbortOnDropHandle::new(watchdog_setup);
+        let renewal = certificates::renew_until_stopped(client.clone(), info.hostname.clone(), stop.clone());
+        let renewal = tokio::spawn(renewal);
+        let _renewal = AbortOnDropHandle::new(renewal);
+        let _retirement = operator_client(context, &client_settings).map(|operator| {
+            AbortOnDropHandle::new(tokio::spawn(finished_updates::retire_replaced_files(
+                client.clone(),
+                operator,
+            )))
+        });
+        agent::run(&settings, client, systemd, info, metrics, stop).await.map_err(|error| match error {
+            // A restart cannot fix a duplicate machine ID, so exit with a status that systemd does not retry.
+            AgentError::Duplicate(_) => Failure { code: EX_USAGE, ..failure_with_causes(error) },
+            AgentError::Files(_) => failure_with_causes(error),
+        })
+    })
+}
+
+/// Returns a client with the certificate that commands use, if this machine has one besides its own.
+fn operator_client(context: &Context, machine: &ClientSettings) -> Option<Client> {
+    let client = context.client_settings().and_then(|settings| {
+        let is_user = settings.tls.identity.is_some() && settings.tls.identity != machine.tls.identity;
+        Ok(is_user.then(|| Client::new(&settings)).transpose()?)
+    });
+    client.unwrap_or_else(|failure| {
+        tracing::warn!(
+            error = failure.message,
+            "cannot use client.tls.cert_file; this agent retires no replaced unit files"
+        );
+        None
+    })
+}
+
+fn failure_with_causes(error: impl std::error::Error) -> Failure {
+    Failure::new(format_error_chain(&error))
+}

@@ -1,0 +1,74 @@
+//! `muster dns`.
+
+use std::net::SocketAddr;
+
+use crate::cli::terminal::signals::ShutdownSignals;
+use crate::cli::{Context, Failure, block_on, logging};
+use crate::client::Client;
+use crate::config::{DnsFragment, DnsSettings};
+use crate::daemon::http::HttpServer;
+use crate::heartbeat::dns::{self, DnsServerSettings};
+use crate::heartbeat::metrics;
+use crate::systemd::{notify, watchdog};
+
+/// Serve DNS records for machines and for services with heartbeats.
+///
+/// web.service.muster resolves to every machine with a heartbeat named web (A, AAAA, SRV, TXT). m1.machine.muster
+/// resolves to the machine m1. Responses come from a local copy of the keys, even while the store is unavailable.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    /// Address to listen on, over UDP and TCP; may be repeated [default: 127.0.0.1:8600]
+    #[arg(long, value_name = "ADDRESS:PORT", value_delimiter = ',')]
+    listen: Option<Vec<String>>,
+
+    /// Domain to serve [default: muster]
+    #[arg(long, value_name = "NAME")]
+    domain: Option<String>,
+
+    /// Serve Prometheus metrics of heartbeats at /metrics on this address [default: off]
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    metrics: Option<String>,
+}
+
+pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    let mut fragment: DnsFragment = context.section()?;
+    fragment.listen = args.listen.or(fragment.listen);
+    fragment.domain = args.domain.or(fragment.domain);
+    fragment.metrics = args.metrics.or(fragment.metrics);
+    let DnsSettings { listen, domain, ttl, stale, metrics } = DnsSettings::try_from(fragment)?;
+    let client_settings = context.machine_client_settings()?;
+    logging::init()?;
+    block_on(async {
+        let client = Client::new(&client_settings)?;
+        let _endpoint_refresh = client.spawn_endpoint_refresh();
+        let mut signals = ShutdownSignals::listen()?;
+        tokio::spawn(watchdog::keep_alive(Vec::new()));
+        let settings = DnsServerSettings { listen, domain, ttl, max_staleness: stale };
+        let addresses: Vec<String> = settings.listen.iter().map(SocketAddr::to_string).collect();
+        let ready = || {
+            tracing::info!(domain = %settings.domain, listen = %addresses.join(","), "DNS server is ready");
+            notify::ready();
+        };
+        let server = match metrics {
+            Some(address) => {
+                let to_failure = |error| Failure::new(format!("cannot listen on {address}: {error}"));
+                Some(HttpServer::bind_plaintext(address).await.map_err(to_failure)?)
+            }
+            None => None,
+        };
+        let serve_metrics = async {
+            match server {
+                Some(server) => metrics::serve(&client, server).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            never = serve_metrics => match never {},
+            ended = dns::serve(&client, &settings, ready) => ended.map(|never| match never {}).map_err(Failure::new),
+            _ = signals.recv() => {
+                notify::stopping();
+                Ok(())
+            }
+        }
+    })
+}

@@ -1,0 +1,9 @@
+//! Entry points of the long-running services.
+
+pub(super) mod agent;
+pub(super) mod dns;
+pub(super) mod guard;
+pub(super) mod rebootd;
+pub(super) mod store;
+pub(super) mod ui;
+pub(super) mod watchdog;

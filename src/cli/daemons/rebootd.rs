@@ -1,0 +1,114 @@
+//! `muster rebootd`.
+
+use std::sync::Arc;
+
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::cli::terminal::this_machine;
+use crate::cli::{Context, Failure, block_on, instance, logging, machine_id};
+use crate::client::Client;
+use crate::config::{ListenerKind, RebootdFragment, RebootdSettings};
+use crate::daemon::http::{HttpServer, HttpServerError};
+use crate::ids::MachineId;
+use crate::model::records::reboot::RebootGroup;
+use crate::reboot::{RebootCoordinator, RebootError, fleetlock, host::SystemdRebootHost};
+use crate::systemd::{Bus, notify, watchdog};
+
+/// Run this machine's reboot coordinator.
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = "Reboots this machine after `muster reboot request`. With `[rebootd] strategy = \"lock\"`, a local trigger such \
+     as /run/reboot-required also starts a reboot. The coordinator acquires the group's lock before the reboot and \
+     releases it once the machine is healthy again."
+)]
+pub struct Args {
+    /// Group of machines that share one lock [default: default]
+    #[arg(long, value_name = "NAME")]
+    group: Option<String>,
+
+    /// Act as this machine instead of the one in /etc/machine-id
+    #[arg(long, value_name = "ID")]
+    machine: Option<MachineId>,
+}
+
+pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    let mut fragment: RebootdFragment = context.section()?;
+    fragment.group = args.group.or(fragment.group);
+    let settings = RebootdSettings::try_from(fragment)?;
+    let id = this_machine::machine_id_or_local(args.machine)?;
+    let client_settings = context.machine_client_settings()?;
+    logging::init()?;
+    machine_id::require_matching_certificate(&id, &client_settings)?;
+    instance::ensure_single_instance("muster-rebootd", &id, &client_settings)?;
+    block_on(async {
+        let client = Client::new(&client_settings)?;
+        tracing::info!(machine = %id, group = %settings.group, "reboot coordinator started");
+        let _endpoint_refresh = client.spawn_endpoint_refresh();
+        let (listen, secret) = (settings.listen.clone(), settings.listen_secret.clone());
+        let coordinator = |settings| {
+            RebootCoordinator::new(
+                client.clone(),
+                SystemdRebootHost::new(Bus::system()),
+                id.clone(),
+                settings,
+            )
+        };
+        let driver = Arc::new(coordinator(settings.clone()));
+        let server = match &listen {
+            Some((url, tls)) => {
+                tracing::info!(%url, "starting the FleetLock server");
+                Some(
+                    HttpServer::bind(url, tls.as_ref(), ListenerKind::FleetLock)
+                        .await
+                        .map_err(server_error_to_failure)?,
+                )
+            }
+            None => None,
+        };
+        let serving = server.map(|server| tokio::spawn(fleetlock::serve(server, driver.clone(), secret)));
+        let _serving = serving.map(AbortOnDropHandle::new);
+        let mut signals = crate::cli::terminal::signals::ShutdownSignals::listen()?;
+        tokio::spawn(watchdog::keep_alive(Vec::new()));
+        notify::ready();
+        tokio::select! {
+            error = run_coordinator(&driver, |group| coordinator(RebootdSettings { group, ..settings.clone() })) => Err(match error {
+                // A restart cannot fix a duplicate machine ID, so exit with a status that systemd does not retry.
+                RebootError::Duplicate(_) => Failure::usage(error),
+                _ => Failure::new(error),
+            }),
+            signal = signals.recv() => {
+                // A reboot in progress resumes from its record when the coordinator restarts.
+                tracing::info!(signal, "reboot coordinator is shutting down");
+                notify::stopping();
+                Ok(())
+            }
+        }
+    })
+}
+
+/// Runs the reboot coordinator. If this machine has an unfinished reboot in a group that it has since left, finishes
+/// that reboot first.
+async fn run_coordinator(
+    driver: &RebootCoordinator<SystemdRebootHost>,
+    coordinator_for: impl Fn(RebootGroup) -> RebootCoordinator<SystemdRebootHost>,
+) -> RebootError {
+    loop {
+        let Err(error) = driver.run().await;
+        let RebootError::Unfinished(group) = &error else { return error };
+        tracing::info!(%error, "this machine has an unfinished reboot in its previous reboot group; finishing that reboot first");
+        if let Err(error) = coordinator_for(group.clone()).finish().await {
+            return error;
+        }
+    }
+}
+
+/// Converts a startup error of the FleetLock server into a command failure.
+///
+/// A bind error may be temporary, so it gets exit status 1 and systemd restarts the service. A certificate error gets
+/// status 64, which prevents a restart.
+fn server_error_to_failure(error: HttpServerError) -> Failure {
+    match error {
+        HttpServerError::Listen { .. } => Failure::new(error),
+        HttpServerError::Trust { .. } => Failure::usage(error),
+    }
+}

@@ -1,0 +1,3 @@
+//! The cluster's records as the services read them.
+
+pub mod id_claim;

@@ -1,0 +1,3 @@
+//! Infrastructure that the daemons share.
+
+pub mod http;

@@ -1,0 +1,201 @@
+//! History of recent events, so that a watch can start at a past index.
+
+use std::collections::VecDeque;
+use std::mem;
+use std::sync::Arc;
+
+use crate::keyspace::{KeyError, KeyspaceEvent, NodeKind};
+
+/// Limits on the event history. Exceeding either one drops the oldest events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HistoryLimits {
+    /// Number of events to keep. TTL refreshes are not kept and do not count.
+    pub events: u64,
+    /// Approximate size limit. The newest event is kept regardless of its size.
+    pub bytes: u64,
+    /// Size of the v3 history that this member keeps for reads, if that is more than the replicated history holds.
+    pub v3_bytes: u64,
+}
+
+/// Converts a number of events into history limits that have no size limit.
+impl From<u64> for HistoryLimits {
+    fn from(events: u64) -> Self {
+        Self { events, bytes: u64::MAX, v3_bytes: 0 }
+    }
+}
+
+/// Number of events in one chunk of the history. Chunks are reference-counted, so cloning the history copies only one
+/// pointer per chunk.
+const EVENTS_PER_CHUNK: usize = 256;
+
+pub(in crate::keyspace) type EventChunks = VecDeque<Arc<VecDeque<Arc<KeyspaceEvent>>>>;
+
+/// The most recent events. A clone is cheap and unaffected by later changes.
+#[derive(Clone, Debug)]
+pub struct KeyspaceHistory {
+    /// The events, oldest first, in chunks that clones share. Every chunk holds at least one event.
+    chunks: EventChunks,
+    count: usize,
+    pub(in crate::keyspace) limits: HistoryLimits,
+    /// Approximate total size of the events.
+    bytes: u64,
+    /// Store index up to which events have been discarded from the history.
+    last_dropped_index: u64,
+}
+
+impl KeyspaceHistory {
+    pub fn new(limits: HistoryLimits) -> Self {
+        Self { chunks: VecDeque::new(), count: 0, limits, bytes: 0, last_dropped_index: 0 }
+    }
+
+    /// Returns the index of the newest event, or 0 if there is none.
+    pub fn newest_index(&self) -> u64 {
+        self.chunks.back().and_then(|chunk| chunk.back()).map_or(0, |event| event.index)
+    }
+
+    /// Appends an event and drops the oldest ones that exceed the limits. Ignores TTL refreshes, which no watch reports.
+    pub fn push(&mut self, event: Arc<KeyspaceEvent>) {
+        let last = self.newest_index();
+        assert!(event.index > last, "history went from index {last} to {}", event.index);
+        if event.is_ttl_refresh {
+            return;
+        }
+        self.bytes += event.approx_bytes();
+        self.count += 1;
+        match self.chunks.back_mut().filter(|chunk| chunk.len() < EVENTS_PER_CHUNK) {
+            Some(chunk) => Arc::make_mut(chunk).push_back(event),
+            None => self.chunks.push_back(Arc::new(VecDeque::from([event]))),
+        }
+        while self.count > 1
+            && let Some(front) = self.chunks.front().and_then(|chunk| chunk.front())
+            && (self.count as u64 > self.limits.events || self.bytes > self.limits.bytes)
+        {
+            self.bytes -= front.approx_bytes();
+            self.last_dropped_index = front.index;
+            self.pop();
+        }
+    }
+
+    /// Drops the oldest events until the rest fit in about `bytes`.
+    pub(in crate::keyspace) fn shrink_to_bytes(&mut self, bytes: u64) {
+        while self.bytes > bytes
+            && let Some(front) = self.chunks.front().and_then(|chunk| chunk.front())
+        {
+            self.bytes -= front.approx_bytes();
+            self.last_dropped_index = front.index;
+            self.pop();
+        }
+    }
+
+    fn pop(&mut self) {
+        self.count -= 1;
+        if self.chunks.front().is_some_and(|chunk| chunk.len() == 1) {
+            self.chunks.pop_front();
+        } else if let Some(chunk) = self.chunks.front_mut() {
+            Arc::make_mut(chunk).pop_front();
+        }
+    }
+
+    /// Removes and returns all events. Afterwards, a watch that starts at or before store index `index` fails with
+    /// `HistoryCleared`.
+    pub(in crate::keyspace) fn clear(&mut self, index: u64) -> EventChunks {
+        self.count = 0;
+        self.bytes = 0;
+        self.last_dropped_index = self.last_dropped_index.max(index);
+        mem::take(&mut self.chunks)
+    }
+
+    /// Returns a copy of the history that contains all events from store index `since` onward. Older events may be
+    /// omitted, which makes it cheaper than a full clone. Use the copy only to call [`Self::next_event`].
+    pub fn clone_since(&self, since: u64) -> Self {
+        // Also keep the preceding chunk. `oldest_index` needs an event before `since` to tell that the history covers
+        // `since`.
+        let chunks = self.chunks.range(self.first_chunk_since(since).saturating_sub(1)..).cloned().collect();
+        let &Self { count, limits, bytes, last_dropped_index: dropped, .. } = self;
+        Self { chunks, count, limits, bytes, last_dropped_index: dropped }
+    }
+
+    /// Returns the position of the first chunk with an event at or after `since`.
+    fn first_chunk_since(&self, since: u64) -> usize {
+        self.chunks.partition_point(|chunk| chunk.back().is_some_and(|event| event.index < since))
+    }
+
+    /// Returns the highest index whose event was dropped, or 0 if none was.
+    pub fn last_dropped_index(&self) -> u64 {
+        self.last_dropped_index
+    }
+
+    pub fn len(&self) -> usize {
+        self.count
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    /// Returns the approximate size of all events. A value shared by two events counts twice.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns the oldest index that can be watched, given the current store `index`.
+    pub fn oldest_index(&self, index: u64) -> u64 {
+        // `last_dropped_index` can be too low in snapshots from older releases. So also limit watches to the last
+        // `limits.events` indexes, or to the oldest stored event if that is older.
+        let window_start = (index + 1).saturating_sub(self.limits.events.max(1));
+        let first_kept = self.iter().next().map_or(u64::MAX, |event| event.index);
+        window_start.min(first_kept).max(self.last_dropped_index + 1)
+    }
+
+    /// Returns the first event at or after `since` that matches a watch on `path`, if any. `index` is the current store
+    /// index.
+    ///
+    /// # Errors
+    /// `HistoryCleared` if the history does not reach back to `since`.
+    pub fn next_event(
+        &self,
+        path: &[u8],
+        recursive: bool,
+        since: u64,
+        index: u64,
+    ) -> Result<Option<Arc<KeyspaceEvent>>, KeyError> {
+        let oldest = self.oldest_index(index);
+        if since < oldest {
+            return Err(KeyError::HistoryCleared { oldest, asked: since });
+        }
+        let mut later = self.chunks.range(self.first_chunk_since(since)..).flat_map(|chunk| {
+            let start = chunk.partition_point(|event| event.index < since);
+            chunk.range(start..)
+        });
+        Ok(later.find(|event| matches_watch(event, path, recursive)).cloned())
+    }
+
+    /// Returns the events, oldest first.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<KeyspaceEvent>> {
+        self.chunks.iter().flat_map(|chunk| chunk.iter())
+    }
+}
+
+/// Returns whether a watch on `path` should report `event`. It should in three cases:
+///
+/// - The event changes `path` itself.
+/// - The event removes a directory that contains `path`.
+/// - The watch is `recursive`, and the event changes a non-hidden key below `path`.
+fn matches_watch(event: &KeyspaceEvent, path: &[u8], recursive: bool) -> bool {
+    let key = event.key();
+    if key.as_bytes() == path {
+        return true;
+    }
+    if recursive && key.is_below(path) {
+        return !key.is_hidden_from(path);
+    }
+    event.node.node.kind == NodeKind::RemovedDir && is_descendant(path, key.as_bytes())
+}
+
+fn is_descendant(path: &[u8], dir: &[u8]) -> bool {
+    path.strip_prefix(dir).is_some_and(|rest| rest.starts_with(b"/"))
+}
+
+#[cfg(test)]
+#[path = "history_test.rs"]
+mod tests;

@@ -1,0 +1,202 @@
+//! `Heartbeat=`, `HealthCheck=` and related options of `[X-Muster]`.
+
+use std::fmt;
+use std::str::FromStr;
+
+use url::Url;
+
+use super::{HEARTBEAT_OPTIONS, MUSTER_SECTION, ON_HEARTBEAT_LOST_OPTION, expand_specifiers};
+use crate::ids::UnitName;
+use crate::model::records::heartbeat::{ServiceInfo, validate_tag};
+use crate::model::unitfile::{self, UnitFileEntry, UnitFileError};
+
+/// A check that must pass in addition to the unit being active.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HealthCheck {
+    /// The service feeds systemd's watchdog (`WATCHDOG=1` of sd_notify(3)) as often as its `WatchdogSec=` says.
+    Watchdog,
+    /// A TCP connection to this host and port succeeds.
+    Tcp(String, u16),
+    /// A `GET` of this URL is answered with a status from 200 to 399.
+    Http(Url),
+    /// This command exits with status 0. The program is an absolute path and runs without a shell.
+    Command(Vec<String>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "invalid health check \"{0}\": expected watchdog, tcp:PORT, tcp:HOST:PORT, http://…, or /program with its \
+     arguments"
+)]
+pub struct ParseHealthCheckError(String);
+
+impl FromStr for HealthCheck {
+    type Err = ParseHealthCheckError;
+
+    fn from_str(text: &str) -> Result<Self, ParseHealthCheckError> {
+        let parse_error = || ParseHealthCheckError(text.into());
+        if text == "watchdog" {
+            return Ok(Self::Watchdog);
+        }
+        if text.starts_with('/') {
+            return Ok(Self::Command(text.split_whitespace().map(Into::into).collect()));
+        }
+        if let Some(address) = text.strip_prefix("tcp:") {
+            let (host, port) = address.rsplit_once(':').unwrap_or(("127.0.0.1", address));
+            let port = port.parse().ok().filter(|port| *port > 0).ok_or_else(parse_error)?;
+            let host = host.trim_matches(['[', ']']);
+            return if host.is_empty() { Err(parse_error()) } else { Ok(Self::Tcp(host.into(), port)) };
+        }
+        let url = Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+        url.map(Self::Http).ok_or_else(parse_error)
+    }
+}
+
+impl fmt::Display for HealthCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Watchdog => f.write_str("the watchdog"),
+            Self::Tcp(host, port) => write!(f, "{host}:{port}"),
+            Self::Http(url) => write!(f, "{url}"),
+            Self::Command(argv) => f.write_str(&argv.join(" ")),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HeartbeatOptions {
+    pub service_info: ServiceInfo,
+    /// Seconds without a heartbeat after which the unit counts as lost. If it is `None`, the TTL of the machine's
+    /// registration applies.
+    pub ttl: Option<u64>,
+    pub checks: Vec<HealthCheck>,
+}
+
+/// Parses the heartbeat options of a unit file. Returns `None` if the unit has no heartbeat.
+pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOptions>, UnitFileError> {
+    let entries = unitfile::parse(text)?;
+    let is_heartbeat_option = |key: &str| HEARTBEAT_OPTIONS.contains(&key) || key == ON_HEARTBEAT_LOST_OPTION;
+    let heartbeat_entries =
+        entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION && is_heartbeat_option(&entry.key));
+    let value_error = |entry: &UnitFileEntry, problem: String| UnitFileError::Value {
+        line: entry.line,
+        key: entry.key.clone(),
+        value: entry.value.clone(),
+        problem,
+    };
+    let (mut options, mut is_enabled, mut dependent_option) = (HeartbeatOptions::default(), None, None);
+    for entry in heartbeat_entries {
+        let value = expand_specifiers(unit, &entry.value);
+        // A template's value with `%i` can be validated only for an instance.
+        let needs_instance = unit.is_template() && entry.value.contains("%i");
+        if entry.key == "Heartbeat" && needs_instance {
+            is_enabled = Some(true);
+            continue;
+        }
+        if entry.key == "Heartbeat" {
+            is_enabled = Some(unitfile::parse_bool(&value).unwrap_or(true));
+            options.service_info.service = unitfile::parse_bool(&value).is_none().then_some(value);
+            if options.service_info.service.as_deref().is_some_and(|name| !is_dns_label(name)) {
+                return Err(value_error(
+                    entry,
+                    "expected yes, no, or a name of letters, digits and -".into(),
+                ));
+            }
+            continue;
+        }
+        dependent_option.get_or_insert(entry);
+        // `UnitOptions` parses `OnHeartbeatLost=`.
+        if entry.key == ON_HEARTBEAT_LOST_OPTION || needs_instance {
+            continue;
+        }
+        set_option(&mut options, &entry.key, &value).map_err(|problem| value_error(entry, problem))?;
+    }
+    match (is_enabled, dependent_option) {
+        (None, Some(entry)) => Err(value_error(entry, "requires Heartbeat=yes".into())),
+        (Some(true), _) => Ok(Some(options)),
+        _ => Ok(None),
+    }
+}
+
+fn set_option(options: &mut HeartbeatOptions, key: &str, value: &str) -> Result<(), String> {
+    match key {
+        "HeartbeatTTL" => {
+            let span = unitfile::parse_time_span(value)
+                .filter(|span| span.as_secs() > 0 && span.subsec_nanos() == 0);
+            options.ttl = Some(span.ok_or("expected whole seconds, at least 1")?.as_secs());
+        }
+        "Port" => {
+            let port = value.parse().ok().filter(|port| *port > 0);
+            options.service_info.port = Some(port.ok_or("expected a port from 1 to 65535")?);
+        }
+        "Tag" => {
+            value.split_whitespace().try_for_each(validate_tag)?;
+            options.service_info.tags.extend(value.split_whitespace().map(Into::into));
+        }
+        _ => options
+            .checks
+            .push(value.parse().map_err(|parse_error: ParseHealthCheckError| parse_error.to_string())?),
+    }
+    Ok(())
+}
+
+/// Returns whether `name` is a valid DNS label (RFC 1123).
+fn is_dns_label(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    (1..=63).contains(&name.len())
+        && name.bytes().all(is_allowed)
+        && !name.starts_with('-')
+        && !name.ends_with('-')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(lines: &str) -> Result<Option<HeartbeatOptions>, UnitFileError> {
+        parse_options(
+            &"web@8080.service".parse().unwrap(),
+            &format!("[Service]\nExecStart=/bin/x\n[X-Muster]\n{lines}"),
+        )
+    }
+
+    #[test]
+    fn heartbeat_options_are_parsed() {
+        let text = "Heartbeat=%p\nHeartbeatTTL=5s\nPort=%i\nTag=primary rack=7\nHealthCheck=tcp:%i\nHealthCheck=watchdog";
+        let options = read(text).unwrap().unwrap();
+        assert_eq!(
+            (options.ttl, options.service_info.port, options.service_info.service.as_deref()),
+            (Some(5), Some(8080), Some("web"))
+        );
+        assert_eq!(options.service_info.tags, ["primary", "rack=7"]);
+        assert_eq!(options.checks, [HealthCheck::Tcp("127.0.0.1".into(), 8080), HealthCheck::Watchdog]);
+        assert_eq!(read("Heartbeat=yes").unwrap(), Some(HeartbeatOptions::default()));
+        assert_eq!((read("Heartbeat=no\nPort=1").unwrap(), read("Budget=db").unwrap()), (None, None));
+    }
+
+    #[test]
+    fn invalid_options_give_specific_errors() {
+        for (lines, expected) in [
+            ("Port=80", "requires Heartbeat=yes"),
+            ("OnHeartbeatLost=restart", "requires Heartbeat=yes"),
+            ("Heartbeat=a b", "expected yes, no"),
+            ("Heartbeat=yes\nPort=0", "a port"),
+            ("Heartbeat=yes\nHeartbeatTTL=500ms", "whole seconds"),
+            ("Heartbeat=yes\nHealthCheck=ping", "invalid health check"),
+        ] {
+            let error = read(lines).unwrap_err().to_string();
+            assert!(error.contains(expected), "{lines}: {error}");
+        }
+    }
+
+    #[test]
+    fn check_type_is_parsed_from_its_prefix() {
+        let check = |text: &str| text.parse::<HealthCheck>().map(|check| check.to_string()).ok();
+        assert_eq!(check("tcp:[::1]:80").as_deref(), Some("::1:80"));
+        assert_eq!(check("http://127.0.0.1:8080/health").as_deref(), Some("http://127.0.0.1:8080/health"));
+        assert_eq!(check("/usr/bin/check  -v").as_deref(), Some("/usr/bin/check -v"));
+        for parse_error in ["", "tcp:", "tcp:0", "tcp::80", "ftp://x", "check"] {
+            assert_eq!(check(parse_error), None, "{parse_error}");
+        }
+    }
+}

@@ -1,0 +1,594 @@
+//! Scheduling options in a unit file's `[X-Fleet]` and `[X-Muster]` sections.
+
+pub mod affinity;
+pub mod failure;
+pub mod heartbeat;
+pub mod partition;
+pub mod resources;
+pub mod update_policy;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::UnitName;
+
+use super::nearest::most_similar_word;
+use super::pattern::NamePattern;
+use super::records::job::JobOptions;
+use super::unitfile::quadlet;
+use super::unitfile::{self, OptionsError, UnitFileEntry, UnitFileError};
+use affinity::Affinity;
+use failure::{OnFailure, OnHeartbeatLost};
+use resources::ResourceOptions;
+use update_policy::UpdatePolicy;
+
+/// A unit's placement constraints and recovery policies. The default allows any machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UnitOptions {
+    /// `MachineID=`: full id or 8-character id prefix of the required machine.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine_id: Option<String>,
+    /// `MachineOf=`: units that must be on the same machine.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub machine_of: Vec<UnitName>,
+    /// `MachineMetadata=`: for every key, the machine must have one of its values.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub machine_metadata: BTreeMap<String, Vec<String>>,
+    /// `Conflicts=`: patterns of units that must not share a machine with this unit. It is enough for one of two units
+    /// to declare the conflict.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub conflicts: Vec<String>,
+    /// `Global=`: run on every eligible machine.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub global: bool,
+    /// `Replaces=`: patterns of units that are evicted from this unit's machine.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub replaces: Vec<String>,
+    #[serde(skip_serializing_if = "OnFailure::leaves_unit_failed")]
+    pub on_failure: OnFailure,
+    #[serde(skip_serializing_if = "OnHeartbeatLost::takes_no_action")]
+    #[serde(rename = "on_lost")]
+    pub on_heartbeat_lost: OnHeartbeatLost,
+    /// `Budget=`: names of disruption budgets that apply to this unit. A budget can also select the unit by a name
+    /// pattern.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub budgets: Vec<String>,
+    /// `FailureLimit=`: maximum number of consecutive restarts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure_limit: Option<u32>,
+    /// `Replicas=`: number of instances of this template.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u32>,
+    /// Preferences among the eligible machines.
+    #[serde(skip_serializing_if = "Affinity::is_none")]
+    #[serde(rename = "taste")]
+    pub affinity: Affinity,
+    #[serde(skip_serializing_if = "ResourceOptions::is_none")]
+    pub resources: ResourceOptions,
+    #[serde(skip_serializing_if = "JobOptions::is_none")]
+    pub job: JobOptions,
+    /// Policy for updating replicas to a new unit file. If `None`, all restart at once, without health checks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub update: Option<Box<UpdatePolicy>>,
+    /// Whether the unit must send heartbeats to count as healthy during an update or after a move. Earlier releases
+    /// stored it only for templates with `Replicas=`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "heartbeat")]
+    pub has_heartbeat: bool,
+    /// The unit file is a Quadlet file, so the unit needs a machine with Podman.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub quadlet: bool,
+}
+
+pub(super) const MUSTER_SECTION: &str = "X-Muster";
+
+/// `[X-Muster]` options that are not about affinity, heartbeats, resources, jobs or updates.
+const GENERAL_MUSTER_OPTIONS: [&str; 6] =
+    ["OnPartition", "OnFailure", "FailureLimit", "Budget", ON_HEARTBEAT_LOST_OPTION, REPLICAS_OPTION];
+
+const REPLICAS_OPTION: &str = "Replicas";
+
+/// Maximum number of values for `MachineOf=`, `Conflicts=` or `Replaces=`. The limit bounds the cost of comparing each
+/// value with all units.
+const MAX_UNIT_PATTERNS: usize = 1000;
+
+pub const MAX_REPLICAS: u32 = 10_000;
+
+pub(super) const ON_HEARTBEAT_LOST_OPTION: &str = "OnHeartbeatLost";
+
+/// `[X-Muster]` options that `heartbeat_options` parses.
+pub(super) const HEARTBEAT_OPTIONS: [&str; 5] = ["Heartbeat", "HeartbeatTTL", "Port", "Tag", "HealthCheck"];
+
+const FLEET_OPTIONS: [&str; 6] =
+    ["MachineID", "MachineOf", "MachineMetadata", "Conflicts", "Global", "Replaces"];
+
+/// Returns the current name of a fleet option, accepting fleet's legacy aliases.
+pub(super) fn canonical_fleet_option(key: &str) -> Option<&'static str> {
+    Some(match key {
+        "MachineID" | "X-ConditionMachineID" | "X-ConditionMachineBootID" => "MachineID",
+        "MachineOf" | "X-ConditionMachineOf" => "MachineOf",
+        "MachineMetadata" | "X-ConditionMachineMetadata" => "MachineMetadata",
+        "Conflicts" | "X-Conflicts" => "Conflicts",
+        "Global" => "Global",
+        "Replaces" => "Replaces",
+        _ => return None,
+    })
+}
+
+/// Returns whether `text` has 1 to 64 letters, digits, `-`, `_` or `.`, and starts with neither `.` nor `_`.
+pub fn is_budget_name(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=64).contains(&text.len()) && text.bytes().all(is_allowed) && !text.starts_with(['.', '_'])
+}
+
+impl UnitOptions {
+    /// Parses `[X-Fleet]` and `[X-Muster]`, expanding `%n`, `%N`, `%p` and `%i` for `unit`. Unknown options are errors.
+    pub fn parse(unit: &UnitName, text: &str) -> Result<Self, UnitFileError> {
+        let entries = unitfile::parse(text)?;
+        let mut options = Self::from_entries(unit, &entries)?;
+        options.resources = ResourceOptions::parse(&entries)?;
+        let ResourceOptions { priority, preempt, .. } = options.resources;
+        if options.global && (priority != 0 || preempt) {
+            let other = if preempt { "Preempt" } else { "Priority" };
+            return Err(OptionsError::Exclusive { one: "Global", other }.into());
+        }
+        options.job = JobOptions::parse(unit, &entries)?;
+        options.quadlet = quadlet::is_quadlet(&entries);
+        options.parse_update_options(&entries)?;
+        Ok(options)
+    }
+
+    fn parse_update_options(&mut self, entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
+        let muster_entries = || entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION);
+        let own: Vec<_> =
+            muster_entries().filter(|entry| UpdatePolicy::OPTIONS.contains(&&*entry.key)).collect();
+        if let (Some(entry), None) = (own.first(), self.replicas) {
+            return Err(entry.error("applies only to templates with Replicas=".into()));
+        }
+        self.update = UpdatePolicy::parse(&own)?.map(Box::new);
+        let heartbeat = muster_entries().rfind(|entry| entry.key == "Heartbeat");
+        self.has_heartbeat = heartbeat.is_some_and(|entry| unitfile::parse_bool(&entry.value) != Some(false));
+        Ok(())
+    }
+
+    pub fn muster_option_names() -> impl Iterator<Item = &'static str> {
+        GENERAL_MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).chain(Self::separately_parsed_options())
+    }
+
+    /// Returns the names of the `[X-Muster]` options for heartbeats, resources, jobs and updates. Each group has its
+    /// own parser.
+    fn separately_parsed_options() -> impl Iterator<Item = &'static str> {
+        let groups = [ResourceOptions::OPTIONS, JobOptions::OPTIONS, UpdatePolicy::OPTIONS];
+        HEARTBEAT_OPTIONS.into_iter().chain(groups.into_iter().flatten().copied())
+    }
+
+    pub fn failure_limit(&self) -> u32 {
+        self.failure_limit.unwrap_or(failure::DEFAULT_FAILURE_LIMIT)
+    }
+
+    /// Formats the options as unit file lines.
+    pub fn to_unit_file_lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        let mut push_option = |key: &str, value: &str| lines.push(format!("{key}={value}"));
+        self.machine_id.iter().for_each(|id| push_option("MachineID", id));
+        self.machine_of.iter().for_each(|unit| push_option("MachineOf", unit.as_str()));
+        for (key, values) in &self.machine_metadata {
+            values.iter().for_each(|value| push_option("MachineMetadata", &format!("{key}={value}")));
+        }
+        self.conflicts.iter().for_each(|pattern| push_option("Conflicts", pattern));
+        self.replaces.iter().for_each(|pattern| push_option("Replaces", pattern));
+        if self.global {
+            push_option("Global", "true");
+        }
+        match self.on_failure {
+            OnFailure::GiveUp => {}
+            OnFailure::Restart => push_option("OnFailure", "restart"),
+            OnFailure::Move => push_option("OnFailure", "move"),
+        }
+        if !self.on_heartbeat_lost.takes_no_action() {
+            push_option(ON_HEARTBEAT_LOST_OPTION, &self.on_heartbeat_lost.to_string());
+        }
+        self.budgets.iter().for_each(|name| push_option("Budget", name));
+        if let Some(limit) = self.failure_limit {
+            push_option(
+                "FailureLimit",
+                &if limit == u32::MAX { "infinity".into() } else { limit.to_string() },
+            );
+        }
+        lines.extend(self.replicas.map(|count| format!("{REPLICAS_OPTION}={count}")));
+        lines.extend(self.affinity.to_unit_file_lines());
+        lines.extend(self.resources.to_unit_file_lines());
+        lines.extend(self.job.to_unit_file_lines());
+        lines.extend(self.update.iter().flat_map(|policy| policy.to_unit_file_lines()));
+        lines
+    }
+
+    fn from_entries(unit: &UnitName, entries: &[UnitFileEntry]) -> Result<Self, UnitFileError> {
+        let mut options = Self::default();
+        let mut specifier_error = None;
+        for entry in entries {
+            let option = match &*entry.section {
+                "X-Fleet" => canonical_fleet_option(&entry.key),
+                // Parsed by the `partition` module.
+                MUSTER_SECTION if entry.key == "OnPartition" => continue,
+                MUSTER_SECTION if Self::separately_parsed_options().any(|key| key == entry.key) => continue,
+                MUSTER_SECTION => GENERAL_MUSTER_OPTIONS
+                    .into_iter()
+                    .chain(Affinity::OPTIONS)
+                    .find(|known| *known == entry.key),
+                _ => continue,
+            };
+            let Some(option) = option else {
+                let (line, section, key) = (entry.line, entry.section.to_string(), entry.key.clone());
+                let known: Vec<&str> = match section.as_str() {
+                    "X-Fleet" => FLEET_OPTIONS.to_vec(),
+                    _ => Self::muster_option_names().collect(),
+                };
+                let meant = most_similar_word(&key, known);
+                return Err(UnitFileError::UnknownKey { line, section, key, meant });
+            };
+            let value_error = |problem: &str| UnitFileError::Value {
+                line: entry.line,
+                key: entry.key.clone(),
+                value: entry.value.clone(),
+                problem: problem.into(),
+            };
+            if unit.instance().is_none() && [REPLICAS_OPTION, "MaxPerMachine", "Spread"].contains(&option) {
+                return Err(value_error("applies only to templates and their instances"));
+            }
+            // Replicas share their template's options, so specifiers cannot differ per replica.
+            if unit.is_template()
+                && ["%i", "%n", "%N"].iter().any(|specifier| entry.value.contains(specifier))
+            {
+                specifier_error = specifier_error.or(Some(value_error(
+                    "%i, %n and %N cannot be used with Replicas=, because all replicas share this value",
+                )));
+            }
+            for value in split_quoted_values(&entry.value) {
+                // A template's value with `%i` can be validated only for an instance.
+                if unit.is_template() && value.contains("%i") {
+                    continue;
+                }
+                let value = expand_specifiers(unit, &value);
+                options.set_option(option, &value).map_err(|problem| value_error(&problem))?;
+            }
+        }
+        options.check_option_conflicts()?;
+        match specifier_error.filter(|_| options.replicas.is_some()) {
+            Some(value_error) => Err(value_error),
+            None => Ok(options),
+        }
+    }
+
+    fn set_option(&mut self, option: &str, value: &str) -> Result<(), String> {
+        match option {
+            "MachineID" if self.machine_id.is_none() && !value.is_empty() => {
+                self.machine_id = Some(value.into());
+            }
+            "MachineOf" if !value.is_empty() => {
+                let target: UnitName = value.parse().map_err(|e| format!("{e}"))?;
+                self.machine_of.push(target);
+            }
+            "MachineMetadata" if !value.is_empty() => {
+                let (key, required_value) = parse_metadata_pair(value)?;
+                self.machine_metadata.entry(key).or_default().push(required_value);
+            }
+            "Conflicts" => self.conflicts.extend(parse_patterns(value)?),
+            "Replaces" => self.replaces.extend(parse_patterns(value)?),
+            "Global" => {
+                let word = value.to_ascii_lowercase();
+                self.global = ["true", "yes", "1", "on", "t"].contains(&word.as_str());
+            }
+            "OnFailure" => {
+                self.on_failure = match value {
+                    "" | "give-up" => OnFailure::GiveUp,
+                    "restart" => OnFailure::Restart,
+                    "move" => OnFailure::Move,
+                    _ => return Err("expected restart, move or give-up".into()),
+                };
+            }
+            ON_HEARTBEAT_LOST_OPTION => self.on_heartbeat_lost = value.trim().parse()?,
+            "FailureLimit" => {
+                self.failure_limit = match (value, value.parse()) {
+                    ("", _) => None,
+                    ("infinity", _) => Some(u32::MAX),
+                    (_, Ok(limit)) if limit > 0 => Some(limit),
+                    _ => return Err("expected a positive integer or infinity".into()),
+                };
+            }
+            "Budget" if !value.is_empty() => {
+                if !is_budget_name(value) {
+                    return Err("expected the name of a budget".into());
+                }
+                self.budgets.push(value.into());
+            }
+            REPLICAS_OPTION => {
+                let count = value.parse().ok().filter(|count| *count <= MAX_REPLICAS);
+                self.replicas = Some(count.ok_or(format!("expected a number from 0 to {}", MAX_REPLICAS))?);
+            }
+            _ if Affinity::OPTIONS.contains(&option) => self.affinity.set_option(option, value)?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn check_option_conflicts(&self) -> Result<(), OptionsError> {
+        let given = [
+            ("MachineID", self.machine_id.is_some()),
+            ("MachineOf", !self.machine_of.is_empty()),
+            ("Conflicts", !self.conflicts.is_empty()),
+            ("Global", self.global),
+            ("Replaces", !self.replaces.is_empty()),
+            ("OnFailure", !self.on_failure.leaves_unit_failed()),
+            (ON_HEARTBEAT_LOST_OPTION, !self.on_heartbeat_lost.takes_no_action()),
+            (REPLICAS_OPTION, self.replicas.is_some()),
+            ("MaxPerMachine", self.affinity.max_per_machine.is_some()),
+            ("Spread", !self.affinity.spread_keys.is_empty()),
+            ("Prefer", !self.affinity.rules.is_empty()),
+        ];
+        let exclusive = [
+            ("MachineID", "MachineOf"),
+            ("MachineID", "Conflicts"),
+            ("MachineID", "Global"),
+            ("MachineID", "Replaces"),
+            ("Global", "MachineOf"),
+            ("Global", "Replaces"),
+            ("Global", "OnFailure"),
+            ("Global", ON_HEARTBEAT_LOST_OPTION),
+            ("Global", REPLICAS_OPTION),
+            ("Global", "MaxPerMachine"),
+            ("Global", "Spread"),
+            ("Global", "Prefer"),
+            ("Conflicts", "Replaces"),
+        ];
+        let is_given = |name: &str| given.iter().any(|(option, set)| *option == name && *set);
+        for (one, other) in exclusive {
+            if is_given(one) && is_given(other) {
+                return Err(OptionsError::Exclusive { one, other });
+            }
+        }
+        for (option, count) in [
+            ("MachineOf", self.machine_of.len()),
+            ("Conflicts", self.conflicts.len()),
+            ("Replaces", self.replaces.len()),
+        ] {
+            if count > MAX_UNIT_PATTERNS {
+                return Err(OptionsError::TooMany { option, most: MAX_UNIT_PATTERNS });
+            }
+        }
+        for (by, list) in [("Conflicts", &self.conflicts), ("Replaces", &self.replaces)] {
+            let compiled = UnitPatterns::new(list);
+            if let Some(target) = self.machine_of.iter().find(|target| compiled.matches(target)) {
+                let pattern =
+                    list.iter().find(|pattern| matches(pattern, target)).cloned().unwrap_or_default();
+                return Err(OptionsError::Contradiction { target: target.clone(), by, pattern });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Compiled glob patterns for unit names.
+#[derive(Clone, Debug, Default)]
+pub struct UnitPatterns(Vec<NamePattern>);
+
+impl UnitPatterns {
+    /// Compiles the glob patterns in `texts` and skips invalid ones. Patterns from unit files are always valid, because
+    /// [`UnitOptions::parse`] checks them.
+    pub fn new(texts: &[String]) -> Self {
+        Self(texts.iter().filter_map(|text| text.parse().ok()).collect())
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn matches(&self, unit: &UnitName) -> bool {
+        self.0.iter().any(|pattern| pattern.matches(unit.as_str()))
+    }
+}
+
+/// Splits a line such as `"a=1" "b=2"` into values. A line that does not start and end with a double quote is one value.
+fn split_quoted_values(line: &str) -> Vec<String> {
+    let inner = line.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    match inner {
+        // The pieces alternate between values and separators.
+        Some(inner) => inner.split('"').step_by(2).map(str::to_string).collect(),
+        None => vec![line.to_string()],
+    }
+}
+
+/// Replaces `%n`, `%N`, `%p` and `%i` in `value`, in that order. As in fleet, `%%` does not escape a percent sign.
+pub(super) fn expand_specifiers(unit: &UnitName, value: &str) -> String {
+    value
+        .replace("%n", unit.as_str())
+        .replace("%N", unit.stem())
+        .replace("%p", unit.prefix())
+        .replace("%i", unit.instance().unwrap_or_default())
+}
+
+fn parse_metadata_pair(value: &str) -> Result<(String, String), String> {
+    match value.split_once('=') {
+        Some((key, required_value))
+            if !key.is_empty() && !required_value.is_empty() && !required_value.contains('=') =>
+        {
+            Ok((key.into(), required_value.into()))
+        }
+        _ => Err("expected key=value".into()),
+    }
+}
+
+/// Splits `value` at white space and validates each pattern.
+fn parse_patterns(value: &str) -> Result<Vec<String>, String> {
+    let validate = |text: &str| {
+        text.parse::<NamePattern>().map(|_| text.to_string()).map_err(|error| format!("{text}: {error}"))
+    };
+    value.split_whitespace().map(validate).collect()
+}
+
+/// Returns whether `unit` matches `pattern`. An invalid pattern matches nothing.
+fn matches(pattern: &str, unit: &UnitName) -> bool {
+    pattern.parse::<NamePattern>().is_ok_and(|compiled| compiled.matches(unit.as_str()))
+}
+
+#[cfg(test)]
+#[path = "options_test.rs"]
+mod more_tests;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn unit(name: &str) -> UnitName {
+        name.parse().unwrap()
+    }
+
+    fn options(lines: &str) -> Result<UnitOptions, UnitFileError> {
+        UnitOptions::parse(&unit("web@1.service"), &format!("[Service]\nExecStart=/x\n[X-Fleet]\n{lines}"))
+    }
+
+    #[test]
+    fn a_unit_without_options_may_run_anywhere() {
+        assert_eq!(
+            UnitOptions::parse(&unit("a.service"), "[Unit]\nConflicts=b.service").unwrap(),
+            UnitOptions::default()
+        );
+    }
+
+    #[test]
+    fn conflicts_are_split_at_blanks_and_add_up() {
+        let options =
+            options("Conflicts=a*.service b.service\nConflicts=\"c.service\" \"%p@*.service\"").unwrap();
+        assert_eq!(options.conflicts, ["a*.service", "b.service", "c.service", "web@*.service"]);
+        let patterns = UnitPatterns::new(&options.conflicts);
+        assert!(patterns.matches(&unit("web@2.service")) && !patterns.matches(&unit("x.service")));
+    }
+
+    #[test]
+    fn metadata_is_grouped_by_key() {
+        let options = options("MachineMetadata=\"role=db\" \"zone=a\"\nMachineMetadata=role=web").unwrap();
+        assert_eq!(options.machine_metadata["role"], ["db", "web"]);
+        assert_eq!(options.machine_metadata["zone"], ["a"]);
+    }
+
+    #[test]
+    fn options_round_trip_as_unit_file_lines() {
+        let expected = "MachineOf=a.service\nMachineMetadata=r=db\nMachineMetadata=r=web\nConflicts=b*";
+        assert_eq!(options(expected).unwrap().to_unit_file_lines().join("\n"), expected);
+        assert_eq!(options("Replaces=c.service").unwrap().to_unit_file_lines(), ["Replaces=c.service"]);
+        for own in ["OnFailure=move\nFailureLimit=infinity", "OnFailure=restart\nFailureLimit=3"] {
+            let text = format!("[Service]\nExecStart=/x\n[X-Muster]\n{own}");
+            assert_eq!(
+                UnitOptions::parse(&unit("a.service"), &text).unwrap().to_unit_file_lines().join("\n"),
+                own
+            );
+        }
+        assert_eq!(options("MachineID=m1").unwrap().to_unit_file_lines(), ["MachineID=m1"]);
+        assert_eq!(options("Global=yes").unwrap().to_unit_file_lines(), ["Global=true"]);
+    }
+
+    #[test]
+    fn bad_metadata_is_an_error_and_not_dropped() {
+        for bad in ["role", "=x", "role=", "a=b=c", "a=b \"c=d\" e"] {
+            let error = options(&format!("MachineMetadata={bad}")).unwrap_err().to_string();
+            assert!(error.contains("line 4") && error.contains("key=value"), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_first_machine_id_and_the_last_global_win() {
+        assert_eq!(options("MachineID=a\nX-ConditionMachineID=b").unwrap().machine_id.as_deref(), Some("a"));
+        assert!(options("Global=no\nGlobal=Yes").unwrap().global);
+        assert!(!options("Global=yes\nGlobal=maybe").unwrap().global);
+    }
+
+    #[test]
+    fn specifiers_expand_from_the_unit_name() {
+        let options = options("MachineOf=db@%i.service\nMachineOf=%N.socket").unwrap();
+        assert_eq!(options.machine_of, [unit("db@1.service"), unit("web@1.socket")]);
+    }
+
+    #[test]
+    fn unknown_keys_name_key_and_line() {
+        let error = options("Conflict=a").unwrap_err();
+        assert_eq!(error.to_string(), "line 4: [X-Fleet] has no option Conflict=: did you mean Conflicts=?");
+        let error = UnitOptions::parse(&unit("a.service"), "[X-Muster]\nCopies=3").unwrap_err();
+        assert_eq!(error.to_string(), "line 2: [X-Muster] has no option Copies=");
+    }
+
+    #[test]
+    fn failure_options_are_parsed_and_validated() {
+        let own = |lines: &str| UnitOptions::parse(&unit("a.service"), &format!("[X-Muster]\n{lines}"));
+        let read = own("OnFailure=restart\nOnFailure=move\nFailureLimit=3").unwrap();
+        assert_eq!((read.on_failure, read.failure_limit()), (OnFailure::Move, 3));
+        assert_eq!(own("OnFailure=give-up").unwrap().failure_limit(), 5);
+        assert_eq!(own("FailureLimit=infinity").unwrap().failure_limit(), u32::MAX);
+        for bad in
+            ["OnFailure=reboot", "OnFailure=Move", "FailureLimit=0", "FailureLimit=-1", "FailureLimit=many"]
+        {
+            let error = own(bad).unwrap_err().to_string();
+            assert!(error.starts_with("line 2") && error.contains("expected"), "{bad}: {error}");
+        }
+        assert!(own("OnFailure=restart\n[X-Fleet]\nGlobal=true").is_err());
+    }
+
+    #[test]
+    fn replicas_require_a_template_with_uniform_options() {
+        let read = |name: &str, lines: &str| UnitOptions::parse(&unit(name), &format!("[X-Muster]\n{lines}"));
+        assert_eq!(read("web@.service", "Replicas=3\nSpread=rack").unwrap().replicas, Some(3));
+        for (name, lines) in [
+            ("web.service", "Replicas=3"),
+            ("web.service", "Spread=rack"),
+            ("web@.service", "Replicas=-1"),
+            ("web@.service", "Replicas=3\n[X-Fleet]\nMachineMetadata=n=%i"),
+            ("web@.service", "Replicas=3\n[X-Fleet]\nGlobal=true"),
+        ] {
+            assert!(read(name, lines).is_err(), "{name} {lines:?}");
+        }
+        assert!(read("web@.service", "[X-Fleet]\nMachineMetadata=n=%i").is_ok());
+        assert!(read("web@.service", "Replicas=3\n[X-Fleet]\nConflicts=%p@*.service").is_ok());
+    }
+
+    #[test]
+    fn options_that_exclude_each_other_are_refused() {
+        for pair in [
+            "MachineID=a\nGlobal=true",
+            "MachineID=a\nConflicts=b",
+            "MachineID=a\nMachineOf=b.service",
+            "MachineID=a\nReplaces=b",
+            "Global=true\nMachineOf=b.service",
+            "Global=true\nReplaces=b",
+            "Conflicts=a\nReplaces=b",
+            "MachineOf=b.service\nConflicts=b*",
+            "MachineOf=b.service\nReplaces=b*",
+        ] {
+            assert!(matches!(options(pair), Err(UnitFileError::Options(_))), "{pair:?} was accepted");
+        }
+        assert!(options("Global=true\n[X-Muster]\nPriority=1").is_err());
+        assert!(options("Global=true\nConflicts=a").is_ok());
+    }
+
+    #[test]
+    fn patterns_match_as_in_fleet() {
+        let yes =
+            [("web@*.service", "web@1.service"), ("w?b.service", "web.service"), ("[^a]*", "b.service")];
+        for (pattern, name) in yes {
+            assert!(matches(pattern, &unit(name)), "{pattern} does not match {name}");
+        }
+        assert!(matches("a\\\\x2d*.service", &unit("a\\x2db.service")));
+        assert!(matches("**.service", &unit("a.service")));
+        assert!(!matches("web", &unit("web.service")));
+        assert!(options("Conflicts=[a").is_err());
+    }
+
+    #[test]
+    fn options_survive_a_round_trip_and_leave_out_what_is_empty() {
+        let options = options("Conflicts=a*").unwrap();
+        let json = serde_json::to_string(&options).unwrap();
+        assert_eq!(json, r#"{"conflicts":["a*"]}"#);
+        assert_eq!(serde_json::from_str::<UnitOptions>(&json).unwrap(), options);
+        assert_eq!(serde_json::from_str::<UnitOptions>("{}").unwrap(), UnitOptions::default());
+    }
+}

@@ -1,0 +1,266 @@
+//! `Update=` and the related options of `[X-Muster]`, which say how a template's replicas get a new unit file.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::unitfile::{self, UnitFileEntry, UnitFileError};
+
+const DEFAULT_MIN_HEALTHY_TIME: Duration = Duration::from_secs(30);
+const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(5);
+/// Default time that a replica gets to pull its image, start and become healthy.
+const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(600);
+/// Lower bound for the default of [`UpdatePolicy::unhealthy_timeout`].
+const MIN_UNHEALTHY_TIMEOUT: Duration = Duration::from_secs(8);
+const MAX_OPTION_DURATION: Duration = Duration::from_secs(24 * 60 * 60);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum UpdateStrategy {
+    /// Update a few replicas at a time.
+    #[default]
+    Rolling,
+    /// Update all replicas at once.
+    Replace,
+    /// Update one replica, wait for `muster unit resume`, then continue as `Rolling`.
+    Canary,
+}
+
+/// A number of replicas, absolute or relative to the replica count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CountOrPercentage {
+    Count(u32),
+    Percent(u8),
+}
+
+impl CountOrPercentage {
+    /// Converts this share to a count, given the total number of `replicas`. A percentage is rounded down, but gives at
+    /// least one.
+    fn to_count(self, replicas: u32) -> u32 {
+        match self {
+            Self::Count(count) => count.min(replicas),
+            Self::Percent(percent) => (replicas.saturating_mul(percent.into()) / 100).max(1).min(replicas),
+        }
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        match text.strip_suffix('%').map(|percent| percent.trim().parse()) {
+            Some(Ok(0)) => Some(Self::Count(0)),
+            Some(Ok(percent @ 1..=100)) => Some(Self::Percent(percent)),
+            Some(_) => None,
+            None => text.parse().ok().map(Self::Count),
+        }
+    }
+}
+
+impl fmt::Display for CountOrPercentage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Count(count) => write!(f, "{count}"),
+            Self::Percent(percent) => write!(f, "{percent}%"),
+        }
+    }
+}
+
+/// The update options of a unit file. A field is `None` if the file does not set it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpdatePolicy {
+    pub strategy: UpdateStrategy,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_unavailable: Option<CountOrPercentage>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_surge: Option<CountOrPercentage>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    healthy_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deadline_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    drain_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    auto_revert: Option<bool>,
+}
+
+impl UpdatePolicy {
+    pub const OPTIONS: &[&str] = &[
+        "Update",
+        "MaxUnavailable",
+        "MaxSurge",
+        "UpdateHealthy",
+        "UpdateDeadline",
+        "UpdateDrain",
+        "AutoRevert",
+    ];
+
+    /// Parses the entries of `[X-Muster]` that are named in [`Self::OPTIONS`]. Returns `None` if there are none.
+    pub fn parse(entries: &[&UnitFileEntry]) -> Result<Option<Self>, UnitFileError> {
+        let Some(last) = entries.last() else { return Ok(None) };
+        let mut policy = Self::default();
+        for entry in entries {
+            policy.set_option(&entry.key, &entry.value).map_err(|problem| entry.error(problem.into()))?;
+        }
+        let Some((key, problem)) = policy.find_conflicting_option() else { return Ok(Some(policy)) };
+        Err(entries.iter().rfind(|entry| entry.key == key).unwrap_or(last).error(problem))
+    }
+
+    fn set_option(&mut self, key: &str, value: &str) -> Result<(), &'static str> {
+        let share = || CountOrPercentage::parse(value).ok_or("expected a number or a percentage such as 25%");
+        let milliseconds = || {
+            let span = unitfile::parse_time_span(value).filter(|span| *span <= MAX_OPTION_DURATION);
+            span.and_then(|span| u64::try_from(span.as_millis()).ok())
+                .ok_or("expected a time span of at most one day, such as 30s")
+        };
+        match key {
+            "Update" => {
+                self.strategy = match value.to_ascii_lowercase().as_str() {
+                    "rolling" => UpdateStrategy::Rolling,
+                    "replace" => UpdateStrategy::Replace,
+                    "canary" => UpdateStrategy::Canary,
+                    _ => return Err("expected rolling, replace or canary"),
+                }
+            }
+            "MaxUnavailable" => self.max_unavailable = Some(share()?),
+            "MaxSurge" => self.max_surge = Some(share()?),
+            "UpdateHealthy" => self.healthy_ms = Some(milliseconds()?),
+            "UpdateDeadline" => self.deadline_ms = Some(milliseconds()?),
+            "UpdateDrain" => self.drain_ms = Some(milliseconds()?),
+            _ => self.auto_revert = Some(unitfile::parse_bool(value).ok_or("expected yes or no")?),
+        }
+        Ok(())
+    }
+
+    /// Returns the name of an option that conflicts with another option, and the error message.
+    fn find_conflicting_option(&self) -> Option<(&'static str, String)> {
+        let replaces_all = self.strategy == UpdateStrategy::Replace;
+        let no_steps = || "cannot be combined with Update=replace, which updates all replicas at once".into();
+        if replaces_all && self.max_unavailable.is_some() {
+            Some(("MaxUnavailable", no_steps()))
+        } else if replaces_all && self.max_surge.is_some() {
+            Some(("MaxSurge", no_steps()))
+        } else if self.max_unavailable(1) + self.max_surge(1) == 0 {
+            Some(("MaxUnavailable", "no replica could be updated; also set MaxSurge=1".into()))
+        } else if self.replica_update_timeout() <= self.min_healthy_time() {
+            let healthy = humantime::format_duration(self.min_healthy_time());
+            Some(("UpdateDeadline", format!("must be longer than UpdateHealthy=, which is {healthy}")))
+        } else {
+            None
+        }
+    }
+
+    /// Returns how many of `replicas` may be unavailable at once.
+    pub fn max_unavailable(&self, replicas: u32) -> u32 {
+        match self.max_unavailable {
+            _ if self.strategy == UpdateStrategy::Replace => replicas,
+            Some(share) => share.to_count(replicas),
+            None => u32::from(self.max_surge(replicas) == 0),
+        }
+    }
+
+    /// Returns how many extra replicas run during an update.
+    pub fn max_surge(&self, replicas: u32) -> u32 {
+        self.max_surge.map_or(0, |share| share.to_count(replicas))
+    }
+
+    /// Returns how long an updated replica must stay healthy before it counts as successfully updated.
+    pub fn min_healthy_time(&self) -> Duration {
+        self.configured_healthy_time().unwrap_or(DEFAULT_MIN_HEALTHY_TIME)
+    }
+
+    /// Returns `UpdateHealthy=` if the unit file sets it.
+    pub fn configured_healthy_time(&self) -> Option<Duration> {
+        self.healthy_ms.map(Duration::from_millis)
+    }
+
+    /// Returns the timeout for updating one replica. Within this time, the replica must start and then stay healthy for
+    /// [`Self::min_healthy_time`].
+    pub fn replica_update_timeout(&self) -> Duration {
+        self.deadline_ms
+            .map_or(DEFAULT_START_TIMEOUT.saturating_add(self.min_healthy_time()), Duration::from_millis)
+    }
+
+    /// Returns how long an updated replica may be unhealthy before the update fails. A replica also counts as unhealthy
+    /// while its machine reports an error for it.
+    pub fn unhealthy_timeout(&self) -> Duration {
+        self.deadline_ms.map_or(self.min_healthy_time().max(MIN_UNHEALTHY_TIMEOUT), Duration::from_millis)
+    }
+
+    /// Returns how long a replica keeps running its old version after an update has taken it out of service discovery.
+    pub fn drain_time(&self) -> Duration {
+        self.drain_ms.map_or(DEFAULT_DRAIN_TIME, Duration::from_millis)
+    }
+
+    pub fn reverts_on_failure(&self) -> bool {
+        self.auto_revert != Some(false)
+    }
+
+    pub fn to_unit_file_lines(&self) -> Vec<String> {
+        let span = |ms: u64| humantime::format_duration(Duration::from_millis(ms)).to_string();
+        let values = [
+            Some(format!("{:?}", self.strategy).to_lowercase()),
+            self.max_unavailable.map(|share| share.to_string()),
+            self.max_surge.map(|share| share.to_string()),
+            self.healthy_ms.map(span),
+            self.deadline_ms.map(span),
+            self.drain_ms.map(span),
+            self.auto_revert.map(|reverts| if reverts { "yes" } else { "no" }.into()),
+        ];
+        Self::OPTIONS
+            .iter()
+            .zip(values)
+            .filter_map(|(key, value)| Some(format!("{key}={}", value?)))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::options::UnitOptions;
+
+    fn parse(lines: &str) -> Result<UpdatePolicy, String> {
+        let text = format!("[X-Muster]\nReplicas=8\n{lines}\n");
+        let options = UnitOptions::parse(&"web@.service".parse().unwrap(), &text);
+        options.map(|options| *options.update.unwrap()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn step_sizes_follow_the_options() {
+        for (lines, sizes) in [
+            ("Update=rolling", (1, 0)),
+            ("Update=Replace", (8, 0)),
+            ("MaxSurge=2", (0, 2)),
+            ("MaxUnavailable=25%\nMaxSurge=1%", (2, 1)),
+            ("MaxUnavailable=100\nMaxSurge=0%", (8, 0)),
+        ] {
+            let policy = parse(lines).unwrap();
+            assert_eq!((policy.max_unavailable(8), policy.max_surge(8)), sizes, "{lines}");
+            assert_eq!(parse(&policy.to_unit_file_lines().join("\n")), Ok(policy));
+        }
+    }
+
+    #[test]
+    fn invalid_options_name_their_line() {
+        for (lines, message) in [
+            ("Update=blue", "line 3: Update=blue: expected rolling, replace or canary"),
+            ("MaxSurge=101%", "line 3: MaxSurge=101%: expected a number"),
+            ("UpdateHealthy=soon", "line 3: UpdateHealthy=soon: expected a time span"),
+            ("MaxUnavailable=0\nUpdate=canary", "line 3: MaxUnavailable=0: no replica could be updated"),
+            (
+                "UpdateDeadline=30s",
+                "line 3: UpdateDeadline=30s: must be longer than UpdateHealthy=, which is 30s",
+            ),
+            ("Update=replace\nMaxSurge=1", "line 4: MaxSurge=1: cannot be combined with Update=replace"),
+        ] {
+            let error = parse(lines).unwrap_err();
+            assert!(error.starts_with(message), "{error}");
+        }
+    }
+
+    #[test]
+    fn update_options_need_replicas() {
+        let error = UnitOptions::parse(&"web.service".parse().unwrap(), "[X-Muster]\nUpdate=rolling\n");
+        assert!(error.unwrap_err().to_string().contains("applies only to templates with Replicas="));
+    }
+}

@@ -1,0 +1,14 @@
+//! Records in the store, each with its keys.
+
+pub mod adoption;
+pub mod budget;
+pub mod certificate;
+pub mod heartbeat;
+pub mod job;
+pub mod machine;
+pub mod reboot;
+pub mod run;
+pub mod store_nodes;
+pub mod token;
+pub mod unit;
+pub mod update;

@@ -1,0 +1,481 @@
+//! Unit records: desired state, placement, assignment and reported state.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{MachineId, UnitName};
+
+use super::job::JobState;
+use crate::model::RecordTime;
+use crate::model::options::UnitOptions;
+use crate::model::options::failure::FailureHistory;
+use crate::model::options::resources::ResourceAmounts;
+use crate::model::options::update_policy::UpdatePolicy;
+
+/// Desired state of a unit, as in fleet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DesiredUnitState {
+    /// Submitted but not placed.
+    Inactive,
+    /// Placed and loaded into systemd, but not started.
+    Loaded,
+    /// Placed and started.
+    Launched,
+}
+
+impl fmt::Display for DesiredUnitState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Inactive => "inactive",
+            Self::Loaded => "loaded",
+            Self::Launched => "launched",
+        })
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid desired state \"{0}\": expected inactive, loaded or launched")]
+pub struct ParseDesiredStateError(String);
+
+impl FromStr for DesiredUnitState {
+    type Err = ParseDesiredStateError;
+
+    fn from_str(word: &str) -> Result<Self, ParseDesiredStateError> {
+        [Self::Inactive, Self::Loaded, Self::Launched]
+            .into_iter()
+            .find(|desired| desired.to_string() == word)
+            .ok_or_else(|| ParseDesiredStateError(word.into()))
+    }
+}
+
+/// The kind of systemd job that a user has requested for a unit that should be running.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum UnitJobType {
+    /// Start the unit unless it is already running.
+    #[default]
+    Start,
+    /// Restart the unit, or start it if it is not running.
+    Restart,
+    /// Reload the unit's configuration. Fails if the unit is not running.
+    Reload,
+}
+
+impl UnitJobType {
+    pub fn is_start(&self) -> bool {
+        *self == Self::Start
+    }
+}
+
+/// Policy for a non-global unit whose machine is partitioned from the store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PartitionPolicy {
+    /// Keep the unit running. It may then run on two machines at once until the partition heals.
+    #[default]
+    Keep,
+    /// Stop the unit before another machine may start it; see the `partition` module.
+    Stop,
+}
+
+/// `/muster/units/NAME`: the desired state of a unit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitRecord {
+    /// Hex SHA-1 of the unit file, which is stored at `/muster/files/HASH`.
+    pub hash: String,
+    pub options: UnitOptions,
+    pub desired: DesiredUnitState,
+    /// Version number of this record. Every user request, such as a start or restart, increments it, and agents act once
+    /// on each new value. The first value is the current store index, so a unit that is deleted and created again never
+    /// reuses a number.
+    pub generation: u64,
+    #[serde(default)]
+    #[serde(rename = "partition")]
+    pub on_partition: PartitionPolicy,
+    /// Maximum number of seconds that the unit takes to stop. With `OnPartition=stop`, the scheduler waits at least this
+    /// long before it moves the unit off a partitioned machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "stop_within")]
+    pub stop_seconds: Option<u64>,
+    /// The systemd job that the latest user request asks for: start, restart or reload.
+    #[serde(default, skip_serializing_if = "UnitJobType::is_start")]
+    #[serde(rename = "verb")]
+    pub job_type: UnitJobType,
+    /// If this unit is a socket with `Accept=yes`, the service template that it starts for each connection. The template
+    /// must be loaded on the same machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "template")]
+    pub service_template: Option<UnitName>,
+    /// Replica count that overrides the template's `Replicas=`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "scale")]
+    pub replicas_override: Option<u32>,
+    /// For a template, the latest request for a rolling update. For a replica, only `id` is set; it identifies the
+    /// version that the replica runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub update: Option<Box<UpdateRequest>>,
+    /// The latest revisions of the unit file, oldest first, ending with the current one. Empty until the file is first
+    /// replaced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub history: Vec<UnitRevision>,
+    /// Id of the last request to run this scheduled job immediately. It is the generation that the request created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_now: Option<u64>,
+    /// Name of the folder from which `muster apply` last applied this unit. `muster apply --prune` removes the unit
+    /// only if it is run on that folder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub folder: Option<String>,
+}
+
+impl UnitRecord {
+    /// Returns the id that identifies this record's unit file in rolling updates, or `None` if the unit has never had
+    /// one.
+    pub fn version_id(&self) -> Option<u64> {
+        self.update.as_ref().map(|update| update.id)
+    }
+
+    /// Returns the hashes of the current unit file and of the earlier files that replicas may still run during an
+    /// update.
+    pub fn file_hashes_in_use(&self) -> impl Iterator<Item = &String> {
+        let previous = self.update.iter().flat_map(|update| &update.previous);
+        std::iter::once(&self.hash).chain(previous.map(|version| &version.hash))
+    }
+}
+
+/// A user's request for a rolling update of a template's replicas to the template's current unit file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpdateRequest {
+    /// Id of the version that the update installs. It equals the generation of the unit record when the update was
+    /// requested.
+    pub id: u64,
+    /// Earlier versions of the template, oldest first. Replicas may still run them, or be reverted to them.
+    pub previous: Vec<UnitVersion>,
+    pub policy: UpdatePolicy,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
+    /// A user has let a canary update continue beyond its first replica.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub promoted: bool,
+}
+
+impl UpdateRequest {
+    pub fn oldest_version(&self) -> u64 {
+        self.previous.first().map_or(self.id, |oldest| oldest.id)
+    }
+
+    pub fn has_version(&self, id: u64) -> bool {
+        self.id == id || self.previous.iter().any(|version| version.id == id)
+    }
+}
+
+/// An earlier version of a template, kept for a rolling update. Its fields are copied from the [`UnitRecord`] of that
+/// time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitVersion {
+    pub id: u64,
+    pub hash: String,
+    pub options: UnitOptions,
+    #[serde(rename = "partition")]
+    pub on_partition: PartitionPolicy,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "stop_within")]
+    pub stop_seconds: Option<u64>,
+}
+
+/// One entry of `muster unit history`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitRevision {
+    pub revision: u64,
+    pub hash: String,
+    /// Time at which this revision replaced the previous one; `None` for the first revision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since: Option<RecordTime>,
+    /// Author of the revision as `user@host`. The client supplies this value.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub by: String,
+}
+
+/// The template version that a replica runs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlacedVersion {
+    pub id: u64,
+    /// Hash of the replica's old unit file, set shortly before an update restarts the replica. Service discovery omits
+    /// the replica as long as it runs that file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub withdrawn: Option<String>,
+}
+
+/// The scheduler's choice of machine for a unit. It is stored at `/muster/schedule/NAME`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlacementRecord {
+    /// Machine on which the unit is placed; `None` while the unit is unplaced.
+    pub machine: Option<MachineId>,
+    /// Fencing token of this placement, passed to the unit as `MUSTER_GENERATION`. Its value is the store index at the
+    /// time of placement. It therefore increases with each placement, even if the unit is deleted and created again.
+    pub generation: u64,
+    /// Human-readable reason for the placement, or why there is none.
+    pub reason: String,
+    /// Time of the decision (RFC 3339).
+    pub since: String,
+    /// Generation of the unit record that this placement is based on.
+    #[serde(default)]
+    #[serde(rename = "request")]
+    pub unit_generation: u64,
+    /// Generation of the unit record when this `oneshot` service last completed successfully. The service runs again
+    /// only after a user request raises the generation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "finished")]
+    pub finished_generation: Option<u64>,
+    #[serde(default, skip_serializing_if = "FailureHistory::is_none")]
+    pub failures: FailureHistory,
+    /// CPU and memory that the scheduler has reserved for the unit. The scheduler raises this reservation only if the
+    /// larger amount fits on the machine.
+    #[serde(default, skip_serializing_if = "ResourceAmounts::is_zero")]
+    pub claim: ResourceAmounts,
+    /// Set if the unit was evicted for a unit of higher priority. The unit must stop on its old machine even if no
+    /// other machine can run it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preempted: Option<Preemption>,
+    /// The template version that this replica runs. It is set only if the template has been updated in steps.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<PlacedVersion>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobState>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Preemption {
+    /// The machine that the unit had to leave.
+    pub machine: MachineId,
+    /// The higher-priority unit that caused the preemption.
+    pub by: UnitName,
+}
+
+/// Special value for a unit's maximum stop time. It means that the unit may keep running forever on a partitioned
+/// machine.
+pub const UNBOUNDED_STOP_SECONDS: u64 = u64::MAX;
+
+/// The state that the scheduler wants for a unit on one machine. It is stored at `/muster/assignments/ID/NAME`. Agents
+/// leave a unit unchanged if it has no such record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AssignmentRecord {
+    /// SHA-1 of the unit file.
+    pub hash: String,
+    /// Desired state of the unit on this machine. `inactive` removes the unit from the machine.
+    pub desired: DesiredUnitState,
+    /// Fencing token of the unit's placement. For a global unit, which has no placement, this is the generation of the
+    /// unit record.
+    pub generation: u64,
+    /// Generation of the unit record that this assignment is based on.
+    #[serde(rename = "request")]
+    pub unit_generation: u64,
+    #[serde(default, skip_serializing_if = "UnitJobType::is_start")]
+    #[serde(rename = "verb")]
+    pub job_type: UnitJobType,
+    /// Maximum time in seconds that the unit takes to stop. Set only for `OnPartition=stop` units, which run only while
+    /// the machine holds its lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "stop_within")]
+    pub stop_seconds: Option<u64>,
+    /// Maximum number of seconds that the previous version of the unit takes to stop, or [`UNBOUNDED_STOP_SECONDS`] if
+    /// there is no limit. It is kept because the previous version may still be running until the machine has applied
+    /// this assignment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "earlier")]
+    pub previous_stop_seconds: Option<u64>,
+    /// Machine to which the unit is moving. The current machine keeps running the unit until it is healthy on the new
+    /// machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved_to: Option<MachineId>,
+    /// Whether another unit, such as a timer or socket, may start this `OnPartition=stop` unit. Without this flag, the
+    /// unit may start only if its desired state is `launched`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "triggered")]
+    pub may_be_triggered: bool,
+    /// Hash of a unit file that an update is about to replace. The agent sends no heartbeats for the unit while it runs
+    /// with that file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub withdrawn: Option<String>,
+}
+
+const MAX_STOP_SECONDS: u64 = 365 * 24 * 60 * 60;
+
+impl AssignmentRecord {
+    /// Returns the maximum number of seconds that the unit keeps running after its machine has lost its lease. Returns
+    /// `None` if there is no limit.
+    pub fn max_stop_seconds(&self) -> Option<u64> {
+        let bound = self.stop_seconds?.max(self.previous_stop_seconds.unwrap_or_default());
+        // Cap absurd values so that time arithmetic cannot overflow.
+        (bound != UNBOUNDED_STOP_SECONDS).then_some(bound.min(MAX_STOP_SECONDS))
+    }
+
+    /// Returns this assignment with `previous_stop_seconds` set from `previous`, the assignment being replaced.
+    ///
+    /// The scheduler needs the old version's stop time, because that version may keep running until the machine applies
+    /// the new assignment.
+    pub fn with_previous_stop_time(self, previous: &Self) -> Self {
+        let is_same = (&self.hash, self.stop_seconds) == (&previous.hash, previous.stop_seconds);
+        let previous_stop_seconds = match self.stop_seconds {
+            None => None,
+            Some(_) if is_same => previous.previous_stop_seconds,
+            Some(_) => Some(previous.max_stop_seconds().unwrap_or(UNBOUNDED_STOP_SECONDS)),
+        };
+        Self { previous_stop_seconds, ..self }
+    }
+
+    /// Returns whether the reported `state` shows that the machine has applied this assignment.
+    pub fn is_confirmed_by(&self, state: &UnitState) -> bool {
+        state.hash == self.hash
+            && state.unit_generation >= self.unit_generation
+            && state.generation >= self.generation
+    }
+}
+
+/// `/muster/machines/ID/units/NAME`: a unit's state as reported by one machine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitState {
+    /// systemd's load state: `loaded`, `not-found`, …
+    pub load: String,
+    /// systemd's active state: `active`, `failed`, …
+    pub active: String,
+    /// systemd's sub state: `running`, `dead`, …
+    pub sub: String,
+    /// How a service's last run ended: `success`, `exit-code`, …; empty if unknown.
+    #[serde(default)]
+    pub result: String,
+    /// SHA-1 of the loaded unit file; empty if none is loaded.
+    #[serde(default)]
+    pub hash: String,
+    /// Fencing token of the last assignment that the machine has applied for this unit.
+    pub generation: u64,
+    /// Latest generation of the unit record that the machine has finished applying. Each user request, such as a
+    /// restart, raises the generation.
+    #[serde(default)]
+    #[serde(rename = "request")]
+    pub unit_generation: u64,
+    /// Time of the last state change (RFC 3339); empty if there was none.
+    #[serde(default)]
+    pub since: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub main_pid: Option<u32>,
+    /// Exit status or signal number of a failed service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "exit")]
+    pub exit_status: Option<i32>,
+    /// Last output lines of a failed unit, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub log: Vec<String>,
+    /// The unit is a `oneshot` service that has completed successfully.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub finished: bool,
+    /// Whether the machine has refused to load the unit. If so, `error` holds the reason and `hash` identifies the
+    /// refused unit file.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refused: bool,
+    /// Human-readable list of local modifications, such as a mask, a drop-in or a different unit file.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub drift: Vec<String>,
+    /// Time at which the unit's heartbeat was lost. Set only if the unit has an `OnHeartbeatLost=` action.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "lost")]
+    pub heartbeat_lost_at: Option<RecordTime>,
+    /// Set by the machine that a unit is leaving, while its copy waits for a healthy successor.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub failed_moves: FailedMoves,
+    /// Human-readable error that keeps the unit from its desired state.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(rename = "problem")]
+    pub error: String,
+}
+
+/// The machines on which the new copy of a moving unit did not become healthy, each with the reason.
+pub type FailedMoves = BTreeMap<MachineId, String>;
+
+/// Start of [`UnitState::error`] for a unit that systemd has skipped because of a condition.
+pub const UNMET_CONDITION_PREFIX: &str = "not started: ";
+
+impl UnitState {
+    /// Returns whether the machine refused to load this cluster unit because of its name. The name is either reserved or
+    /// already used by a unit installed on the machine. The systemd state fields then hold only placeholders.
+    pub fn is_name_refused(&self) -> bool {
+        self.refused && self.hash.is_empty()
+    }
+}
+
+/// Describes how a service's main process failed, such as `killed by signal 9`. The arguments are systemd's `Result`
+/// and `ExecMainStatus`. Returns `None` unless the process exited with a non-zero status or was killed.
+pub fn describe_exit(result: &str, status: i64) -> Option<String> {
+    match result {
+        _ if status == 0 => None,
+        "exit-code" => Some(format!("exit status {status}")),
+        "signal" => Some(format!("killed by signal {status}")),
+        "core-dump" => Some(format!("killed by signal {status}, core dumped")),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_without_a_policy_defaults_to_keep() {
+        let text = r#"{"hash":"ab","options":{},"desired":"launched","generation":1}"#;
+        let record: UnitRecord = serde_json::from_str(text).unwrap();
+        assert_eq!(
+            (record.desired, record.on_partition),
+            (DesiredUnitState::Launched, PartitionPolicy::Keep)
+        );
+    }
+
+    #[test]
+    fn record_without_options_or_valid_desired_state_is_rejected() {
+        for bad in [
+            r#"{"hash":"ab","desired":"launched","generation":1}"#,
+            r#"{"hash":"ab","options":{},"desired":"started","generation":1}"#,
+        ] {
+            assert!(serde_json::from_str::<UnitRecord>(bad).is_err());
+        }
+    }
+
+    #[test]
+    fn desired_states_are_ordered_and_parsed() {
+        assert!(
+            DesiredUnitState::Inactive < DesiredUnitState::Loaded
+                && DesiredUnitState::Loaded < DesiredUnitState::Launched
+        );
+        assert_eq!("loaded".parse(), Ok(DesiredUnitState::Loaded));
+        assert!("started".parse::<DesiredUnitState>().is_err());
+    }
+
+    #[test]
+    fn state_json_omits_unset_fields() {
+        let state = UnitState {
+            load: "loaded".into(),
+            active: "inactive".into(),
+            sub: "dead".into(),
+            result: String::new(),
+            hash: "ab".into(),
+            generation: 7,
+            unit_generation: 1,
+            since: String::new(),
+            main_pid: None,
+            exit_status: None,
+            log: Vec::new(),
+            finished: false,
+            refused: false,
+            drift: Vec::new(),
+            heartbeat_lost_at: None,
+            failed_moves: FailedMoves::new(),
+            error: String::new(),
+        };
+        let text = serde_json::to_string(&state).unwrap();
+        assert!(!text.contains("main_pid") && !text.contains("problem"), "{text}");
+        assert_eq!(serde_json::from_str::<UnitState>(&text).unwrap(), state);
+    }
+}

@@ -1,0 +1,5 @@
+//! Calendar expressions, recurring windows and the timestamps of records.
+
+pub mod calendar;
+pub(super) mod record_time;
+pub mod window;

@@ -1,0 +1,354 @@
+//! Reads and updates the disruption budgets in the store. Before a caller takes units or machines down, it reserves
+//! budget slots by compare-and-swap. The scheduler releases the slots when the units or machines are available again.
+
+pub(super) mod updates;
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use tokio::sync::OnceCell;
+
+use super::cluster::{ClusterState, RawClusterEntries};
+use super::planner::claims;
+use crate::client::{Client, ClientError, GetOptions, PutOptions};
+use crate::clock::wall_time;
+use crate::ids::{MachineId, UnitName};
+use crate::model::RecordTime;
+use crate::model::records::budget::{
+    BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_budget_key, record_key,
+};
+use crate::model::records::unit::DesiredUnitState;
+use crate::model::records::update::is_surge_replica;
+use crate::model::timer_services::timers_with_services;
+use crate::model::tree::DirectoryTree;
+use crate::model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, UNITS_DIR};
+
+const MAX_CAS_ATTEMPTS: usize = 32;
+
+#[derive(Debug, thiserror::Error)]
+pub enum BudgetError {
+    /// The request would make more units or machines unavailable than the disruption budget allows.
+    #[error("budget {name}: {why}")]
+    Exhausted {
+        name: String,
+        /// Message that names the units and machines that are already unavailable.
+        why: String,
+    },
+    /// The stored budget is invalid, perhaps after a manual edit.
+    #[error(
+        "budget {name} cannot be read: {cause}; run `muster budget set` to overwrite it or `muster budget rm` to \
+         remove it"
+    )]
+    Unreadable { name: String, cause: serde_json::Error },
+    /// The budget could not be updated, because every compare-and-swap attempt conflicted with a concurrent write.
+    #[error("budget {0} cannot be updated: too many concurrent changes")]
+    Contended(String),
+    #[error("cannot read or change the budgets: {0}")]
+    Store(#[from] ClientError),
+}
+
+/// Returns the units and machines that a budget covers, and which of them are down.
+pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> BudgetMembers {
+    let mut coverage = BudgetMembers::default();
+    let patterns = budget.unit_patterns();
+    let timer_services = LazyCell::new(|| services_with_running_timer(cluster));
+    for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| !record.options.global) {
+        if !patterns.matches(unit) && !record.options.budgets.iter().any(|known| known == name) {
+            continue;
+        }
+        // Skip the temporary replicas of `MaxSurge=`. Otherwise the budget could block removing them or reverting the
+        // update.
+        if is_surge_replica(&cluster.units, unit) {
+            continue;
+        }
+        coverage.members.insert(unit.to_string());
+        let is_available = record.desired == DesiredUnitState::Launched
+            && (is_unit_running(cluster, unit) || cluster.is_finished(unit) || cluster.is_loaded_job(unit));
+        if !is_available && !timer_services.contains(unit) {
+            coverage.down.insert(unit.to_string());
+        }
+    }
+    for adopted in &cluster.adopted {
+        let named = adopted.record.iter().flat_map(|record| &record.budgets).any(|known| known == name);
+        if named || patterns.matches(&adopted.unit) {
+            let member = adopted.budget_member_name();
+            coverage.down.extend((!adopted.is_healthy()).then(|| member.clone()));
+            coverage.adopted.entry(adopted.machine.to_string()).or_default().push(member.clone());
+            coverage.members.insert(member);
+        }
+    }
+    for (id, machine) in &cluster.machines {
+        if budget.covers_machine(id, &machine.metadata) {
+            coverage.members.insert(id.to_string());
+        }
+    }
+    for id in &budget.known_machines {
+        let machine = cluster.machines.get(id);
+        if machine.is_none_or(|machine| budget.covers_machine(id, &machine.metadata)) {
+            coverage.members.insert(id.to_string());
+        }
+        if machine.is_none() {
+            coverage.down.insert(id.to_string());
+        }
+    }
+    coverage
+}
+
+/// Returns whether a unit is running on some machine, has finished starting and is not about to stop for an update or a
+/// preemption.
+pub fn is_unit_running(cluster: &ClusterState, unit: &UnitName) -> bool {
+    let machines = cluster.running.get(unit);
+    machines.into_iter().flatten().any(|id| {
+        !cluster.starting.contains(&(unit.clone(), id.clone())) && !claims::is_preempted_on(cluster, unit, id)
+    }) && !cluster.is_withdrawn(unit)
+}
+
+/// Returns the replicas that must send a heartbeat before their disruption budget slot is released, each with its
+/// machine. These are the running replicas with `Heartbeat=` that have been moved or updated.
+pub(super) fn moved_units_needing_heartbeat(cluster: &ClusterState) -> Vec<(UnitName, MachineId)> {
+    let slots = cluster.budgets.iter().flatten().flat_map(|(_, budget)| &budget.reserved_slots);
+    let needs_heartbeat = |slot: &BudgetSlot| {
+        let unit: UnitName = slot.unit_or_machine.parse().ok()?;
+        let machine = cluster.placements.get(&unit)?.machine.clone()?;
+        let is_running = cluster.running.get(&unit)?.contains(&machine);
+        (is_running && cluster.units.get(&unit)?.options.has_heartbeat).then_some((unit, machine))
+    };
+    slots.filter(|slot| slot.cause == DisruptionCause::Move).filter_map(needs_heartbeat).collect()
+}
+
+/// Returns whether a budget in which `unit` holds a slot has a member that may be healthy. Otherwise the slot protects
+/// nothing, and would only block drains. `beats` tells whether a unit has a heartbeat on a machine.
+pub(super) fn has_healthy_peer(
+    cluster: &ClusterState,
+    unit: &UnitName,
+    beats: impl Fn(&UnitName, &MachineId) -> bool,
+) -> bool {
+    let is_unhealthy = |member: &String| {
+        let unit =
+            member.parse().ok().filter(|it| cluster.units.get(it).is_some_and(|it| it.options.has_heartbeat));
+        unit.is_some_and(|unit| !cluster.running.get(&unit).into_iter().flatten().any(|id| beats(&unit, id)))
+    };
+    cluster.budgets.iter().flatten().any(|(name, budget)| {
+        budget.reserved_slots.iter().any(|slot| slot.unit_or_machine == unit.as_str())
+            && !budget_members(cluster, name, budget).members.iter().all(is_unhealthy)
+    })
+}
+
+/// Returns the services that have the desired state `loaded` and a running timer. Disruption budgets count such a
+/// service as available even while it is idle.
+fn services_with_running_timer(cluster: &ClusterState) -> BTreeSet<&UnitName> {
+    timers_with_services(&cluster.units)
+        .filter(|(timer, service)| is_only_loaded(cluster, service) && is_unit_running(cluster, timer))
+        .map(|(_, service)| service)
+        .collect()
+}
+
+/// Returns whether `unit` is among [`services_with_running_timer`]. Searches the timers only for a loaded unit.
+pub(super) fn has_running_timer(cluster: &ClusterState, unit: &UnitName) -> bool {
+    is_only_loaded(cluster, unit) && services_with_running_timer(cluster).contains(unit)
+}
+
+fn is_only_loaded(cluster: &ClusterState, unit: &UnitName) -> bool {
+    cluster.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Loaded)
+}
+
+/// Returns the machines that match a disruption budget but are not in its `known_machines` yet.
+pub fn newly_covered_machines(cluster: &ClusterState, budget: &Budget) -> Vec<MachineId> {
+    let counted = cluster.machines.iter().filter(|(id, machine)| {
+        budget.covers_machine(id, &machine.metadata) && !budget.known_machines.contains(*id)
+    });
+    counted.map(|(id, _)| id.clone()).collect()
+}
+
+/// Parses the budgets directory. Returns `None` if a budget is invalid.
+pub fn parse_budgets(all: &DirectoryTree) -> Option<BTreeMap<String, Budget>> {
+    let files = all.files.iter().filter_map(|(key, file)| Some((parse_budget_key(key)?, file)));
+    files.map(|(name, file)| Some((name.into(), serde_json::from_str(&file.value).ok()?))).collect()
+}
+
+/// Reads the current cluster state from the store, without assignments and budgets.
+pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> {
+    let (units, placements, machines, settings, reboots) = tokio::try_join!(
+        client.read_tree(UNITS_DIR),
+        client.read_tree(PLACEMENTS_DIR),
+        client.read_tree(MACHINES_DIR),
+        client.read_tree(MACHINE_SETTINGS_DIR),
+        client.read_tree(REBOOT_DIR)
+    )?;
+    let (cluster, _) = ClusterState::read(&RawClusterEntries {
+        units: &units.files,
+        placements: &placements.files,
+        machines: &machines.files,
+        settings: &settings.files,
+        assignments: &BTreeMap::new(),
+        reboots: &reboots.files,
+    });
+    Ok(cluster)
+}
+
+/// Reads the cluster state and the disruption budgets from the store. A dry run needs the budgets to predict
+/// preemptions.
+pub async fn read_cluster_for_forecast(client: &Client) -> Result<ClusterState, ClientError> {
+    let cluster = read_cluster(client).await?;
+    let budgets = parse_budgets(&client.read_tree(BUDGETS_DIR).await?);
+    Ok(ClusterState { budgets, ..cluster })
+}
+
+/// Reserves `slots` in each disruption budget that covers the affected units or machines. If one budget refuses, undoes
+/// the reservations in the other budgets.
+pub async fn reserve_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), BudgetError> {
+    let all = client.read_tree(BUDGETS_DIR).await?;
+    let mut reserved = Vec::new();
+    let shared = LazyClusterState { budgets: &all, cluster: OnceCell::new() };
+    for name in budget_names(&all) {
+        match update_budget(client, &name, slots, BudgetChange::Reserve(&shared)).await {
+            Ok(true) => reserved.push(name),
+            Ok(false) => {}
+            Err(error) => {
+                for name in reserved {
+                    update_budget(client, &name, slots, BudgetChange::Release).await?;
+                }
+                return Err(error);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the disruption budgets have room for `slots`, without reserving them. Fails with the same errors as
+/// [`reserve_slots`].
+pub async fn check_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), BudgetError> {
+    let all = client.read_tree(BUDGETS_DIR).await?;
+    if all.files.is_empty() || slots.is_empty() {
+        return Ok(());
+    }
+    let cluster = read_cluster(client).await?;
+    for (key, file) in &all.files {
+        let Some(name) = parse_budget_key(key) else { continue };
+        let parsed = serde_json::from_str::<Budget>(&file.value);
+        let mut budget = parsed.map_err(|cause| BudgetError::Unreadable { name: name.into(), cause })?;
+        reserve_in_budget(&cluster, name, &mut budget, slots)?;
+    }
+    Ok(())
+}
+
+/// Reserves `slots` in the in-memory `budget`. Returns whether the budget has changed.
+fn reserve_in_budget(
+    cluster: &ClusterState,
+    name: &str,
+    budget: &mut Budget,
+    slots: &[BudgetSlot],
+) -> Result<bool, BudgetError> {
+    budget.known_machines.extend(newly_covered_machines(cluster, budget));
+    let reserved = budget.reserve_slots(&budget_members(cluster, name, budget), slots);
+    reserved.map_err(|reason| BudgetError::Exhausted { name: name.into(), why: reason })
+}
+
+/// Returns the slots that a user's request to stop or restart `units` needs.
+pub fn budget_slots_for_stop<'a>(
+    units: impl IntoIterator<Item = &'a UnitName>,
+    reason: &str,
+) -> Vec<BudgetSlot> {
+    let since = RecordTime::new(wall_time());
+    let slot = |unit: &UnitName| BudgetSlot {
+        unit_or_machine: unit.to_string(),
+        cause: DisruptionCause::Stop,
+        machine: None,
+        since,
+        reason: reason.into(),
+    };
+    units.into_iter().map(slot).collect()
+}
+
+/// Returns the budget names in the budgets directory, ignoring nested keys.
+pub fn budget_names(all: &DirectoryTree) -> Vec<String> {
+    all.files.keys().filter_map(|key| parse_budget_key(key)).map(Into::into).collect()
+}
+
+/// Removes a machine that has left the cluster from all budgets.
+pub async fn remove_machine(client: &Client, id: &MachineId) -> Result<(), BudgetError> {
+    for name in budget_names(&client.read_tree(BUDGETS_DIR).await?) {
+        update_budget(client, &name, &[], BudgetChange::RemoveMachine(id)).await?;
+    }
+    Ok(())
+}
+
+/// Cluster state that is read from the store once and then reused while slots are reserved in several disruption
+/// budgets.
+struct LazyClusterState<'a> {
+    /// Copy of all disruption budgets. It must be read from the store before `cluster`.
+    budgets: &'a DirectoryTree,
+    cluster: OnceCell<ClusterState>,
+}
+
+impl LazyClusterState<'_> {
+    /// Returns whether the disruption budget at `key` still has the same `modified_index` as its cached copy. A budget
+    /// that has changed must not be checked against the cached cluster state, which may be out of date.
+    fn is_budget_unchanged(&self, key: &str, modified_index: u64) -> bool {
+        self.budgets.files.get(key).is_some_and(|file| file.modified_index == modified_index)
+    }
+}
+
+#[derive(Clone, Copy)]
+enum BudgetChange<'a> {
+    Reserve(&'a LazyClusterState<'a>),
+    Release,
+    RemoveMachine(&'a MachineId),
+}
+
+/// Changes one budget by compare-and-swap. Returns false if the budget does not exist or needs no change.
+async fn update_budget(
+    client: &Client,
+    name: &str,
+    slots: &[BudgetSlot],
+    change: BudgetChange<'_>,
+) -> Result<bool, BudgetError> {
+    let key = record_key(name);
+    let unreadable = |cause| BudgetError::Unreadable { name: name.into(), cause };
+    for _ in 0..MAX_CAS_ATTEMPTS {
+        let found = match client.get(&key, &GetOptions::linearizable()).await {
+            Err(error) if error.is_not_found() => return Ok(false),
+            found => found?.node,
+        };
+        let text = found.value.as_deref().unwrap_or_default();
+        let mut budget: Budget = serde_json::from_str(text).map_err(unreadable)?;
+        let changed = match change {
+            BudgetChange::Reserve(shared) => {
+                // Read the cluster after the budget. If another client reserves a slot between the two reads, the
+                // compare-and-swap fails.
+                let fresh = OnceCell::new();
+                let cell = if shared.is_budget_unchanged(&key, found.modified_index) {
+                    &shared.cluster
+                } else {
+                    &fresh
+                };
+                let cluster = cell.get_or_try_init(|| read_cluster(client)).await?;
+                reserve_in_budget(cluster, name, &mut budget, slots)?
+            }
+            BudgetChange::Release => {
+                let before = budget.reserved_slots.len();
+                budget.reserved_slots.retain(|slot| !slots.contains(slot));
+                budget.reserved_slots.len() != before
+            }
+            BudgetChange::RemoveMachine(id) => {
+                let before = (budget.known_machines.len(), budget.reserved_slots.len());
+                budget.known_machines.retain(|known| known != id);
+                budget.reserved_slots.retain(|slot| slot.machine.as_ref() != Some(id));
+                (budget.known_machines.len(), budget.reserved_slots.len()) != before
+            }
+        };
+        if !changed {
+            return Ok(false);
+        }
+        let value = Some(serde_json::to_string(&budget).map_err(unreadable)?);
+        let put = PutOptions { value, prev_index: Some(found.modified_index), ..PutOptions::default() };
+        match client.put(&key, &put).await {
+            Ok(_) => return Ok(true),
+            Err(error) if error.is_compare_failed() || error.is_not_found() => {}
+            // The write may have been applied. Retrying is safe, because a slot that exists is not reserved again.
+            Err(ClientError::UnknownOutcome { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Err(BudgetError::Contended(name.into()))
+}

@@ -1,0 +1,431 @@
+//! Applies disruption budgets to a plan: releases finished slots and decides which moves and runs may proceed. Does no
+//! I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::{budget_members, has_running_timer, is_unit_running, newly_covered_machines};
+use crate::ids::{MachineId, UnitName};
+use crate::model::RecordTime;
+use crate::model::records::budget::{Budget, BudgetMembers, BudgetSlot, DisruptionCause};
+use crate::model::records::run::RunId;
+use crate::model::records::unit::DesiredUnitState;
+use crate::schedule::cluster::ClusterState;
+use crate::schedule::plan::PlacementAction;
+use crate::schedule::workloads::runs::{self, RunBlocker, RunStep, RunsSnapshot};
+
+/// Time that a client has to stop a unit after reserving a slot in a disruption budget. After this time, the scheduler
+/// releases the slot.
+pub const STOP_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub struct BudgetUpdates {
+    /// Changed budgets, by name.
+    pub budgets: BTreeMap<String, Budget>,
+    /// Placement actions that the disruption budgets allow. Each action comes with the names of the budgets in which it
+    /// reserved slots. Those budgets must be written before the action is applied.
+    pub actions: Vec<(PlacementAction, BTreeSet<String>)>,
+    /// Approved scheduler actions for `muster run` commands, such as starting a command on a machine. Each action is
+    /// paired with the disruption budgets in which it reserved slots. Write those budgets to the store first.
+    pub run_steps: Vec<(RunStep, BTreeSet<String>)>,
+}
+
+/// Releases the disruption budget slots that are no longer needed, and reserves slots for `actions` and `runs`.
+///
+/// `slot_ages` has the age of each existing slot. `now` is the timestamp for new slots. `read_error` is set if some
+/// budgets could not be read; no slots are reserved in that case.
+pub fn update_budget_slots(
+    cluster: &ClusterState,
+    budgets: &BTreeMap<String, Budget>,
+    read_error: Option<&str>,
+    actions: Vec<PlacementAction>,
+    runs: &RunsSnapshot,
+    slot_ages: &BTreeMap<(String, BudgetSlot), Duration>,
+    now: RecordTime,
+) -> BudgetUpdates {
+    let mut working = BudgetsWorkingCopy::new(cluster, budgets, runs, slot_ages);
+    let mut updates = BudgetUpdates::default();
+    let mut reserve = |slots: &[BudgetSlot]| match read_error {
+        Some(error) if !slots.is_empty() => Err(error.to_string()),
+        _ => working.reserve(slots),
+    };
+    for action in actions {
+        // A denied action is planned again after the next change.
+        if let Ok(needed) = reserve(required_budget_slot(cluster, &action, now).as_slice()) {
+            updates.actions.push((action, needed));
+        }
+    }
+    let running = std::cell::LazyCell::new(|| {
+        let mut by_machine: BTreeMap<&MachineId, Vec<&UnitName>> = BTreeMap::new();
+        for (unit, machines) in &cluster.running {
+            machines.iter().for_each(|id| by_machine.entry(id).or_default().push(unit));
+        }
+        by_machine
+    });
+    let slots = |run: &RunId, machine: &MachineId| {
+        runs::required_budget_slots(running.get(machine).map_or(&[], Vec::as_slice), run, machine, now)
+    };
+    updates.run_steps =
+        runs::plan_steps(cluster, runs, |run, machine| match (&cluster.reboot_lock_holders, read_error) {
+            (None, _) => Err(RunBlocker::Temporary("the reboot records have not been loaded".into())),
+            (_, Some(error)) => Err(RunBlocker::Temporary(error.into())),
+            _ => working.reserve_for_run(&slots(run, machine)),
+        });
+    // A slot that is released and reserved again can leave its budget unchanged, but its action still awaits a write.
+    let awaited: BTreeSet<&String> = updates
+        .actions
+        .iter()
+        .flat_map(|it| &it.1)
+        .chain(updates.run_steps.iter().flat_map(|it| &it.1))
+        .collect();
+    updates.budgets = working
+        .budgets
+        .into_iter()
+        .filter(|(name, budget)| budgets.get(name) != Some(budget) || awaited.contains(name))
+        .collect();
+    updates
+}
+
+/// Copy of the disruption budgets that the scheduler modifies while it plans, before it writes them to the store.
+struct BudgetsWorkingCopy {
+    budgets: BTreeMap<String, Budget>,
+    members: BTreeMap<String, BudgetMembers>,
+}
+
+impl BudgetsWorkingCopy {
+    /// Creates a working copy of the disruption budgets. Releases the slots of disruptions that have ended, and updates
+    /// the list of machines that each budget covers.
+    fn new(
+        cluster: &ClusterState,
+        budgets: &BTreeMap<String, Budget>,
+        runs: &RunsSnapshot,
+        slot_ages: &BTreeMap<(String, BudgetSlot), Duration>,
+    ) -> Self {
+        let mut updated = budgets.clone();
+        for (name, budget) in &mut updated {
+            let is_releasable = |slot: &BudgetSlot| {
+                let time = slot_ages.get(&(name.clone(), slot.clone())).copied().unwrap_or_default();
+                can_release_slot(cluster, runs, slot, time)
+            };
+            budget.reserved_slots.retain(|slot| !is_releasable(slot));
+            // Drop machines whose metadata no longer matches the budget.
+            let (all, machines) = (std::mem::take(&mut budget.known_machines), &cluster.machines);
+            let is_covered =
+                |id: &MachineId| machines.get(id).is_none_or(|one| budget.covers_machine(id, &one.metadata));
+            budget.known_machines = all.into_iter().filter(is_covered).collect();
+            budget.known_machines.extend(newly_covered_machines(cluster, budget));
+        }
+        let members = updated
+            .iter()
+            .map(|(name, budget)| (name.clone(), budget_members(cluster, name, budget)))
+            .collect();
+        Self { budgets: updated, members }
+    }
+
+    /// Reserves `slots` in each budget that covers the affected units or machines. If one budget refuses, no budget is
+    /// changed. Returns the names of the changed budgets.
+    ///
+    /// # Errors
+    /// Returns a message that names the exhausted budget.
+    fn reserve(&mut self, slots: &[BudgetSlot]) -> Result<BTreeSet<String>, String> {
+        let mut changed = BTreeMap::new();
+        for (name, coverage) in &self.members {
+            let Some(budget) = self.budgets.get(name) else { continue };
+            if slots.iter().all(|slot| coverage.members_disrupted_by(slot).is_empty()) {
+                continue;
+            }
+            let mut updated = budget.clone();
+            if updated.reserve_slots(coverage, slots).map_err(|reason| format!("budget {name}: {reason}"))? {
+                changed.insert(name.clone(), updated);
+            }
+        }
+        let names = changed.keys().cloned().collect();
+        self.budgets.extend(changed);
+        Ok(names)
+    }
+
+    /// Like [`Self::reserve`], for the slots of one machine. A run moves no units, so the refusal is permanent if these
+    /// slots alone exceed a budget's limit.
+    fn reserve_for_run(&mut self, slots: &[BudgetSlot]) -> Result<BTreeSet<String>, RunBlocker> {
+        self.reserve(slots).map_err(|reason| {
+            let excess = self.members.iter().find_map(|(name, coverage)| {
+                // While slots are taken, a drain may still be moving units off the machine.
+                let budget = self.budgets.get(name).filter(|budget| budget.reserved_slots.is_empty())?;
+                let limit = budget.max_unavailable.to_count(coverage.members.len());
+                let members = slots.iter().flat_map(|slot| coverage.members_disrupted_by(slot));
+                let members: Vec<&str> = members.map(String::as_str).collect();
+                // A limit of 0 suspends all disruptions on purpose.
+                (limit > 0 && members.len() > limit).then(|| {
+                    format!(
+                        "budget {name} allows {limit} unavailable, but the machine runs {}; drain the machine or raise \
+                         the limit, then run `muster run attach --again`",
+                        members.join(", ")
+                    )
+                })
+            });
+            excess.map_or(RunBlocker::Temporary(reason), RunBlocker::Permanent)
+        })
+    }
+}
+
+/// Returns the disruption budget slot that `action` must reserve. Only an action that moves, updates or preempts a
+/// running unit on an online machine needs one.
+fn required_budget_slot(
+    cluster: &ClusterState,
+    action: &PlacementAction,
+    now: RecordTime,
+) -> Option<BudgetSlot> {
+    let (unit, to, reason) = match action {
+        PlacementAction::Place { unit, machine, reason } => (unit, Some(machine), reason.as_str()),
+        PlacementAction::Preempt { unit, reason, .. } => (unit, None, reason.as_str()),
+        PlacementAction::Update { unit, step } if step.is_disruptive() => (unit, None, "update"),
+        _ => return None,
+    };
+    // A unit that is waiting for a machine has no placement, but keeps running on its previous machine.
+    let running_on =
+        || cluster.running.get(unit).and_then(|all| to.and_then(|to| all.get(to)).or(all.first()));
+    let from = cluster
+        .placements
+        .get(unit)?
+        .machine
+        .as_ref()
+        .or_else(running_on)
+        .filter(|from| Some(*from) != to)?;
+    let is_running = cluster.machines.contains_key(from) && is_unit_running(cluster, unit);
+    is_running.then(|| BudgetSlot {
+        unit_or_machine: unit.to_string(),
+        // A preempted unit may never run again, so it gets a `Stop` slot, which expires, instead of a `Move` slot.
+        cause: if action.is_preemption() { DisruptionCause::Stop } else { DisruptionCause::Move },
+        machine: Some(from.clone()),
+        since: now,
+        reason: reason.into(),
+    })
+}
+
+/// Returns whether a reserved slot in a disruption budget can be released. The slot of a reboot, move or `muster run`
+/// command is released when that operation has ended. The slot for stopping a unit is released after
+/// [`STOP_GRACE_PERIOD`].
+fn can_release_slot(
+    cluster: &ClusterState,
+    runs: &RunsSnapshot,
+    slot: &BudgetSlot,
+    slot_age: Duration,
+) -> bool {
+    match slot.cause {
+        DisruptionCause::Reboot => cluster.reboot_lock_holders.as_ref().is_some_and(|locked| {
+            slot.machine.as_ref().is_none_or(|id| !cluster.rebooting.contains(id) && !locked.contains(id))
+        }),
+        DisruptionCause::Move => {
+            let Ok(unit) = slot.unit_or_machine.parse() else { return true };
+            let placed = cluster.placements.get(&unit).and_then(|record| record.machine.as_ref());
+            let running = cluster.running.get(&unit);
+            let is_alone = running.is_some_and(|all| all.len() == 1 && all.first() == placed);
+            let Some(record) = cluster.units.get(&unit) else { return true };
+            let stays_inactive = record.desired != DesiredUnitState::Launched
+                || cluster.is_finished(&unit)
+                || has_running_timer(cluster, &unit);
+            is_alone && is_unit_running(cluster, &unit) || running.is_none() && stays_inactive
+        }
+        DisruptionCause::Stop => slot_age >= STOP_GRACE_PERIOD,
+        DisruptionCause::Run => {
+            let machine = slot.machine.as_ref();
+            // An absent machine needs no slot, because budgets count it as unavailable anyway.
+            let is_idle = |id: &MachineId| !runs.has_disruptive_run_on(id);
+            let unit = slot
+                .unit_or_machine
+                .parse::<UnitName>()
+                .ok()
+                .filter(|_| machine.is_none_or(|id| id.as_str() != slot.unit_or_machine));
+            let wanted = unit.filter(|unit| {
+                cluster.units.get(unit).is_some_and(|record| cluster.should_schedule(unit, record))
+            });
+            machine.is_none_or(is_idle)
+                && wanted.is_none_or(|unit| {
+                    is_unit_running(cluster, &unit)
+                        || cluster.is_finished(&unit)
+                        || cluster.is_loaded_job(&unit)
+                        || has_running_timer(cluster, &unit)
+                })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schedule::MachineState;
+    use crate::schedule::plan;
+
+    fn id(name: &str) -> MachineId {
+        name.parse().unwrap()
+    }
+
+    fn unit(name: &str) -> UnitName {
+        format!("{name}.service").parse().unwrap()
+    }
+
+    /// Builds running units that share a budget with a limit of one.
+    fn cluster_with_budget(units: &[(&str, &str)]) -> (ClusterState, BTreeMap<String, Budget>) {
+        let mut cluster = ClusterState {
+            may_declare_dead: true,
+            reboot_lock_holders: Some(Default::default()),
+            ..ClusterState::default()
+        };
+        for name in ["m1", "m2", "m3"] {
+            let machine = MachineState { hostname: name.into(), ..MachineState::default() };
+            cluster.machines.insert(id(name), machine);
+        }
+        for (name, on) in units {
+            let record = r#"{"hash":"h","options":{},"desired":"launched","generation":1}"#;
+            let placement =
+                format!(r#"{{"machine":"{on}","generation":7,"reason":"","since":"","request":1}}"#);
+            cluster.units.insert(unit(name), serde_json::from_str(record).unwrap());
+            cluster.placements.insert(unit(name), serde_json::from_str(&placement).unwrap());
+            cluster.running.insert(unit(name), [id(on)].into());
+        }
+        let budget = serde_json::from_str(r#"{"units":["db*"],"max_unavailable":1}"#).unwrap();
+        (cluster, [("db".to_string(), budget)].into())
+    }
+
+    fn now() -> RecordTime {
+        RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap())
+    }
+
+    fn names(updates: &BudgetUpdates) -> Vec<String> {
+        updates.actions.iter().map(|(action, _)| action.clone().into_unit().to_string()).collect()
+    }
+
+    #[test]
+    fn drain_moves_units_within_the_budget() {
+        let (mut cluster, mut budgets) = cluster_with_budget(&[("db1", "m1"), ("db2", "m1"), ("web", "m1")]);
+        cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
+        let updates = update_budget_slots(
+            &cluster,
+            &budgets,
+            None,
+            plan(&cluster),
+            &RunsSnapshot::default(),
+            &BTreeMap::new(),
+            now(),
+        );
+        assert_eq!(names(&updates), ["db1.service", "web.service"]);
+        budgets.extend(updates.budgets);
+        assert_eq!(budgets["db"].reserved_slots[0].unit_or_machine, "db1.service");
+
+        // While db1 is moving, no other unit moves.
+        cluster.placements.get_mut(&unit("db1")).unwrap().machine = Some(id("m2"));
+        let updates = update_budget_slots(
+            &cluster,
+            &budgets,
+            None,
+            plan(&cluster),
+            &RunsSnapshot::default(),
+            &BTreeMap::new(),
+            now(),
+        );
+        assert!(!names(&updates).contains(&"db2.service".to_string()) && updates.budgets.is_empty());
+
+        // db1 now runs only on its new machine.
+        cluster.running.insert(unit("db1"), [id("m2")].into());
+        let updates = update_budget_slots(
+            &cluster,
+            &budgets,
+            None,
+            plan(&cluster),
+            &RunsSnapshot::default(),
+            &BTreeMap::new(),
+            now(),
+        );
+        assert!(names(&updates).contains(&"db2.service".to_string()));
+        assert_eq!(updates.budgets["db"].reserved_slots.len(), 1);
+    }
+
+    #[test]
+    fn failover_ignores_the_budget() {
+        let (mut cluster, budgets) = cluster_with_budget(&[("db1", "m1"), ("db2", "m1")]);
+        cluster.machines.remove(&id("m1"));
+        cluster.running.clear();
+        let updates = update_budget_slots(
+            &cluster,
+            &budgets,
+            None,
+            plan(&cluster),
+            &RunsSnapshot::default(),
+            &BTreeMap::new(),
+            now(),
+        );
+        assert_eq!(names(&updates), ["db1.service", "db2.service"]);
+    }
+
+    #[test]
+    fn slots_are_released_after_the_disruption() {
+        let (mut cluster, mut budgets) = cluster_with_budget(&[("db1", "m1")]);
+        let slot = |by, machine: Option<MachineId>| BudgetSlot {
+            unit_or_machine: "db1.service".into(),
+            cause: by,
+            machine,
+            since: now(),
+            reason: String::new(),
+        };
+        let (stop, reboot) =
+            (slot(DisruptionCause::Stop, None), slot(DisruptionCause::Reboot, Some(id("m1"))));
+        budgets.get_mut("db").unwrap().reserved_slots = vec![stop.clone(), reboot];
+        cluster.rebooting.insert(id("m1"));
+        let updates = |cluster: &ClusterState, slot_ages| {
+            let slot_ages = BTreeMap::from([(("db".to_string(), stop.clone()), slot_ages)]);
+            update_budget_slots(
+                cluster,
+                &budgets,
+                None,
+                Vec::new(),
+                &RunsSnapshot::default(),
+                &slot_ages,
+                now(),
+            )
+            .budgets
+        };
+        assert!(updates(&cluster, Duration::ZERO).is_empty());
+        assert_eq!(
+            updates(&cluster, STOP_GRACE_PERIOD)["db"].reserved_slots[0].cause,
+            DisruptionCause::Reboot
+        );
+        cluster.rebooting.clear();
+        assert_eq!(updates(&cluster, STOP_GRACE_PERIOD)["db"].reserved_slots, []);
+    }
+
+    #[test]
+    fn unreadable_budgets_block_a_drain_but_not_a_failover() {
+        let (mut cluster, _) = cluster_with_budget(&[("db1", "m1"), ("db2", "m2")]);
+        cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
+        cluster.machines.remove(&id("m2"));
+        cluster.running.remove(&unit("db2"));
+        let (budgets, runs, slot_ages) = Default::default();
+        let updates = update_budget_slots(
+            &cluster,
+            &budgets,
+            Some("not loaded"),
+            plan(&cluster),
+            &runs,
+            &slot_ages,
+            now(),
+        );
+        assert_eq!(names(&updates), ["db2.service"]);
+    }
+
+    #[test]
+    fn running_units_that_waited_for_a_machine_move_within_the_budget() {
+        let (mut cluster, budgets) = cluster_with_budget(&[("db1", "m1"), ("db2", "m1")]);
+        cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
+        cluster.placements.values_mut().for_each(|placement| placement.machine = None);
+        let updates = update_budget_slots(
+            &cluster,
+            &budgets,
+            None,
+            plan(&cluster),
+            &RunsSnapshot::default(),
+            &BTreeMap::new(),
+            now(),
+        );
+        assert_eq!(names(&updates), ["db1.service"]);
+    }
+}

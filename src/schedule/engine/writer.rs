@@ -1,0 +1,95 @@
+//! Writes the scheduler's decisions. A write requires that the lease is still held and that the key has not changed
+//! since it was read for planning.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::lease::LeaseReceiver;
+use super::metrics::SchedulerMetrics;
+use crate::client::{Client, DeleteOptions, Mirror, PutOptions, WriteOp};
+use crate::cluster::id_claim::MachineIdClaim;
+use crate::model::tree::VersionedValue;
+
+/// Maps each store key to its `modifiedIndex` at the time when the scheduler read it. The scheduler uses these indexes
+/// for compare-and-swap. Keys that did not exist have no entry.
+pub(in crate::schedule) type ModifiedIndexByKey = BTreeMap<String, u64>;
+
+pub(in crate::schedule) fn key_and_modified_index((key, file): (&String, &VersionedValue)) -> (String, u64) {
+    (key.clone(), file.modified_index)
+}
+
+pub(in crate::schedule) struct SchedulerWriter {
+    pub client: Client,
+    pub id_claim: MachineIdClaim,
+    pub metrics: Arc<SchedulerMetrics>,
+    pub lease: LeaseReceiver,
+    /// Store index at which this machine acquired the scheduler lease. The writer refuses to write under any later
+    /// lease, because another scheduler may have changed the store in between.
+    pub lease_term: u64,
+    /// Lower bound for the generation number (fencing token) of new placements. It is the highest store index that this
+    /// writer has seen in a response.
+    pub min_generation: u64,
+}
+
+impl SchedulerWriter {
+    /// Writes each key by compare-and-swap against its index in `read_indexes`. A value of `None` deletes the key. Updates
+    /// `mirror` and `read_indexes` after each successful write, and returns which writes succeeded.
+    pub async fn write_if_unchanged(
+        &mut self,
+        mirror: &Mirror,
+        read_indexes: &mut ModifiedIndexByKey,
+        writes: Vec<(String, Option<String>)>,
+    ) -> Vec<bool> {
+        let mut succeeded = vec![false; writes.len()];
+        let holds_lease = self
+            .lease
+            .borrow()
+            .is_some_and(|lease| lease.term == self.lease_term && lease.expires_at > Instant::now());
+        if !holds_lease || !self.id_claim.is_valid() {
+            return succeeded;
+        }
+        let conditional = |(position, (key, value)): (usize, (String, Option<String>))| {
+            let prev_index = read_indexes.get(&key).copied();
+            let prev_exist = prev_index.is_none().then_some(false);
+            let write = match value {
+                Some(_) => {
+                    WriteOp::Put(key, PutOptions { value, prev_index, prev_exist, ..Default::default() })
+                }
+                // Skip the deletion if the key did not exist when the plan was made.
+                None => WriteOp::Delete(
+                    key,
+                    DeleteOptions { prev_index: Some(prev_index?), ..Default::default() },
+                ),
+            };
+            Some((position, write))
+        };
+        let (positions, writes): (Vec<usize>, Vec<WriteOp>) =
+            writes.into_iter().enumerate().filter_map(conditional).unzip();
+        let outcomes = self.client.write_all(&writes).await;
+        for ((position, write), outcome) in positions.into_iter().zip(writes).zip(outcomes) {
+            match outcome {
+                Ok(response) => {
+                    self.min_generation =
+                        self.min_generation.max(response.index).max(response.node.modified_index);
+                    mirror.apply_response(&response);
+                    match write {
+                        WriteOp::Put(key, _) => read_indexes.insert(key, response.node.modified_index),
+                        WriteOp::Delete(key, _) => read_indexes.remove(&key),
+                    };
+                    succeeded[position] = true;
+                }
+                // The plan is stale; the watch delivers the newer value.
+                Err(error)
+                    if error.is_compare_failed() || error.is_already_exists() || error.is_not_found() =>
+                {
+                    self.metrics.record_write_conflict();
+                    tracing::debug!(%error, "scheduler write conflicted with a concurrent store change; planning again");
+                }
+                Err(error) => tracing::warn!(%error, "cannot write a scheduling decision; planning again"),
+            }
+        }
+        succeeded
+    }
+}

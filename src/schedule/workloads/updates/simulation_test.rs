@@ -1,0 +1,435 @@
+//! Runs whole updates against simulated machines, with the scheduler's real parsing, planning and budgets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use serde_json::json;
+
+use super::{ReplicaReport, ReplicaTimers, plan_updates, unfinished_updates};
+use crate::ids::{MachineId, UnitName};
+use crate::model::options::UnitOptions;
+use crate::model::records::budget::Budget;
+use crate::model::records::unit::{UnitRecord, UnitState, UnitVersion, UpdateRequest};
+use crate::model::records::update::{UpdatePhase, UpdateProgress, progress_key};
+use crate::model::tree::VersionedValue;
+use crate::model::{self, RecordTime};
+use crate::schedule::assignments::plan_assignments;
+use crate::schedule::budget::updates::update_budget_slots;
+use crate::schedule::cluster::{ClusterState, RawClusterEntries};
+use crate::schedule::placement::placement_record;
+use crate::schedule::workloads::runs::RunsSnapshot;
+use crate::schedule::{PlacementAction, plan};
+
+const REPLICAS: usize = 5;
+/// Each round of the simulation takes one second.
+const MAX_ROUNDS: usize = 400;
+
+/// A running copy. Its hash says how it behaves: `crashes…` fails, `hangs…` never passes its health check.
+#[derive(Clone, Debug)]
+struct RunningCopy {
+    hash: String,
+    generation: u64,
+    request: u64,
+    age: u32,
+    is_withdrawn: bool,
+    is_broken: bool,
+    /// Seconds since the copy last had a heartbeat; `None` if it never had one.
+    unlisted_for: Option<u32>,
+}
+
+impl RunningCopy {
+    fn has_heartbeat(&self) -> bool {
+        self.age >= 2 && self.hash.starts_with("good") && !self.is_withdrawn && !self.is_broken
+    }
+
+    fn state(&self) -> UnitState {
+        let active = if self.age == 0 {
+            "activating"
+        } else if self.is_broken || self.hash.starts_with("crashes") {
+            "failed"
+        } else {
+            "active"
+        };
+        let state = json!({"load": "loaded", "active": active, "sub": "", "result": "exit-code", "hash": self.hash,
+            "generation": self.generation, "request": self.request});
+        serde_json::from_value(state).unwrap()
+    }
+}
+
+type Entries = BTreeMap<String, VersionedValue>;
+
+struct Simulation {
+    record: UnitRecord,
+    schedule: Entries,
+    machines: BTreeSet<MachineId>,
+    copies: BTreeMap<(MachineId, UnitName), RunningCopy>,
+    budgets: BTreeMap<String, Budget>,
+    timers: BTreeMap<(UnitName, u64), ReplicaTimers>,
+    /// A replica that fails with every version.
+    broken_replica: Option<UnitName>,
+    round: u64,
+    fewest_listed: usize,
+    most_copies: usize,
+    /// The replicas that have ever run a broken version.
+    affected: BTreeSet<UnitName>,
+    /// Shortest time between a copy's last heartbeat and its stop.
+    shortest_drain: u32,
+}
+
+fn template() -> UnitName {
+    "web@.service".parse().unwrap()
+}
+
+fn entry(value: &impl serde::Serialize) -> VersionedValue {
+    VersionedValue { value: serde_json::to_string(value).unwrap(), modified_index: 1 }
+}
+
+impl Simulation {
+    /// Starts the replicas of version `good1` on four machines.
+    fn new(lines: &str) -> Self {
+        let text = format!(
+            "[X-Muster]\nReplicas={REPLICAS}\nHeartbeat=yes\nUpdateHealthy=4\nUpdateDrain=2\n{lines}"
+        );
+        let options = UnitOptions::parse(&template(), &text).unwrap();
+        let record = json!({"hash": "good1", "options": options, "desired": "launched", "generation": 1});
+        let (schedule, copies, budgets, timers, affected) = Default::default();
+        let mut simulation = Self {
+            record: serde_json::from_value(record).unwrap(),
+            machines: ["m1", "m2", "m3", "m4"].map(|id| id.parse().unwrap()).into(),
+            schedule,
+            copies,
+            budgets,
+            timers,
+            broken_replica: None,
+            round: 0,
+            fewest_listed: 0,
+            most_copies: 0,
+            affected,
+            shortest_drain: u32::MAX,
+        };
+        (0..5).for_each(|_| simulation.step());
+        simulation.fewest_listed = simulation.listed();
+        assert_eq!(simulation.fewest_listed, REPLICAS);
+        simulation
+    }
+
+    fn submit(&mut self, hash: &str) {
+        let record = &mut self.record;
+        let mut previous = record.update.as_ref().map(|request| request.previous.clone()).unwrap_or_default();
+        previous.push(UnitVersion {
+            id: record.version_id().unwrap_or(record.generation),
+            hash: std::mem::replace(&mut record.hash, hash.into()),
+            options: record.options.clone(),
+            on_partition: record.on_partition,
+            stop_seconds: None,
+        });
+        record.generation += 1;
+        let policy = *record.options.update.clone().unwrap();
+        record.update =
+            Some(Box::new(UpdateRequest { id: record.generation, previous, policy, ..Default::default() }));
+    }
+
+    fn request(&mut self) -> &mut UpdateRequest {
+        self.record.update.as_mut().unwrap()
+    }
+
+    fn cluster(&self) -> ClusterState {
+        let info = |id: &MachineId| {
+            (model::machine_info_key(id), entry(&json!({"id": id, "hostname": id, "boot_id": "b"})))
+        };
+        let states = self
+            .copies
+            .iter()
+            .map(|((id, unit), copy)| (model::unit_state_key(id, unit), entry(&copy.state())));
+        let (cluster, _) = ClusterState::read(&RawClusterEntries {
+            units: &[(model::unit_record_key(&template()), entry(&self.record))].into(),
+            placements: &self.schedule,
+            machines: &self.machines.iter().map(info).chain(states).collect(),
+            settings: &Entries::new(),
+            assignments: &Entries::new(),
+            reboots: &Entries::new(),
+        });
+        ClusterState { may_declare_dead: true, ..cluster }
+    }
+
+    fn write(&mut self, key: String, value: Option<impl serde::Serialize>) {
+        match value {
+            Some(value) => self.schedule.insert(key, entry(&value)),
+            None => self.schedule.remove(&key),
+        };
+    }
+
+    fn run_scheduler(&mut self) {
+        let (cluster, copies) = (self.cluster(), &self.copies);
+        let report = |unit: &UnitName, id: &MachineId| {
+            let copy = copies.get(&(id.clone(), unit.clone()));
+            ReplicaReport {
+                state: copy.map(RunningCopy::state),
+                has_heartbeat: copy.is_some_and(RunningCopy::has_heartbeat),
+            }
+        };
+        let updates = plan_updates(&cluster, &mut self.timers, report, Duration::from_secs(self.round));
+        let mut actions = plan(&cluster);
+        updates.add_steps_to(&mut actions);
+        for (template, progress) in updates.progress {
+            self.write(progress_key(&template), progress);
+        }
+        let (runs, now) = (RunsSnapshot::default(), RecordTime::new(jiff::Timestamp::MIN));
+        let allowed =
+            update_budget_slots(&cluster, &self.budgets, None, actions, &runs, &BTreeMap::new(), now);
+        self.budgets.extend(allowed.budgets);
+        for action in allowed.actions.into_iter().map(|(action, _)| action).collect::<Vec<PlacementAction>>()
+        {
+            let (unit, placement) = placement_record(action, &cluster, self.round, "");
+            self.write(model::placement_key(&unit), placement);
+        }
+    }
+
+    fn run_agents(&mut self) {
+        let mut before = std::mem::take(&mut self.copies);
+        for change in plan_assignments(&self.cluster()).to_write {
+            let (key, Some(assigned)) = ((change.machine, change.unit), change.record) else { continue };
+            let kept = before.get(&key).filter(|copy| copy.hash == assigned.hash).cloned();
+            if let Some(old) = before.get(&key).filter(|_| kept.is_none()) {
+                assert!(
+                    assigned.generation > old.generation,
+                    "an agent starts a new file only for a new placement"
+                );
+            } else {
+                before.remove(&key);
+            }
+            let mut copy = RunningCopy {
+                is_withdrawn: assigned.withdrawn.as_ref() == Some(&assigned.hash),
+                is_broken: self.broken_replica.as_ref() == Some(&key.1),
+                hash: assigned.hash,
+                generation: assigned.generation,
+                request: assigned.unit_generation,
+                age: kept.as_ref().map_or(0, |copy| copy.age + 1),
+                unlisted_for: kept.and_then(|copy| Some(copy.unlisted_for? + 1)),
+            };
+            if copy.has_heartbeat() {
+                copy.unlisted_for = Some(0);
+            }
+            if !copy.hash.starts_with("good") {
+                self.affected.insert(key.1.clone());
+            }
+            self.copies.insert(key, copy);
+        }
+        self.shortest_drain =
+            before.values().filter_map(|copy| copy.unlisted_for).fold(self.shortest_drain, u32::min);
+    }
+
+    fn step(&mut self) {
+        self.round += 1;
+        self.run_scheduler();
+        self.run_agents();
+        self.fewest_listed = self.fewest_listed.min(self.listed());
+        self.most_copies = self.most_copies.max(self.copies.len());
+    }
+
+    fn listed(&self) -> usize {
+        self.copies.values().filter(|copy| copy.has_heartbeat()).count()
+    }
+
+    fn count(&self, hash: &str) -> usize {
+        self.copies.values().filter(|copy| copy.hash == hash).count()
+    }
+
+    fn progress(&self) -> UpdateProgress {
+        self.cluster().updates.remove(&template()).unwrap()
+    }
+
+    /// Runs until the update needs the scheduler no longer, and returns the number of rounds.
+    fn finish(&mut self) -> usize {
+        for round in 0..MAX_ROUNDS {
+            if unfinished_updates(&self.cluster()).is_empty() {
+                (0..4).for_each(|_| self.step());
+                return round;
+            }
+            self.step();
+        }
+        panic!("the update does not end: {:?}\n{:#?}", self.progress(), self.copies);
+    }
+}
+
+#[test]
+fn an_update_keeps_its_limits_and_drains_each_copy() {
+    for (lines, fewest_listed, most_copies) in
+        [("Update=rolling", 4, 5), ("MaxUnavailable=2", 3, 5), ("MaxSurge=2", 5, 7), ("Update=replace", 0, 5)]
+    {
+        let mut it = Simulation::new(lines);
+        it.submit("good2");
+        it.finish();
+        assert_eq!(
+            (it.progress().phase, it.count("good2"), it.copies.len()),
+            (UpdatePhase::Done, 5, 5),
+            "{lines}"
+        );
+        assert_eq!((it.fewest_listed, it.most_copies), (fewest_listed, most_copies), "{lines}");
+        assert!((2..10).contains(&it.shortest_drain), "{lines}: drained for {} s", it.shortest_drain);
+    }
+}
+
+#[test]
+fn a_broken_version_reaches_one_replica_and_is_reverted() {
+    for (hash, lines, cause) in [
+        ("crashes", "Update=rolling", "web@1.service failed (exit-code)"),
+        (
+            "hangs",
+            "Update=rolling",
+            "web@1.service is not healthy after 8s: it has not passed its health check",
+        ),
+        (
+            "hangs",
+            "UpdateDeadline=20",
+            "web@1.service is not healthy after 20s: it has not passed its health check",
+        ),
+        ("crashes", "MaxSurge=1", "web@6.service failed (exit-code)"),
+    ] {
+        let mut it = Simulation::new(lines);
+        it.submit(hash);
+        it.finish();
+        assert_eq!((it.progress().phase, it.progress().failure.as_str()), (UpdatePhase::Reverted, cause));
+        assert_eq!((it.count("good1"), it.listed(), it.copies.len(), it.affected.len()), (5, 5, 5, 1));
+    }
+}
+
+#[test]
+fn without_auto_revert_a_failed_update_stays_until_the_next_one() {
+    let mut it = Simulation::new("AutoRevert=no");
+    it.submit("crashes");
+    it.finish();
+    assert_eq!((it.progress().phase, it.count("crashes"), it.listed()), (UpdatePhase::Failed, 1, 4));
+    it.submit("good2");
+    it.finish();
+    assert_eq!((it.count("good2"), it.fewest_listed), (5, 4));
+}
+
+#[test]
+fn a_revert_ends_although_a_replica_fails_with_every_version() {
+    let mut it = Simulation::new("Update=rolling");
+    it.submit("good2");
+    while it.count("good2") < 3 {
+        it.step();
+    }
+    it.broken_replica = Some("web@3.service".parse().unwrap());
+    it.finish();
+    assert_eq!((it.progress().phase, it.count("good1")), (UpdatePhase::Reverted, 5));
+}
+
+#[test]
+fn no_step_begins_before_the_machines_have_seen_the_request() {
+    let mut it = Simulation::new("Update=rolling");
+    it.submit("good2");
+    (0..5).for_each(|_| it.run_scheduler());
+    let cluster = it.cluster();
+    assert!(!cluster.units.keys().any(|unit| cluster.is_withdrawn(unit)));
+}
+
+#[test]
+fn a_canary_and_a_paused_update_wait_for_the_user() {
+    let mut it = Simulation::new("Update=canary\nMaxUnavailable=2");
+    it.submit("good2");
+    (0..60).for_each(|_| it.step());
+    assert_eq!((it.progress().phase, it.count("good2"), it.listed()), (UpdatePhase::Canary, 1, 5));
+    it.request().promoted = true;
+    (0..2).for_each(|_| it.step());
+    it.request().paused = true;
+    (0..60).for_each(|_| it.step());
+    assert_eq!((it.count("good2"), it.listed()), (3, 5));
+    it.request().paused = false;
+    it.finish();
+    assert_eq!(it.count("good2"), 5);
+}
+
+#[test]
+fn a_replica_that_scaling_turns_into_an_extra_one_keeps_its_version() {
+    let mut it = Simulation::new("MaxSurge=1");
+    it.submit("good2");
+    (0..2).for_each(|_| it.step());
+    it.record.replicas_override = Some(1);
+    it.finish();
+    assert_eq!((it.count("good2"), it.copies.len()), (1, 1));
+}
+
+#[test]
+fn a_budget_limits_the_steps() {
+    let mut it = Simulation::new("MaxUnavailable=3");
+    let budget =
+        |limit: u32| serde_json::from_value(json!({"units": ["web@*"], "max_unavailable": limit})).unwrap();
+    it.budgets.insert("web".into(), budget(0));
+    it.submit("good2");
+    (0..30).for_each(|_| it.step());
+    assert_eq!(it.progress().waiting_for, "the update of web@1.service to begin, if budgets allow");
+    it.budgets.insert("web".into(), budget(1));
+    while !unfinished_updates(&it.cluster()).is_empty() {
+        it.step();
+        assert!(it.round < MAX_ROUNDS as u64);
+        assert!(it.listed() >= 4, "{:#?}", it.copies);
+    }
+    assert_eq!(it.count("good2"), 5);
+}
+
+#[test]
+fn extra_replicas_do_not_exhaust_a_budget() {
+    for (hash, result) in [("good2", "good2"), ("crashes", "good1")] {
+        let mut it = Simulation::new("MaxSurge=2");
+        let budget = serde_json::from_value(json!({"units": ["web@*"], "max_unavailable": 1})).unwrap();
+        it.budgets.insert("web".into(), budget);
+        it.submit(hash);
+        it.finish();
+        assert_eq!((it.count(result), it.copies.len(), it.fewest_listed), (5, 5, 5));
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Event {
+    Wait(u8),
+    NewScheduler,
+    LoseMachine,
+    Submit(&'static str),
+    Scale(u32),
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    prop_oneof![
+        4 => (1..12u8).prop_map(Event::Wait),
+        1 => Just(Event::NewScheduler),
+        1 => Just(Event::LoseMachine),
+        2 => prop::sample::select(vec!["good1", "good2", "good3", "crashes", "hangs"]).prop_map(Event::Submit),
+        1 => (1..7u32).prop_map(Event::Scale),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 48, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn all_replicas_end_with_one_healthy_version_whatever_happens(
+        lines in prop::sample::select(vec!["Update=rolling", "MaxSurge=1", "MaxSurge=2\nMaxUnavailable=2", "Update=replace"]),
+        events in prop::collection::vec(event(), 0..12),
+    ) {
+        let mut it = Simulation::new(lines);
+        it.submit("good2");
+        for event in events {
+            match event {
+                Event::Wait(rounds) => (0..rounds).for_each(|_| it.step()),
+                Event::NewScheduler => it.timers.clear(),
+                Event::LoseMachine if it.machines.len() > 1 => {
+                    let lost = it.machines.pop_first().unwrap();
+                    it.copies.retain(|(id, _), _| *id != lost);
+                }
+                Event::Submit(hash) if hash != it.record.hash => it.submit(hash),
+                Event::Scale(count) => it.record.replicas_override = Some(count),
+                Event::LoseMachine | Event::Submit(_) => {}
+            }
+        }
+        it.finish();
+        let count = it.record.replicas_override.map_or(REPLICAS, |count| count as usize);
+        let hashes: BTreeSet<&String> = it.copies.values().map(|copy| &copy.hash).collect();
+        prop_assert_eq!((hashes.len(), it.listed(), it.copies.len()), (1, count, count), "{:#?}", it.copies);
+        prop_assert_eq!(hashes.contains(&it.record.hash), it.record.hash.starts_with("good"));
+    }
+}

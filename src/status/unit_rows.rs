@@ -1,0 +1,268 @@
+//! Lists each unit on each machine, with the reason if it is not in its desired state.
+
+use serde::Serialize;
+
+use super::job_status::{has_job_failed, job_note, job_state, next_run_text};
+use super::update_status;
+use super::view::ClusterView;
+use crate::clock::wall_time;
+use crate::ids::{MachineId, UnitName};
+use crate::model::records::adoption::AdoptedUnit;
+use crate::model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState, describe_exit};
+use crate::model::replicas;
+
+/// One row of `muster unit ls`: a unit on one machine, or an unplaced unit.
+#[derive(Debug, Serialize)]
+pub struct UnitRow {
+    pub unit: UnitName,
+    /// Desired state; `None` if the unit is adopted, was destroyed, or its record is unreadable.
+    pub desired: Option<DesiredUnitState>,
+    pub machine: Option<MachineId>,
+    pub hostname: Option<String>,
+    /// State reported by the machine.
+    #[serde(flatten)]
+    pub state: Option<UnitState>,
+    /// Explains why the unit is not in its desired state.
+    pub note: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub adopted: bool,
+    #[serde(skip)]
+    is_adopted_and_unhealthy: bool,
+}
+
+impl UnitRow {
+    /// Returns [`Self::note`], but names a failed unit's exit status or signal instead of systemd's `Result`.
+    pub fn note_with_exit_status(&self) -> String {
+        let replace_result = |state: &UnitState| {
+            let rest = self.note.strip_prefix(&result_note(state))?;
+            Some(describe_exit(&state.result, state.exit_status?.into())? + rest)
+        };
+        self.state.as_ref().and_then(replace_result).unwrap_or_else(|| self.note.clone())
+    }
+
+    /// Whether the unit has failed, or should run but is neither running nor starting.
+    pub fn needs_attention(&self, view: &ClusterView) -> bool {
+        if self.adopted {
+            return self.is_adopted_and_unhealthy;
+        }
+        let record = view.units.get(&self.unit);
+        let should_run = self.desired == Some(DesiredUnitState::Launched)
+            && !self.unit.is_template()
+            && !view.is_finished(&self.unit);
+        let Some(state) = &self.state else {
+            let has_reason = |record: &PlacementRecord| record.machine.is_none() && !record.reason.is_empty();
+            let is_lost = self.machine.as_ref().is_some_and(|id| !view.machines.contains_key(id));
+            let is_unplaced = view.placements.get(&self.unit).is_some_and(has_reason);
+            return view.parse_errors.contains_key(&self.unit) || should_run && (is_lost || is_unplaced);
+        };
+        if let Some(job) = job_state(view, &self.unit) {
+            return should_run && has_job_failed(job) || !state.error.is_empty();
+        }
+        let is_here = record.is_some_and(|record| record.options.global)
+            || view.placed_on(&self.unit) == self.machine.as_ref();
+        let has_ended = state.active == "inactive" && !state.finished;
+        let is_up_to_date = record.is_some_and(|record| state.unit_generation >= record.generation);
+        state.active == "failed"
+            || state.sub == "auto-restart"
+            || !state.error.is_empty()
+            || should_run && is_here && has_ended && is_up_to_date
+    }
+}
+
+/// Returns the rows of `muster unit ls`, sorted by unit and machine. Templates and units whose desired state is inactive
+/// appear only if `all` is set or a machine reports their state.
+pub fn unit_rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
+    let mut rows = Vec::new();
+    for (unit, record) in &view.units {
+        let before = rows.len();
+        if let Some(states) = view.states.get(unit) {
+            rows.extend(
+                states.iter().map(|(id, state)| row_from_unit_state(view, unit, Some(record), id, state)),
+            );
+        }
+        let placed = view.placed_on(unit);
+        let is_reported =
+            placed.is_some_and(|id| rows[before..].iter().any(|row| row.machine.as_ref() == Some(id)));
+        let wanted = record.desired > DesiredUnitState::Inactive && !unit.is_template();
+        // Check whether the unit still lacks a row. An unplaced unit already has a row if its previous machine still
+        // reports it.
+        let unreported = match record.options.global || placed.is_none() {
+            true => rows.len() == before,
+            false => !is_reported,
+        };
+        if wanted && unreported || all && rows.len() == before {
+            rows.push(row_without_unit_state(view, unit, record));
+        }
+    }
+    for (unit, states) in view.states.iter().filter(|(unit, _)| !view.units.contains_key(*unit)) {
+        rows.extend(states.iter().map(|(id, state)| row_from_unit_state(view, unit, None, id, state)));
+    }
+    for (unit, why) in &view.parse_errors {
+        let (unit, note) = (unit.clone(), why.clone());
+        rows.push(UnitRow {
+            unit,
+            desired: None,
+            machine: None,
+            hostname: None,
+            state: None,
+            note,
+            adopted: false,
+            is_adopted_and_unhealthy: false,
+        });
+    }
+    rows.extend(view.adopted.iter().map(|adopted| UnitRow {
+        unit: adopted.unit.clone(),
+        desired: None,
+        machine: Some(adopted.machine.clone()),
+        hostname: view.machines.get(&adopted.machine).map(|info| info.hostname.clone()),
+        state: adopted.report.as_ref().map(|report| report.state.clone()),
+        note: adoption_note(view, adopted),
+        adopted: true,
+        is_adopted_and_unhealthy: !adopted.is_healthy(),
+    }));
+    rows.sort_by(|a, b| (&a.unit, &a.machine).cmp(&(&b.unit, &b.machine)));
+    rows
+}
+
+/// Builds the table row for a unit whose state was reported by machine `id`.
+fn row_from_unit_state(
+    view: &ClusterView,
+    unit: &UnitName,
+    record: Option<&UnitRecord>,
+    id: &MachineId,
+    state: &UnitState,
+) -> UnitRow {
+    UnitRow {
+        unit: unit.clone(),
+        desired: record.map(|record| record.desired),
+        machine: Some(id.clone()),
+        hostname: view.machines.get(id).map(|info| info.hostname.clone()),
+        state: Some(state.clone()),
+        note: note_cell(view, unit, record, id, state),
+        adopted: false,
+        is_adopted_and_unhealthy: false,
+    }
+}
+
+/// Returns the text of the NOTE column: an explanation of the unit's state, followed by any local modifications on the
+/// machine.
+fn note_cell(
+    view: &ClusterView,
+    unit: &UnitName,
+    record: Option<&UnitRecord>,
+    id: &MachineId,
+    state: &UnitState,
+) -> String {
+    let explanation = explain_unit_state(view, unit, record, id, state);
+    let drift = (!state.drift.is_empty()).then(|| format!("drift: {}", state.drift.join(", ")));
+    let notes: Vec<String> = [explanation].into_iter().filter(|note| !note.is_empty()).chain(drift).collect();
+    notes.join("; ")
+}
+
+fn explain_unit_state(
+    view: &ClusterView,
+    unit: &UnitName,
+    record: Option<&UnitRecord>,
+    id: &MachineId,
+    state: &UnitState,
+) -> String {
+    if !state.error.is_empty() {
+        let next_run = job_state(view, unit).map(|_| format!("; {}", next_run_text(view, unit, wall_time())));
+        return format!("{}{}", state.error, next_run.unwrap_or_default());
+    }
+    let Some(record) = record else {
+        let is_lost = unit.template().is_some_and(|template| view.parse_errors.contains_key(&template));
+        return if is_lost {
+            "left unchanged: its template cannot be read"
+        } else {
+            "destroyed, being removed"
+        }
+        .into();
+    };
+    if unit.is_template() {
+        return "template for socket connections".into();
+    }
+    if !record.options.global && view.placed_on(unit) != Some(id) {
+        return match view.placed_on(unit) {
+            Some(other) => format!("placed on {} now", view.machine_name(other)),
+            None if view.machine_running_unit(unit) == Some(id) && view.placements.contains_key(unit) => {
+                format!("still running here, cannot be moved: {}", pending_reason(view, unit))
+            }
+            None => pending_reason(view, unit),
+        };
+    }
+    if let Some(note) = job_note(view, unit) {
+        return note;
+    }
+    if record.desired == DesiredUnitState::Loaded
+        && state.active != "failed"
+        && let Some(timer) = view.timers_by_service.get(unit)
+    {
+        return format!("triggered by {timer}");
+    }
+    let is_up_to_date = state.unit_generation >= record.generation;
+    match state.active.as_str() {
+        "failed" => result_note(state),
+        "inactive" if state.finished || view.is_finished(unit) => "finished".into(),
+        "inactive" if record.desired == DesiredUnitState::Launched && is_up_to_date => {
+            "exited or stopped by hand".into()
+        }
+        "active" if record.desired == DesiredUnitState::Loaded && is_up_to_date => "started by hand".into(),
+        _ if !state.hash.is_empty() && state.hash != record.hash => "outdated unit file".into(),
+        _ => update_status::replica_note(view, unit).unwrap_or_default(),
+    }
+}
+
+fn result_note(state: &UnitState) -> String {
+    format!("result: {}", state.result)
+}
+
+/// Builds the table row for a unit without a reported state. Either the unit has no machine, or its machine has not
+/// reported it yet.
+fn row_without_unit_state(view: &ClusterView, unit: &UnitName, record: &UnitRecord) -> UnitRow {
+    let machine = view.placed_on(unit).cloned();
+    let note = match &machine {
+        _ if record.desired == DesiredUnitState::Inactive => "not started".into(),
+        _ if unit.is_template() => {
+            let count = replicas::count(unit, record).unwrap_or_default();
+            format!("{count} {}", if count == 1 { "replica" } else { "replicas" })
+        }
+        _ if view.is_finished(unit) => "finished".into(),
+        Some(id) if !view.machines.contains_key(id) => "its machine is absent".into(),
+        Some(id) => match view.machine_blocking_start(unit, id) {
+            Some(other) => {
+                format!("pending until it is known to have stopped on {}", view.machine_name(other))
+            }
+            None => "not reported by the machine yet".into(),
+        },
+        None => pending_reason(view, unit),
+    };
+    let hostname = machine.as_ref().and_then(|id| view.machines.get(id)).map(|info| info.hostname.clone());
+    UnitRow {
+        unit: unit.clone(),
+        desired: Some(record.desired),
+        machine,
+        hostname,
+        state: None,
+        note,
+        adopted: false,
+        is_adopted_and_unhealthy: false,
+    }
+}
+
+fn pending_reason(view: &ClusterView, unit: &UnitName) -> String {
+    match view.placements.get(unit) {
+        Some(record) if !record.reason.is_empty() => record.reason.clone(),
+        _ => "not placed yet".into(),
+    }
+}
+
+/// Returns the NOTE cell of `muster unit ls` for an adopted unit.
+pub fn adoption_note(view: &ClusterView, adopted: &AdoptedUnit) -> String {
+    match (view.machines.get(&adopted.machine), adopted.unhealthy_reason()) {
+        (_, None) => "adopted".into(),
+        (None, _) => "adopted; its machine is absent".into(),
+        (Some(info), _) if !info.can_adopt => "adopted; the agent is from a release without adoption".into(),
+        (_, Some(problem)) => format!("adopted; {problem}"),
+    }
+}

@@ -1,0 +1,145 @@
+//! Sets up a node's client and peer listeners, their TLS, and the dialer for peers.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::runtime::Handle;
+use url::Url;
+
+use super::run_error::StoreNodeError;
+use crate::config::{ClientTls, ListenerKind, ListenerTls, StoreSettings, is_remote_plain_http};
+use crate::raft::{Dialer, PeerListener};
+use crate::store::http::scope::ListenerScope;
+use crate::trust;
+
+/// Accept queue length; the kernel caps it at its own maximum (listen(2)).
+const LISTEN_BACKLOG: u32 = 65_535;
+
+/// A node's sockets, bound but not yet served.
+pub struct StoreListeners {
+    /// Client listeners, with TLS for `https` URLs.
+    pub clients: Vec<(TcpListener, Option<trust::TlsServer>, ListenerScope)>,
+    pub peers: Vec<Arc<PeerListener>>,
+    pub dialer: Dialer,
+    /// TLS servers whose certificates are monitored for expiry.
+    pub tls_servers: Vec<(ListenerKind, trust::TlsServer)>,
+}
+
+impl StoreListeners {
+    /// Binds all addresses and loads the certificates.
+    pub async fn open(settings: &StoreSettings) -> Result<Self, StoreNodeError> {
+        // Plain HTTP is usual for metrics, so it gets no warning.
+        let tls_urls = client_urls(settings)
+            .filter(|(url, scope)| *scope != ListenerScope::Metrics || url.scheme() == "https");
+        let tls_urls: Vec<Url> = tls_urls.map(|(url, _)| url.clone()).collect();
+        let clients_tls = tls_server(settings.tls.as_ref(), ListenerKind::Clients, &tls_urls)?;
+        let peers_tls =
+            tls_server(settings.peer_tls.as_ref(), ListenerKind::Peers, &settings.listen_peer_urls)?;
+        let dialer_tls = settings.peer_tls.as_ref().map_or_else(ClientTls::default, ListenerTls::client_tls);
+        let dialer = trust::TlsClient::new(&dialer_tls)
+            .map_err(|cause| StoreNodeError::Trust { table: ListenerKind::Peers.table(), cause })?;
+        let tls_for =
+            |url: &Url, tls: &Option<trust::TlsServer>| tls.clone().filter(|_| url.scheme() == "https");
+        let urls: Vec<Url> = client_urls(settings).map(|(url, _)| url.clone()).collect();
+        let clients = bind(&urls).await?.into_iter().zip(client_urls(settings));
+        let peers = bind(&settings.listen_peer_urls).await?.into_iter().zip(&settings.listen_peer_urls);
+        let servers =
+            [(ListenerKind::Clients, clients_tls.clone()), (ListenerKind::Peers, peers_tls.clone())];
+        warn_of_plaintext_urls(settings);
+        Ok(Self {
+            tls_servers: servers.into_iter().filter_map(|(listener, tls)| Some((listener, tls?))).collect(),
+            clients: clients.map(|(tcp, (url, scope))| (tcp, tls_for(url, &clients_tls), scope)).collect(),
+            peers: peers
+                .map(|(tcp, url)| Arc::new(PeerListener::new(tcp, tls_for(url, &peers_tls))))
+                .collect(),
+            dialer: Dialer::new(dialer),
+        })
+    }
+}
+
+/// Returns all URLs on which the node listens for clients, with what each serves.
+fn client_urls(settings: &StoreSettings) -> impl Iterator<Item = (&Url, ListenerScope)> {
+    let api = &settings.client_api;
+    let main_scope = if api.listen_http_urls.is_empty() { ListenerScope::All } else { ListenerScope::Grpc };
+    let lists = [
+        (&settings.listen_client_urls, main_scope),
+        (&api.listen_http_urls, ListenerScope::Http),
+        (&api.listen_metrics_urls, ListenerScope::Metrics),
+    ];
+    lists.into_iter().flat_map(|(urls, scope)| urls.iter().map(move |url| (url, scope)))
+}
+
+/// Logs one warning for all URLs that are reachable from the network without TLS.
+fn warn_of_plaintext_urls(settings: &StoreSettings) {
+    let all = settings
+        .listen_client_urls
+        .iter()
+        .chain(&settings.client_api.listen_http_urls)
+        .chain(&settings.listen_peer_urls);
+    let plaintext: Vec<&str> = all.filter(|url| is_remote_plain_http(url)).map(Url::as_str).collect();
+    if !plaintext.is_empty() {
+        tracing::warn!(
+            urls = %plaintext.join(" "), "listening on the network without TLS; traffic can be read and modified"
+        );
+    }
+}
+
+/// Creates the TLS server for the client or peer listeners. If the server generates a self-signed certificate, that
+/// certificate is issued for the hosts in `urls`.
+fn tls_server(
+    tls: Option<&ListenerTls>,
+    listener: ListenerKind,
+    urls: &[Url],
+) -> Result<Option<trust::TlsServer>, StoreNodeError> {
+    let Some(tls) = tls else { return Ok(None) };
+    let table = listener.table();
+    if !urls.iter().any(|url| url.scheme() == "https") {
+        tracing::warn!(
+            config_section = table,
+            "store certificates are unused: no listen URL starts with https://"
+        );
+        return Ok(None);
+    }
+    for url in urls.iter().filter(|url| url.scheme() == "http") {
+        tracing::warn!(
+            %url, config_section = table,
+            "this listen URL is unencrypted although certificates are configured; use https:// for TLS"
+        );
+    }
+    let hosts =
+        urls.iter().filter_map(Url::host_str).map(|host| host.trim_matches(['[', ']']).to_string()).collect();
+    let server = trust::TlsServer::new(tls.clone(), listener, hosts);
+    server.map(Some).map_err(|cause| StoreNodeError::Trust { table, cause })
+}
+
+/// Registers a listener with the reactor of another runtime.
+pub fn move_to_runtime(listener: TcpListener, runtime: &Handle) -> io::Result<TcpListener> {
+    let listener = listener.into_std()?;
+    let _entered = runtime.enter();
+    TcpListener::from_std(listener)
+}
+
+async fn bind(urls: &[Url]) -> Result<Vec<TcpListener>, StoreNodeError> {
+    let mut listeners = Vec::new();
+    for url in urls {
+        let failed = |cause| StoreNodeError::Listen { url: url.clone(), cause };
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let port = url.port_or_known_default().unwrap_or_default();
+        let addresses = tokio::net::lookup_host((host, port)).await.map_err(failed)?;
+        // Prefer IPv4 for names such as localhost, as Go does.
+        let address = addresses.min_by_key(|address| address.is_ipv6());
+        let Some(address) = address else { return Err(failed(io::ErrorKind::NotFound.into())) };
+        listeners.push(listen(address).map_err(failed)?);
+    }
+    Ok(listeners)
+}
+
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    // Connections in TIME_WAIT must not block a restart.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(LISTEN_BACKLOG)
+}

@@ -1,0 +1,12 @@
+//! The life of a node: bootstrap, listeners, runtimes, limits, members and metrics.
+
+pub(super) mod bootstrap;
+pub(super) mod certificates;
+pub(super) mod limits;
+pub(super) mod listeners;
+pub mod log_level;
+pub(super) mod members;
+pub(super) mod metrics;
+pub(super) mod run;
+pub(super) mod run_error;
+pub(super) mod runtimes;
