@@ -143,6 +143,11 @@ impl ClientError {
         self.has_code(KEY_EXISTS)
     }
 
+    /// Returns whether a conditional write failed because another client has written, created or deleted the key.
+    pub fn is_conflict(&self) -> bool {
+        self.is_compare_failed() || self.is_already_exists() || self.is_not_found()
+    }
+
     /// Returns the store index in the etcd error body, if there is one.
     pub fn index(&self) -> Option<u64> {
         match self {

@@ -33,6 +33,7 @@ pub use api::directory::EtcdDirectoryClient;
 pub use api::journal::JournalError;
 pub use api::members::EarlyExpiryRisk;
 pub use api::one_off::send_json_request;
+pub use api::record::{RecordError, Swap};
 pub use api::{probe, prometheus};
 pub use endpoints::backoff::{Backoff, jitter};
 pub use endpoints::srv;

@@ -20,6 +20,7 @@ pub mod timer_services;
 pub mod tree;
 pub mod unitfile;
 
+pub use records::key::{Key, ParseRecordError, Stored};
 pub use time::record_time::RecordTime;
 
 use crate::ids::{MachineId, UnitName};

@@ -10,12 +10,7 @@ use crate::model::tree::DirectoryTree;
 use crate::model::unitfile::socket;
 use crate::model::{self, unitfile};
 
-#[derive(Clone, Debug)]
-pub struct StoredUnit {
-    pub record: UnitRecord,
-    /// Store index at which the unit's record was last written, used for compare-and-swap.
-    pub index: u64,
-}
+pub type StoredUnit = model::Stored<UnitRecord>;
 
 /// A validated unit file that has not been submitted yet.
 #[derive(Clone, Debug)]

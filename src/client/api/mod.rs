@@ -16,3 +16,4 @@ pub mod one_off;
 mod permissions;
 pub mod probe;
 pub mod prometheus;
+pub mod record;

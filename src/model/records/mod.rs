@@ -5,6 +5,7 @@ pub mod budget;
 pub mod certificate;
 pub mod heartbeat;
 pub mod job;
+pub(super) mod key;
 pub mod machine;
 pub mod reboot;
 pub mod run;
