@@ -415,8 +415,8 @@ fn refresh_and_compare_do_not_copy_large_values() {
             panic!("expected CompareFailed")
         };
         let values = mismatch.cause_parts().filter_map(|part| match part {
-            mismatch::ErrorCauseSegment::Value(value) => Some(value.clone()),
-            mismatch::ErrorCauseSegment::Text(_) => None,
+            v2::mismatch::ErrorCauseSegment::Value(value) => Some(value.clone()),
+            v2::mismatch::ErrorCauseSegment::Text(_) => None,
         });
         assert!(values.last().unwrap().is_shared_with(&value));
     }

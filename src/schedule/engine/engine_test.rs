@@ -119,7 +119,7 @@ async fn timers_adoptions_and_machines_cause_a_plan_but_no_full_parse() {
     active.schedule_once().await;
     assert_eq!(plan_count(&registry) - before, 1);
 
-    let key = model::adoption::record_key(&"m1".parse().unwrap(), &"db.service".parse().unwrap());
+    let key = model::records::adoption::record_key(&"m1".parse().unwrap(), &"db.service".parse().unwrap());
     change_key(&active, key.strip_prefix("/muster/").unwrap(), &json!({}), 2);
     active.schedule_once().await;
     assert_eq!((plan_count(&registry) - before, active.cache.cluster.adopted.len()), (2, 1));
