@@ -157,7 +157,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("fuzzing", "cli client config keyspace model raft schedule store trust"),
     ("client", "clock config ids model proto trust"),
     ("daemon", "config trust"),
-    ("systemd", "ids"),
+    ("systemd", "ids model"),
     ("trust", "clock config ids"),
     ("config", "ids model"),
     ("model", "ids"),

@@ -10,11 +10,8 @@ use prometheus::{
 };
 
 use super::presence::UnitStates;
+use crate::model::ActiveState;
 use crate::schedule;
-
-/// systemd's active states (org.freedesktop.systemd1(5)) and `unknown`. Each is exported even if its count is zero.
-const ACTIVE_STATES: [&str; 7] =
-    ["active", "reloading", "inactive", "failed", "activating", "deactivating", "unknown"];
 
 #[derive(Debug)]
 pub struct AgentMetrics {
@@ -67,9 +64,12 @@ impl AgentMetrics {
     }
 
     pub(super) fn update_unit_gauges(&self, states: &UnitStates) {
-        let mut counts: BTreeMap<&str, i64> = ACTIVE_STATES.iter().map(|state| (*state, 0)).collect();
+        // These states are exported even if their count is zero.
+        let (named, unknown) = (ActiveState::NAMED, ActiveState::unknown());
+        let mut counts: BTreeMap<&str, i64> =
+            named.iter().chain([&unknown]).map(|state| (state.as_str(), 0)).collect();
         for state in states.values() {
-            *counts.entry(&state.active).or_default() += 1;
+            *counts.entry(state.active.as_str()).or_default() += 1;
         }
         for (state, count) in counts {
             self.units_by_state.with_label_values(&[state]).set(count);

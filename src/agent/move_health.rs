@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::model::ActiveState;
 use crate::model::options::update_policy::UpdatePolicy;
 use crate::model::records::unit::UnitState;
 
@@ -25,12 +26,12 @@ pub(super) enum CopyHealth {
 impl CopyHealth {
     /// Classifies a reported state. `generation` is that of the placement which the copy must have applied.
     pub fn new(state: &UnitState, generation: u64, is_healthy: bool) -> Self {
-        match state.active.as_str() {
+        match state.active {
             // A start job can outlast automatic restarts, and the generation is reported only when it ends.
             _ if state.sub.starts_with("auto-restart") => Self::Restarting,
             _ if state.generation < generation || state.refused => Self::Starting,
-            "active" | "reloading" => Self::Active { main_pid: state.main_pid, is_healthy },
-            "inactive" => Self::Exited,
+            _ if state.active.is_running() => Self::Active { main_pid: state.main_pid, is_healthy },
+            ActiveState::Inactive => Self::Exited,
             _ => Self::Starting,
         }
     }

@@ -1,5 +1,6 @@
 //! Constructors for published unit states.
 
+use crate::model::ActiveState;
 use crate::model::records::unit::{FailedMoves, UnitState};
 use crate::systemd::UnitStatus;
 
@@ -39,7 +40,7 @@ pub fn unit_state(
 pub fn not_installed_state(problem: &str) -> UnitState {
     UnitState {
         load: "not-found".into(),
-        active: "inactive".into(),
+        active: ActiveState::Inactive,
         sub: "dead".into(),
         result: String::new(),
         hash: String::new(),
@@ -60,13 +61,13 @@ pub fn not_installed_state(problem: &str) -> UnitState {
 
 /// Returns the state of a unit for which systemd has not answered yet.
 pub fn unknown_state(hash: &str) -> UnitState {
-    let [load, active, sub] = ["unknown"; 3].map(String::from);
-    UnitState { load, active, sub, hash: hash.into(), ..not_installed_state("") }
+    let [load, sub] = ["unknown"; 2].map(String::from);
+    UnitState { load, active: ActiveState::unknown(), sub, hash: hash.into(), ..not_installed_state("") }
 }
 
 /// Returns the state that the start check writes if the agent has not published one for the unit.
 pub fn placeholder_state() -> UnitState {
-    UnitState { active: "activating".into(), ..not_installed_state("") }
+    UnitState { active: ActiveState::Activating, ..not_installed_state("") }
 }
 
 pub fn is_placeholder(stored: &str) -> bool {

@@ -16,6 +16,7 @@ use super::history;
 use super::rows::{self, DashboardProblem, Table};
 use super::tables::{DashboardTables, TableUpdate};
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, GetOptions, Mirror};
+use crate::cluster::EnrolledMachines;
 use crate::model::records::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
 use crate::model::records::heartbeat::parse_heartbeat_key;
 use crate::model::records::reboot::{RebootGroup, parse_group_from_key};
@@ -25,7 +26,7 @@ use crate::reboot::RebootError;
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
 use crate::schedule::UnitMirrors;
-use crate::status::{ClusterView, EnrolledMachines};
+use crate::status::ClusterView;
 
 /// Maximum number of updates queued for a dashboard page. A page that falls further behind gets a full snapshot.
 const MAX_QUEUED_DELTAS: usize = 16;

@@ -11,7 +11,7 @@ use crate::model::records::machine::effective_metadata;
 use crate::model::records::unit::DesiredUnitState;
 use crate::model::{RecordTime, replicas};
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
-use crate::status::machines::{claimed_amounts, machine_note, note_needs_attention};
+use crate::status::machines::{claimed_amounts, machine_needs_attention, machine_note};
 use crate::status::{self, ClusterView, problems};
 use crate::timeline::{EventKind, Severity, State, TimelineEvent};
 
@@ -165,7 +165,7 @@ pub fn cluster_rows(view: &ClusterView) -> ClusterRows {
         let id = format!("{}/{}", row.unit, row.machine.as_ref().map_or("", MachineId::as_str));
         let note = row.note_with_exit_status();
         let (active, sub, since) =
-            row.state.map(|state| (state.active, state.sub, state.since)).unwrap_or_default();
+            row.state.map(|state| (state.active.to_string(), state.sub, state.since)).unwrap_or_default();
         let row = UnitTableRow {
             id: id.clone(),
             replicas: view.units.get(&row.unit).and_then(|record| replicas::count(&row.unit, record)),
@@ -203,7 +203,7 @@ fn machine_row(
         name: hostname.map_or(id.short(), String::as_str).into(),
         state: match info {
             None => MachineCondition::Unreachable,
-            _ if failing_units > 0 || note_needs_attention(&note) => MachineCondition::Degraded,
+            _ if failing_units > 0 || machine_needs_attention(view, id) => MachineCondition::Degraded,
             _ if settings.drain => MachineCondition::Drained,
             _ if settings.cordon => MachineCondition::Cordoned,
             _ => MachineCondition::Healthy,

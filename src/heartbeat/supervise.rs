@@ -9,6 +9,7 @@ use super::rounds::{HeartbeatLoop, run_heartbeat_loop};
 use super::sender::{HeartbeatOutcome, HeartbeatSender};
 use super::statistics::HeartbeatStatistics;
 use crate::ids::UnitName;
+use crate::model::ActiveState;
 use crate::systemd::{BusError, Systemd, UnitStatus};
 use crate::util::log_throttle::LogThrottle;
 
@@ -34,10 +35,10 @@ impl UnitHealth {
 }
 
 /// Maps a unit's systemd `ActiveState` to its health. The state `failed` maps to `Unhealthy`, not to `Stopped`.
-pub fn unit_health(active: &str) -> UnitHealth {
+pub fn unit_health(active: &ActiveState) -> UnitHealth {
     match active {
-        "active" | "reloading" | "refreshing" => UnitHealth::Healthy,
-        "inactive" => UnitHealth::Stopped,
+        _ if active.is_running() => UnitHealth::Healthy,
+        ActiveState::Inactive => UnitHealth::Stopped,
         _ => UnitHealth::Unhealthy,
     }
 }
@@ -148,7 +149,7 @@ struct SupervisedUnit<'a> {
     statistics: HeartbeatStatistics,
     epoch: Instant,
     /// The unit's systemd `ActiveState` when it was last read, or the error from that read.
-    last_state: Option<Result<String, String>>,
+    last_state: Option<Result<ActiveState, String>>,
     is_key_deleted: bool,
 }
 
@@ -173,7 +174,7 @@ impl HeartbeatLoop for SupervisedUnit<'_> {
         // If systemd does not respond, the heartbeat is left to expire.
         let is_healthy = health.as_ref().is_none_or(HealthMonitor::is_healthy);
         let verdict =
-            active_state.as_deref().map_or(UnitHealth::Unhealthy, unit_health).with_check_result(is_healthy);
+            active_state.as_ref().map_or(UnitHealth::Unhealthy, unit_health).with_check_result(is_healthy);
         let time = epoch.elapsed();
         statistics.observe(verdict == UnitHealth::Healthy, main_pid, ttl, time);
         let text = if statistics.is_publish_due(time) { status_text(systemd, unit).await } else { None };
@@ -230,11 +231,11 @@ mod tests {
 
     #[test]
     fn only_a_unit_that_ended_on_purpose_stops_its_heartbeat() {
-        assert_eq!(unit_health("active"), UnitHealth::Healthy);
-        assert_eq!(unit_health("reloading"), UnitHealth::Healthy);
-        assert_eq!(unit_health("inactive"), UnitHealth::Stopped);
+        assert_eq!(unit_health(&"active".into()), UnitHealth::Healthy);
+        assert_eq!(unit_health(&"reloading".into()), UnitHealth::Healthy);
+        assert_eq!(unit_health(&"inactive".into()), UnitHealth::Stopped);
         for between in ["failed", "activating", "deactivating", "maintenance"] {
-            assert_eq!(unit_health(between), UnitHealth::Unhealthy, "{between}");
+            assert_eq!(unit_health(&between.into()), UnitHealth::Unhealthy, "{between}");
         }
     }
 }

@@ -4,6 +4,7 @@
 //! Values are JSON, so that operators can also read and write them with `muster kv`. Functions named `…_key` and `…_dir`
 //! build paths, and `parse_…_key` functions take them apart.
 
+mod active_state;
 pub mod builtin_roles;
 pub mod duplicate_id;
 #[cfg(any(test, fuzzing))]
@@ -20,6 +21,7 @@ pub mod timer_services;
 pub mod tree;
 pub mod unitfile;
 
+pub use active_state::ActiveState;
 pub use records::key::{Key, ParseRecordError, Stored};
 pub use time::record_time::RecordTime;
 

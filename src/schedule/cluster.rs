@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 
 use crate::ids::{MachineId, UnitName};
+use crate::model::ActiveState;
 use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::adoption::{self, AdoptedUnit};
 use crate::model::records::budget::Budget;
@@ -277,7 +278,7 @@ impl ClusterState {
         // A unit that waits for a machine keeps running as it is; new requests do not reach it.
         let is_unplaced = self.placements.get(&unit).is_some_and(|it| it.machine.is_none());
         let awaits_request = state.unit_generation < requested && state.error.is_empty() && !is_unplaced;
-        if state.active == "activating" || awaits_request || awaits_update {
+        if state.active.is_starting() || awaits_request || awaits_update {
             self.starting.insert((unit.clone(), id.clone()));
         }
         let is_latest = self.is_unit_state_current(&unit, &id, state);
@@ -285,17 +286,17 @@ impl ClusterState {
         if is_job && self.placements.get(&unit).is_some_and(|it| it.machine.as_ref() == Some(&id)) {
             self.job_states.insert(unit.clone(), (id.clone(), state.clone()));
         }
-        match state.active.as_str() {
+        match state.active {
             _ if state.refused && is_latest => drop(self.refused.insert(unit, (id, state.error.clone()))),
-            "inactive" | "failed" if is_job => {}
+            ActiveState::Inactive | ActiveState::Failed if is_job => {}
             _ if state.heartbeat_lost_at.is_some() && is_latest => self.record_failure(unit, id, state),
-            "active" | "reloading" | "activating" => {
+            _ if state.active.is_running_or_starting() => {
                 if !state.failed_moves.is_empty() {
                     self.failed_moves.entry(unit.clone()).or_default().extend(state.failed_moves.clone());
                 }
                 self.running.entry(unit).or_default().insert(id);
             }
-            "failed" if is_latest => self.record_failure(unit, id, state),
+            ActiveState::Failed if is_latest => self.record_failure(unit, id, state),
             // Ignore a completion under an earlier placement: the unit has been started again since.
             _ if state.finished && is_latest => {
                 self.finished.insert(unit, (id, state.unit_generation));

@@ -1,6 +1,7 @@
 //! Builds the NOTE column of `muster machine ls`, and sums the CPU and memory that units claim on each machine.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use super::view::ClusterView;
 use crate::ids::MachineId;
@@ -9,40 +10,69 @@ use crate::model::records::machine::RefusedMachineRecord;
 use crate::schedule::planner::claims;
 use crate::schedule::{ClusterState, MachineState};
 
-const ABSENT_MACHINE_NOTE: &str = "absent";
-const AGENT_STOPPED_NOTE: &str = "agent stopped";
-const DUPLICATE_ID_NOTE: &str = "has the same machine-id and was refused";
+/// One way in which a machine differs from an ordinary online machine.
+#[derive(Clone, Copy, Debug)]
+pub enum MachineNote<'a> {
+    Absent,
+    Cordoned,
+    Drained,
+    Leaving,
+    AgentStopped,
+    AgentStarting,
+    /// Another machine tried to register with this machine's ID.
+    DuplicateId(&'a RefusedMachineRecord),
+}
+
+impl fmt::Display for MachineNote<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Absent => f.write_str("absent"),
+            Self::Cordoned => f.write_str("cordoned"),
+            Self::Drained => f.write_str("drained"),
+            Self::Leaving => f.write_str("leaving the cluster"),
+            Self::AgentStopped => f.write_str("agent stopped"),
+            Self::AgentStarting => f.write_str("agent starting"),
+            Self::DuplicateId(RefusedMachineRecord { hostname, addresses, boot_id, since }) => {
+                let location =
+                    if addresses.is_empty() { String::new() } else { format!(" at {}", addresses.join(",")) };
+                write!(
+                    f,
+                    "{hostname}{location} (boot {boot_id}) has the same machine-id and was refused at {since}"
+                )
+            }
+        }
+    }
+}
+
+pub fn machine_notes<'a>(view: &'a ClusterView, id: &MachineId) -> Vec<MachineNote<'a>> {
+    let (info, settings) = (view.machines.get(id), view.settings.get(id));
+    let flags = [
+        (info.is_none(), MachineNote::Absent),
+        (settings.is_some_and(|settings| settings.cordon), MachineNote::Cordoned),
+        (settings.is_some_and(|settings| settings.drain), MachineNote::Drained),
+        (info.is_some_and(|info| info.leaving), MachineNote::Leaving),
+        (info.is_some_and(|info| info.agent_stopped), MachineNote::AgentStopped),
+        (info.is_some_and(|info| info.registering), MachineNote::AgentStarting),
+    ];
+    let notes = flags.into_iter().filter_map(|(is_set, note)| is_set.then_some(note));
+    let duplicates = machines_with_duplicate_id(view, id).iter().filter(|_| info.is_some());
+    notes.chain(duplicates.map(MachineNote::DuplicateId)).collect()
+}
 
 /// Returns the NOTE of `muster machine ls` for a machine, online or offline.
 pub fn machine_note(view: &ClusterView, id: &MachineId) -> String {
-    let (info, settings) = (view.machines.get(id), view.settings.get(id).cloned().unwrap_or_default());
-    let flags = [
-        (info.is_none(), ABSENT_MACHINE_NOTE),
-        (settings.cordon, "cordoned"),
-        (settings.drain, "drained"),
-        (info.is_some_and(|info| info.leaving), "leaving the cluster"),
-        (info.is_some_and(|info| info.agent_stopped), AGENT_STOPPED_NOTE),
-        (info.is_some_and(|info| info.registering), "agent starting"),
-    ];
-    let notes = flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, note)| note.to_string());
-    let duplicates = machines_with_duplicate_id(view, id).iter().filter(|_| info.is_some());
-    notes.chain(duplicates.map(format_duplicate_id_note)).collect::<Vec<_>>().join(", ")
+    machine_notes(view, id).iter().map(MachineNote::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns whether a [`machine_note`] reports an offline machine, a stopped agent or a duplicate machine ID.
-pub fn note_needs_attention(note: &str) -> bool {
-    [ABSENT_MACHINE_NOTE, AGENT_STOPPED_NOTE, DUPLICATE_ID_NOTE].iter().any(|marker| note.contains(marker))
+pub fn machine_needs_attention(view: &ClusterView, id: &MachineId) -> bool {
+    machine_notes(view, id).iter().any(|note| {
+        matches!(note, MachineNote::Absent | MachineNote::AgentStopped | MachineNote::DuplicateId(_))
+    })
 }
 
 /// Returns the machines that could not register because their machine ID, `id`, was already in use.
 pub fn machines_with_duplicate_id<'a>(view: &'a ClusterView, id: &MachineId) -> &'a [RefusedMachineRecord] {
     view.duplicate_machines.get(id).map(Vec::as_slice).unwrap_or_default()
-}
-
-pub fn format_duplicate_id_note(other: &RefusedMachineRecord) -> String {
-    let RefusedMachineRecord { hostname, addresses, boot_id, since } = other;
-    let location = if addresses.is_empty() { String::new() } else { format!(" at {}", addresses.join(",")) };
-    format!("{hostname}{location} (boot {boot_id}) {DUPLICATE_ID_NOTE} at {since}")
 }
 
 /// Returns the total CPU and memory that units claim on each online machine, computed as in the scheduler.

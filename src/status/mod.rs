@@ -6,7 +6,6 @@
 //! - [`log_entry`] parses the logs that agents serve.
 
 mod duration;
-mod enrolled;
 pub mod job_status;
 pub mod log_entry;
 pub mod machines;
@@ -17,6 +16,5 @@ pub mod update_status;
 mod view;
 
 pub use duration::format_duration;
-pub use enrolled::EnrolledMachines;
 pub use unit_rows::{UnitRow, adoption_note, unit_rows};
 pub use view::{ClusterView, LiveClusterView};

@@ -1,6 +1,6 @@
 //! Sentences that say what is wrong with the cluster's machines, units and reboots.
 
-use super::machines::{machine_note, note_needs_attention};
+use super::machines::machine_needs_attention;
 use super::unit_rows::UnitRow;
 use super::view::ClusterView;
 use crate::client::{MemberStatus, MemberStatuses};
@@ -14,7 +14,7 @@ pub fn unavailable_machines_problem(view: &ClusterView) -> Option<String> {
     let present = view.machines.iter().map(|(id, info)| (info.hostname.as_str(), id));
     let absent = view.absent_machines.iter().map(|(id, name)| (name.as_deref().unwrap_or_default(), id));
     let mut unavailable: Vec<_> =
-        present.chain(absent).filter(|(_, id)| note_needs_attention(&machine_note(view, id))).collect();
+        present.chain(absent).filter(|(_, id)| machine_needs_attention(view, id)).collect();
     unavailable.sort();
     format_affected_summary(
         unavailable.into_iter().map(|(name, id)| format!("{name}/{}", id.short())).collect(),

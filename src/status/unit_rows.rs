@@ -7,6 +7,7 @@ use super::update_status;
 use super::view::ClusterView;
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
+use crate::model::ActiveState;
 use crate::model::records::adoption::AdoptedUnit;
 use crate::model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState, describe_exit};
 use crate::model::replicas;
@@ -60,9 +61,9 @@ impl UnitRow {
         }
         let is_here = record.is_some_and(|record| record.options.global)
             || view.placed_on(&self.unit) == self.machine.as_ref();
-        let has_ended = state.active == "inactive" && !state.finished;
+        let has_ended = state.active.is_inactive() && !state.finished;
         let is_up_to_date = record.is_some_and(|record| state.unit_generation >= record.generation);
-        state.active == "failed"
+        state.active.is_failed()
             || state.sub == "auto-restart"
             || !state.error.is_empty()
             || should_run && is_here && has_ended && is_up_to_date
@@ -195,19 +196,21 @@ fn explain_unit_state(
         return note;
     }
     if record.desired == DesiredUnitState::Loaded
-        && state.active != "failed"
+        && !state.active.is_failed()
         && let Some(timer) = view.timers_by_service.get(unit)
     {
         return format!("triggered by {timer}");
     }
     let is_up_to_date = state.unit_generation >= record.generation;
-    match state.active.as_str() {
-        "failed" => result_note(state),
-        "inactive" if state.finished || view.is_finished(unit) => "finished".into(),
-        "inactive" if record.desired == DesiredUnitState::Launched && is_up_to_date => {
+    match state.active {
+        ActiveState::Failed => result_note(state),
+        ActiveState::Inactive if state.finished || view.is_finished(unit) => "finished".into(),
+        ActiveState::Inactive if record.desired == DesiredUnitState::Launched && is_up_to_date => {
             "exited or stopped by hand".into()
         }
-        "active" if record.desired == DesiredUnitState::Loaded && is_up_to_date => "started by hand".into(),
+        _ if state.active.is_running() && record.desired == DesiredUnitState::Loaded && is_up_to_date => {
+            "started by hand".into()
+        }
         _ if !state.hash.is_empty() && state.hash != record.hash => "outdated unit file".into(),
         _ => update_status::replica_note(view, unit).unwrap_or_default(),
     }

@@ -81,7 +81,7 @@ impl UpdateStatus {
         let is_updated = |unit: &&UnitName| {
             let state = view.placed_on(unit).and_then(|id| view.states.get(*unit)?.get(id));
             state.is_some_and(|state| {
-                state.hash == record.hash && (state.active == "active" || state.finished)
+                state.hash == record.hash && (state.active.is_running() || state.finished)
             })
         };
         Some(Self {

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::enrolled::EnrolledMachines;
 use crate::client::{Client, ClientError, Mirror};
+use crate::cluster::EnrolledMachines;
 use crate::ids::{MachineId, UnitName};
 use crate::model::lookup::{self, KnownMachine};
 use crate::model::records::adoption::{self, ADOPTED_UNITS_DIR, AdoptedUnit};
@@ -138,7 +138,7 @@ impl ClusterView {
                 Some((id, MachineKey::Unit(unit))) => {
                     if let Ok(state) = serde_json::from_str::<UnitState>(&file.value) {
                         *view.active_unit_counts.entry(id.clone()).or_default() +=
-                            usize::from(state.active == "active");
+                            usize::from(state.active.is_running());
                         view.states.entry(unit).or_default().insert(id, state);
                     }
                 }
@@ -253,8 +253,7 @@ impl ClusterView {
 
     /// Returns a machine on which the unit is running, if any.
     pub fn machine_running_unit(&self, unit: &UnitName) -> Option<&MachineId> {
-        let is_running =
-            |(_, state): &(&MachineId, &UnitState)| matches!(state.active.as_str(), "active" | "reloading");
+        let is_running = |(_, state): &(&MachineId, &UnitState)| state.active.is_running();
         self.states.get(unit)?.iter().find(is_running).map(|(id, _)| id)
     }
 

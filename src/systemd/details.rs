@@ -55,13 +55,20 @@ impl DbusServiceManager {
             self.bus.property(unit, "DropInPaths"),
         )?;
         let defaults = UnitStatus::not_found(name);
-        let mut status =
-            UnitStatus { load, active, sub, since_us, fragment_path: fragment, drop_ins, ..defaults }
-                .with_queued_job(&job_type);
+        let mut status = UnitStatus {
+            load,
+            active: active.into(),
+            sub,
+            since_us,
+            fragment_path: fragment,
+            drop_ins,
+            ..defaults
+        }
+        .with_queued_job(&job_type);
         if status.load != "loaded" {
             return Ok(Some(status));
         }
-        let has_ended = status.active == "inactive";
+        let has_ended = status.active.is_inactive();
         if status.name.suffix() == "service" {
             let service = object("org.freedesktop.systemd1.Service");
             let (result, pid): (String, u32) = tokio::try_join!(
@@ -80,7 +87,7 @@ impl DbusServiceManager {
                     status.is_unloaded_oneshot = !remains && since_us == 0;
                 }
             }
-            if status.active == "failed" {
+            if status.active.is_failed() {
                 status.exit_status = Some(self.bus.property(service, "ExecMainStatus").await?);
             }
             status.result = result;

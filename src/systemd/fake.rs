@@ -16,6 +16,7 @@ use super::{
     UnitChange, UnitLookupResult, UnitStatus,
 };
 use crate::ids::UnitName;
+use crate::model::ActiveState;
 
 const NO_COMMANDS_MESSAGE: &str = "a simulated machine runs no commands";
 
@@ -142,7 +143,7 @@ impl FakeSystemd {
 
     /// Changes a unit's active state without the agent, as `systemctl stop` or a crash would.
     pub fn set_active_state(&self, unit: &UnitName, active: &str) {
-        self.state().enter_state(unit, active);
+        self.state().enter_state(unit, active.into());
         let _ = self.changes.send(UnitChange::Unit(unit.clone()));
     }
 
@@ -168,7 +169,7 @@ impl FakeSystemd {
 impl FakeSystemdState {
     fn finish_job(&mut self, verb: &str, unit: &UnitName) -> Result<JobResult, BusError> {
         if verb == "stop" {
-            self.enter_state(unit, "inactive");
+            self.enter_state(unit, ActiveState::Inactive);
             return Ok(JobResult::Done);
         }
         let refusal = |name: &str, message: &str| BusError::Refused {
@@ -183,29 +184,29 @@ impl FakeSystemdState {
             return Err(refusal("NoSuchUnit", "no such unit"));
         }
         if self.failing_units.contains(unit) {
-            self.enter_state(unit, "failed");
+            self.enter_state(unit, ActiveState::Failed);
             return Ok(JobResult::Failed);
         }
-        if verb == "restart" || self.units.get(unit).is_none_or(|status| status.active != "active") {
-            self.enter_state(unit, "active");
+        if verb == "restart" || self.units.get(unit).is_none_or(|status| !status.active.is_running()) {
+            self.enter_state(unit, ActiveState::Active);
         }
         Ok(JobResult::Done)
     }
 
-    fn enter_state(&mut self, unit: &UnitName, active: &str) {
-        let main_pid = (active == "active").then(|| {
+    fn enter_state(&mut self, unit: &UnitName, active: ActiveState) {
+        let main_pid = active.is_running().then(|| {
             self.next_pid += 1;
             self.next_pid
         });
         let (sub, result) = match active {
-            "active" => ("running", "success"),
-            "failed" => ("failed", "exit-code"),
+            _ if active.is_running() => ("running", "success"),
+            ActiveState::Failed => ("failed", "exit-code"),
             _ => ("dead", "success"),
         };
         let since_us = self.units.get(unit).map_or(self.epoch_us, |status| status.since_us) + 1_000_000;
         let status = UnitStatus {
             load: if self.linked.contains_key(unit) { "loaded" } else { "not-found" }.into(),
-            active: active.into(),
+            active,
             sub: sub.into(),
             result: result.into(),
             main_pid,
@@ -359,8 +360,8 @@ impl ServiceManager for FakeSystemd {
     fn reset_failed<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<(), BusError>> {
         async move {
             let mut state = self.state();
-            if state.units.get(unit).is_some_and(|status| status.active == "failed") {
-                state.enter_state(unit, "inactive");
+            if state.units.get(unit).is_some_and(|status| status.active.is_failed()) {
+                state.enter_state(unit, ActiveState::Inactive);
             }
             Ok(())
         }
@@ -407,7 +408,7 @@ impl ServiceManager for FakeSystemd {
                 return Err(refusal_error("GetUnit", message.clone()));
             }
             let free = |unit: &UnitName| {
-                let (id, load, active) = (unit.to_string(), "not-found".into(), "inactive".into());
+                let (id, load, active) = (unit.to_string(), "not-found".into(), ActiveState::Inactive);
                 UnitLookupResult { id, load, fragment_path: String::new(), active }
             };
             let lookup = |unit: &UnitName| state.host_units.get(unit).cloned().unwrap_or_else(|| free(unit));

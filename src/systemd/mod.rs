@@ -40,6 +40,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::broadcast;
 
 use crate::ids::UnitName;
+use crate::model::ActiveState;
 pub use boot::{BOOT_ID_PATH, boot_id};
 pub use bus::Bus;
 use command::{TransientCommand, TransientUnitOutcome};
@@ -99,8 +100,7 @@ pub struct UnitStatus {
     pub name: UnitName,
     /// Load state: `loaded`, `not-found`, `error`, …
     pub load: String,
-    /// Active state: `active`, `inactive`, `failed`, `activating`, …
-    pub active: String,
+    pub active: ActiveState,
     /// Sub-state, such as `running` or `dead`.
     pub sub: String,
     /// How a service's last run ended: `success`, `exit-code`, `signal`, …; empty for other kinds of units.
@@ -127,7 +127,7 @@ impl UnitStatus {
         Self {
             name,
             load: "not-found".into(),
-            active: "inactive".into(),
+            active: ActiveState::Inactive,
             sub: "dead".into(),
             result: String::new(),
             main_pid: None,
@@ -144,16 +144,16 @@ impl UnitStatus {
     /// Counts a unit as starting or stopping while its job waits for other units. `job_type` is empty without a job.
     pub fn with_queued_job(self, job_type: &str) -> Self {
         let active = match (job_type, self.is_running()) {
-            ("start" | "restart", false) => "activating",
-            ("stop", true) => "deactivating",
+            ("start" | "restart", false) => ActiveState::Activating,
+            ("stop", true) => ActiveState::Deactivating,
             _ => return self,
         };
-        Self { active: active.into(), ..self }
+        Self { active, ..self }
     }
 
     /// Returns whether the unit is running, starting or stopping.
     pub fn is_running(&self) -> bool {
-        !matches!(self.active.as_str(), "inactive" | "failed")
+        !self.active.is_stopped()
     }
 }
 
@@ -177,8 +177,7 @@ pub struct UnitLookupResult {
     pub load: String,
     /// Path of the unit file; empty if there is none.
     pub fragment_path: String,
-    /// systemd's active state of the unit, such as `active` or `failed`.
-    pub active: String,
+    pub active: ActiveState,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

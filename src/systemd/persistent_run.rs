@@ -11,6 +11,7 @@ use super::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, UNIT_INTERFACE, call_on_c
 use super::transient::{self, TransientCommand, TransientUnitOutcome};
 use super::{Bus, BusError};
 use crate::ids::UnitName;
+use crate::model::ActiveState;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -64,9 +65,11 @@ pub async fn wait_for_exit(bus: &Bus, unit: &UnitName) -> Result<Option<Transien
             let (job, _): (u32, OwnedObjectPath) = bus.property(object, "Job").await?;
             Ok(job != 0)
         };
-        let is_in_transition = matches!(active.as_str(), "activating" | "deactivating" | "reloading");
+        let active = ActiveState::from(active);
+        let is_in_transition =
+            active.is_starting() || active.is_stopping() || active == ActiveState::Reloading;
         // A `oneshot` service becomes active only after its command has exited.
-        if !(is_in_transition || active == "inactive" && has_queued_job().await?) {
+        if !(is_in_transition || active.is_inactive() && has_queued_job().await?) {
             return transient::read_outcome(bus, &connection, unit.as_str()).await.map(Some);
         }
         sleep(delay).await;

@@ -25,6 +25,7 @@ use super::{
     UNIT_CHANGE_CHANNEL_CAPACITY, UnitChange, UnitLookupResult, UnitStatus,
 };
 use crate::ids::UnitName;
+use crate::model::ActiveState;
 
 pub(super) struct DbusServiceManager {
     pub(super) bus: Bus,
@@ -90,7 +91,10 @@ pub async fn version(bus: &Bus) -> Result<u32, BusError> {
 /// The bus or systemd cannot be reached.
 pub async fn active_units(bus: &Bus, units: &[&str]) -> Result<BTreeSet<String>, BusError> {
     let rows: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsByNames", &units).await?;
-    let active = units.iter().zip(rows).filter(|(_, (_, _, _, state, ..))| state == "active");
+    let active = units
+        .iter()
+        .zip(rows)
+        .filter(|(_, (_, _, _, state, ..))| ActiveState::from(state.as_str()).is_running());
     Ok(active.map(|(name, _)| name.to_string()).collect())
 }
 
@@ -158,7 +162,7 @@ impl DbusServiceManager {
 
     async fn look_up_unit(&self, unit: &UnitName) -> Result<UnitLookupResult, BusError> {
         let not_found = || {
-            let (id, load, active) = (unit.to_string(), "not-found".into(), "inactive".into());
+            let (id, load, active) = (unit.to_string(), "not-found".into(), ActiveState::Inactive);
             Ok(UnitLookupResult { id, load, fragment_path: String::new(), active })
         };
         if unit.is_template() {
@@ -170,13 +174,13 @@ impl DbusServiceManager {
             Err(error) => return Err(error),
         };
         let object = BusObject { service: SYSTEMD_BUS_NAME, path: path.as_str(), interface: UNIT_INTERFACE };
-        let (id, load, fragment, active) = tokio::try_join!(
+        let (id, load, fragment, active): (_, _, _, String) = tokio::try_join!(
             self.bus.property(object, "Id"),
             self.bus.property(object, "LoadState"),
             self.bus.property(object, "FragmentPath"),
             self.bus.property(object, "ActiveState"),
         )?;
-        Ok(UnitLookupResult { id, load, fragment_path: fragment, active })
+        Ok(UnitLookupResult { id, load, fragment_path: fragment, active: active.into() })
     }
 }
 
@@ -362,8 +366,13 @@ impl ServiceManager for DbusServiceManager {
             let (mut all, rows) = self.list_units(units).await?;
             all.extend(rows.into_iter().filter_map(|(name, _, load, active, sub, .., job_type, _)| {
                 Some(
-                    UnitStatus { load, active, sub, ..UnitStatus::not_found(name.parse().ok()?) }
-                        .with_queued_job(&job_type),
+                    UnitStatus {
+                        load,
+                        active: active.into(),
+                        sub,
+                        ..UnitStatus::not_found(name.parse().ok()?)
+                    }
+                    .with_queued_job(&job_type),
                 )
             }));
             Ok(all)

@@ -14,6 +14,8 @@ use super::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow, call_on_c
 use super::signals::subscribe;
 use super::{Bus, BusError, JobResult, UNIT_CHANGE_CHANNEL_CAPACITY};
 
+use crate::model::ActiveState;
+
 pub use super::command::{TransientCommand, TransientUnitOutcome};
 
 /// Runs `command` and waits for it to exit. Dropping the future does not stop the command.
@@ -37,7 +39,7 @@ pub async fn running_units(bus: &Bus, purposes: &[&str]) -> Result<Vec<String>, 
     let rows: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsByPatterns", &(any_state, patterns)).await?;
     // A unit whose start job is still queued is also inactive.
     let running = rows.into_iter().filter(|(_, _, _, active, _, _, _, job, ..)| {
-        *job != 0 || !matches!(active.as_str(), "inactive" | "failed")
+        *job != 0 || !ActiveState::from(active.as_str()).is_stopped()
     });
     Ok(running.map(|(name, ..)| name).collect())
 }

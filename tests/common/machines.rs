@@ -98,7 +98,7 @@ impl Machine {
     }
 
     pub fn is_active(&self, unit: &str) -> bool {
-        self.systemd.get(&name(unit)).is_some_and(|status| status.active == "active")
+        self.systemd.get(&name(unit)).is_some_and(|status| status.active.is_running())
     }
 }
 

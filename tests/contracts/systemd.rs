@@ -238,7 +238,7 @@ impl<M: Machine> Contract<M> {
         self.launch("eager", &format!("{DAEMON}; Restart=always")).await;
         let first = self.expect("eager", "active running success").await.main_pid;
         self.tell("eager", "1").await;
-        self.until("eager", "a new process", |it| it.active == "active" && it.main_pid != first).await;
+        self.until("eager", "a new process", |it| it.active.is_running() && it.main_pid != first).await;
         assert_eq!(result(self.stop("eager")).await, JobResult::Done);
         self.expect("eager", "inactive dead success").await;
 
@@ -320,7 +320,7 @@ impl<M: Machine> Contract<M> {
         assert_eq!(self.systemd.dependents(&name("lower")).await.expect("the dependents"), [name("upper")]);
         let first = self.expect("upper", "active running success").await.main_pid;
         assert_eq!(self.systemd.restart(&name("lower"), &|| {}).await.expect("a restart"), JobResult::Done);
-        self.until("upper", "a new process", |it| it.active == "active" && it.main_pid != first).await;
+        self.until("upper", "a new process", |it| it.active.is_running() && it.main_pid != first).await;
         assert_eq!(result(self.stop("lower")).await, JobResult::Done);
         assert_eq!(result(self.start("lower").await).await, JobResult::Done);
         self.expect("upper", "inactive dead success").await;

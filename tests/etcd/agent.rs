@@ -90,7 +90,7 @@ fn bad_units_block_no_others_and_manual_stop_is_kept() {
         until("the failure", async || {
             state(&client, "m1", "fails.service")
                 .await
-                .is_some_and(|s| s.active == "failed" && s.unit_generation == 1)
+                .is_some_and(|s| s.active.is_failed() && s.unit_generation == 1)
         })
         .await;
         until("the refusal", async || {
@@ -104,7 +104,7 @@ fn bad_units_block_no_others_and_manual_stop_is_kept() {
 
         machine.systemd.set_active_state(&name("works.service"), "inactive");
         until("the manual stop to be reported", async || {
-            state(&client, "m1", "works.service").await.is_some_and(|state| state.active == "inactive")
+            state(&client, "m1", "works.service").await.is_some_and(|state| state.active.is_inactive())
         })
         .await;
         put_unit(&client, "works.service", PLAIN_UNIT, DesiredUnitState::Launched, 2).await;
@@ -122,7 +122,7 @@ fn duplicate_machine_id_is_rejected_and_recorded() {
         let client = client(&etcd);
         launch(&client, "a.service", PLAIN_UNIT).await;
         until("the first machine's unit", async || {
-            state(&client, "twin", "a.service").await.is_some_and(|state| state.active == "active")
+            state(&client, "twin", "a.service").await.is_some_and(|state| state.active.is_running())
         })
         .await;
         let before = read_presence(&client, "twin").await.expect("the first");
@@ -285,7 +285,7 @@ fn failed_daemon_reload_is_reported_and_retried() {
         machine.systemd.set_daemon_reload_error(None);
         until("the new text", async || {
             let state = state(&client, "m1", "a.service").await;
-            state.is_some_and(|s| s.active == "active" && s.unit_generation == 2 && s.error.is_empty())
+            state.is_some_and(|s| s.active.is_running() && s.unit_generation == 2 && s.error.is_empty())
         })
         .await;
 
@@ -391,7 +391,7 @@ fn unit_not_found_starts_after_daemon_reload() {
         machine.systemd.set_daemon_reload_error(None);
         until("the unit", async || {
             let state = state(&client, "m1", "a.service").await;
-            state.is_some_and(|s| s.active == "active" && s.unit_generation == 1 && s.error.is_empty())
+            state.is_some_and(|s| s.active.is_running() && s.unit_generation == 1 && s.error.is_empty())
         })
         .await;
     });

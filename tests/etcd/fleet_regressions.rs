@@ -194,7 +194,7 @@ fn unit_file_is_replaced_in_place() {
             .await;
         until("the new text", async || {
             let state = state(&client, &machines[host].name, "a.service").await;
-            state.is_some_and(|state| state.unit_generation == 2 && state.active == "active")
+            state.is_some_and(|state| state.unit_generation == 2 && state.active.is_running())
         })
         .await;
         let text = std::fs::read_to_string(machines[host].disk.path().join("run/units/a.service"));

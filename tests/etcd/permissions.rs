@@ -256,7 +256,7 @@ impl Round {
         let exists =
             async |key: String| root.get(&key, &GetOptions::linearizable()).await.is_ok_and(|a| !a.node.dir);
         self.rebooted.get()
-            && self.systemd.get(&self.unit).is_some_and(|status| status.active == "active")
+            && self.systemd.get(&self.unit).is_some_and(|status| status.active.is_running())
             && exists(model::unit_state_key(&id("m1"), &self.unit)).await
             && exists("/muster/heartbeats/web/m1".into()).await
             && exists(model::lease_guard_key(&id("m1"))).await

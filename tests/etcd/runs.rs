@@ -31,7 +31,7 @@ fn a_run_fails_on_a_machine_whose_units_exceed_a_budget() {
     with_machine(async |etcd, _machine, client| {
         for unit in ["db1.service", "db2.service"] {
             launch(&client, unit, PLAIN_UNIT).await;
-            until(unit, async || state(&client, "m1", unit).await.is_some_and(|it| it.active == "active"))
+            until(unit, async || state(&client, "m1", unit).await.is_some_and(|it| it.active.is_running()))
                 .await;
         }
         muster(&etcd, "budget set db --units db* --max-unavailable 0", 0).await;

@@ -490,7 +490,7 @@ impl World {
         for unit in all.filter(|unit| registered.is_some() || key.ends_with(unit.as_str())) {
             let mut states = (0..self.machines.len())
                 .filter_map(|it| self.store.read::<UnitState>(&model::unit_state_key(&id(it), &unit)));
-            if states.any(|state| state.active == "active") {
+            if states.any(|state| state.active.is_running()) {
                 if self.history.shown_down.remove(&unit).is_some() {
                     self.history.shown_up.insert(unit, now());
                 }

@@ -101,7 +101,7 @@ impl UnitDriver {
                 .get(unit)
                 .filter(|_| !self.stale_statuses.contains(unit))
                 .map(UnitStatus::is_running),
-            is_stopping: self.statuses.get(unit).is_some_and(|status| status.active == "deactivating"),
+            is_stopping: self.statuses.get(unit).is_some_and(|status| status.active.is_stopping()),
             loaded: self.statuses.get(unit).is_none_or(|status| status.load != "not-found"),
             completed: installed
                 .and_then(|installed| installed.completed.as_ref())
@@ -336,7 +336,7 @@ impl UnitDriver {
         let units = self.unlink_units(units).await;
         // systemd keeps failed units loaded until they are reset.
         let statuses = &self.statuses;
-        let has_failed = |unit: &UnitName| statuses.get(unit).is_none_or(|status| status.active == "failed");
+        let has_failed = |unit: &UnitName| statuses.get(unit).is_none_or(|status| status.active.is_failed());
         let systemd = &self.context.systemd;
         let reset = units.iter().map(|unit| async move {
             if has_failed(unit) { systemd.reset_failed(unit).await } else { Ok(()) }

@@ -40,7 +40,7 @@ impl UnitDriver {
                 }
                 Some((Ok(mut dependents), unit, condition)) => {
                     dependents.retain(|it| {
-                        it.is_running() && it.active != "deactivating"
+                        it.is_running() && !it.active.is_stopping()
                             || self.stopped_dependents.contains_key(&it.name)
                             || self.running_jobs.contains_key(&it.name)
                             || is_start_planned(&it.name)
@@ -160,7 +160,7 @@ impl UnitDriver {
             tracing::info!(%unit, "resuming a unit that was stopped together with a dependency");
             // Request the start at once if it has to replace a queued stop job, or to precede a socket's service.
             let is_urgent =
-                |it: &UnitStatus| it.active == "active" || it.is_running() && unit.suffix() == "socket";
+                |it: &UnitStatus| it.active.is_running() || it.is_running() && unit.suffix() == "socket";
             if start_request.is_none() || self.statuses.get(&unit).is_some_and(is_urgent) {
                 process::spawn(start_without_request(self.context.systemd.clone(), unit.clone()));
             } else {
@@ -190,7 +190,7 @@ impl UnitDriver {
         {
             return observed.is_running == Some(false);
         }
-        let has_run = |status: &UnitStatus| status.active == "active" || status.finished && request.launched;
+        let has_run = |status: &UnitStatus| status.active.is_running() || status.finished && request.launched;
         observed.file_hash.as_ref() == Some(hash)
             && observed.completed == Some(*request)
             && (condition == ResumeCondition::Installed || self.statuses.get(cause).is_some_and(has_run))

@@ -133,7 +133,7 @@ impl UnitDriver {
         let (systemd, client, me) =
             (self.context.systemd.clone(), self.context.client.clone(), self.context.machine_id.clone());
         let (is_offline, files) = (self.offline_units.is_some(), self.context.files.clone());
-        let has_failed = self.statuses.get(&unit).is_some_and(|status| status.active == "failed");
+        let has_failed = self.statuses.get(&unit).is_some_and(|status| status.active.is_failed());
         // A start in the journal proves nothing if the unit is already starting, or if its start check may refuse it.
         let is_stopped = self.statuses.get(&unit).is_some_and(|status| !status.is_running());
         let pending_start = request.filter(|_| start && is_stopped && !is_guarded);
@@ -201,7 +201,7 @@ let queued = || {
         for (unit, last_exit_id) in new {
             let run_output = self.run_output_reader(&unit);
             if run_output.is_none()
-                && self.statuses.get(&unit).is_some_and(|status| status.active != "failed")
+                && self.statuses.get(&unit).is_some_and(|status| !status.active.is_failed())
             {
                 self.failure_output.insert(unit, (last_exit_id, Some(Vec::new())));
                 continue;

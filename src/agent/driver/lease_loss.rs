@@ -6,6 +6,7 @@
 use crate::agent::steps::UnitRequest;
 use crate::agent::units::files::{CompletedRequest, ResumeCondition};
 use crate::ids::UnitName;
+use crate::model::ActiveState;
 use crate::systemd::UnitStatus;
 use crate::systemd::journal::{LoggedEvent, LoggedEventKind};
 use crate::util::error_chain::format_error_chain;
@@ -143,12 +144,12 @@ fn find_stopping_loss(status: &UnitStatus, loss_times_us: [Option<u64>; 2]) -> O
 
 /// Returns whether the lease loss at `lost_at_us` has stopped a unit, or is about to.
 fn is_stopped_by_lease_loss(status: &UnitStatus, lost_at_us: u64) -> bool {
-    match status.active.as_str() {
+    match status.active {
         // A timestamp of 0 also counts, because systemd forgets the timestamp when it unloads a unit.
-        "inactive" | "failed" => {
+        ActiveState::Inactive | ActiveState::Failed => {
             status.since_us == 0 || status.since_us + LEASE_LOSS_TOLERANCE_US >= lost_at_us
         }
-        "deactivating" => true,
+        ActiveState::Deactivating => true,
         // The unit's stop job is queued, unless the unit has been started again since the loss.
         _ => status.since_us <= lost_at_us,
     }

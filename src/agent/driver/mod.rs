@@ -310,7 +310,7 @@ impl UnitDriver {
         desired.moved_away.retain(|unit, _| is_running(unit));
         self.pending_moves.update(&desired.moved_away, |unit| {
             // A oneshot service in mid-run must not keep its timer here, which could start it again.
-            let is_active = self.statuses.get(unit).is_none_or(|status| status.active == "active");
+            let is_active = self.statuses.get(unit).is_none_or(|status| status.active.is_running());
             let text = self.context.files.read_unit_source(unit).ok().filter(|_| is_active);
             text.and_then(|text| UnitOptions::parse(unit, &text).ok()).unwrap_or_default().machine_of
         });

@@ -50,7 +50,7 @@ async fn start_offline(directory: &Path, systemd: &FakeSystemd, units: &[(&str, 
     systemd.clear_calls();
     let mut driver = UnitDriver::new(context).await.unwrap();
     let all_active = published.wait_for(|states| {
-        saved.units.keys().all(|unit| states.get(unit).is_some_and(|state| state.active == "active"))
+        saved.units.keys().all(|unit| states.get(unit).is_some_and(|state| state.active.is_running()))
     });
     assert!(
         driver

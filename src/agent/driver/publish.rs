@@ -5,6 +5,7 @@ use tokio::time::Instant;
 use crate::agent::presence::UnitStates;
 use crate::agent::report;
 use crate::ids::UnitName;
+use crate::model::ActiveState;
 use crate::model::records::unit::{UNMET_CONDITION_PREFIX, UnitState};
 use crate::systemd::UnitStatus;
 
@@ -39,7 +40,7 @@ impl UnitDriver {
             // Also keep the old state if the unit is already active or not loaded while its start job runs. Until the
             // job's result is recorded, a new state would carry the generation numbers of the previous request.
             let starts = self.running_jobs.get(unit).is_some_and(|job| job.is_start);
-            let awaits_job = starts && (status.active == "active" || status.load == "not-found");
+            let awaits_job = starts && (status.active == ActiveState::Active || status.load == "not-found");
             match before.get(unit) {
                 Some(before) if is_pending || awaits_job => return Some((unit.clone(), before.clone())),
                 None if is_pending || awaits_job => return None,
@@ -56,7 +57,7 @@ impl UnitDriver {
                 .or(completed.map(|completed| completed.problem.as_str()))
                 .unwrap_or_default();
             let hint = match completed {
-                _ if !problem.is_empty() || status.active != "inactive" => String::new(),
+                _ if !problem.is_empty() || !status.active.is_inactive() => String::new(),
                 _ if !status.failed_condition.is_empty() => {
                     format!("{UNMET_CONDITION_PREFIX}{} is not met", status.failed_condition)
                 }
@@ -104,7 +105,7 @@ impl UnitDriver {
             if needs_state && !states.contains_key(unit) {
                 let mut state = report::unknown_state(&installed.hash);
                 if self.running_jobs.get(unit).is_some_and(|job| job.is_start) {
-                    state.active = "activating".into();
+                    state.active = ActiveState::Activating;
                 }
                 states.insert(unit.clone(), state);
             }

@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 
 use super::UnitDriver;
 use crate::ids::UnitName;
+use crate::model::ActiveState;
 use crate::model::records::job;
 use crate::model::unitfile;
 
@@ -16,9 +17,11 @@ impl UnitDriver {
         let (status, installed) = (self.statuses.get(unit)?, self.managed.get(unit)?);
         let started =
             installed.completed.as_ref().map(|completed| completed.request).filter(|it| it.launched);
-        match status.active.as_str() {
-            "failed" => Some(status.since_us),
-            "inactive" if !self.stale_statuses.contains(unit) => started.map(|request| request.generation),
+        match status.active {
+            ActiveState::Failed => Some(status.since_us),
+            ActiveState::Inactive if !self.stale_statuses.contains(unit) => {
+                started.map(|request| request.generation)
+            }
             _ => None,
         }
     }

@@ -22,6 +22,7 @@ use crate::heartbeat::rounds::{HeartbeatLoop, run_heartbeat_loop, wait_for_any_h
 use crate::heartbeat::statistics::HeartbeatStatistics;
 use crate::heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, UnitHealth, unit_health};
 use crate::ids::{MachineId, UnitName};
+use crate::model::ActiveState;
 use crate::model::RecordTime;
 use crate::model::options::UnitOptions;
 use crate::model::options::failure::OnHeartbeatLost;
@@ -92,11 +93,11 @@ impl UnitHeartbeat {
     /// Returns how long the unit may stay in `state` before its heartbeat is lost, or `None` for no limit.
     fn max_unhealthy_duration(&self, state: &UnitState, presence_ttl: Duration) -> Option<Duration> {
         let ttl = self.options.ttl.map_or(presence_ttl, Duration::from_secs);
-        match state.active.as_str() {
+        match state.active {
             // A failed unit counts as a lost heartbeat only if its `OnFailure=` policy does not already restart or move
             // it.
-            "failed" => self.gives_up_on_failure.then_some(ttl),
-            "active" | "reloading" if !self.is_healthy() => {
+            ActiveState::Failed => self.gives_up_on_failure.then_some(ttl),
+            _ if state.active.is_running() && !self.is_healthy() => {
                 self.history.max_unhealthy_duration(current_invocation(state), ttl)
             }
             // systemd's own timeouts cover starting and stopping.
@@ -298,7 +299,7 @@ impl UnitHeartbeatSender {
                     tracing::warn!(%error, "cannot read the state of local units; their heartbeats may expire");
                 }
                 // With an unknown active state, a heartbeat key is left to expire and is not deleted at once.
-                let unknown = |(unit, state)| (unit, UnitState { active: String::new(), ..state });
+                let unknown = |(unit, state)| (unit, UnitState { active: ActiveState::unknown(), ..state });
                 let all = self.host_units.iter().map(|unit| (unit.clone(), report::unknown_state("")));
                 *states = all.chain(std::mem::take(states).into_iter().map(unknown)).collect();
                 false

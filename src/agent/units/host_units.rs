@@ -26,7 +26,7 @@ pub fn describe_name_conflict(
         format!("the name is an alias of {} on this machine", origin.id)
     } else if agent_paths.contains(&origin.fragment_path) {
         return None;
-    } else if unit.suffix() == "slice" && origin.fragment_path.is_empty() && origin.active == "inactive" {
+    } else if unit.suffix() == "slice" && origin.fragment_path.is_empty() && origin.active.is_inactive() {
         // systemd creates any slice on demand.
         return None;
     } else if origin.load == "loaded" {
@@ -34,7 +34,7 @@ pub fn describe_name_conflict(
         format!("a local unit with the same name is loaded ({from})")
     } else if origin.load == "masked" {
         "that name is masked on this machine".into()
-    } else if !matches!(origin.active.as_str(), "inactive" | "failed") {
+    } else if !origin.active.is_stopped() {
         format!("a local unit with the same name is {}", origin.active)
     } else {
         return None;

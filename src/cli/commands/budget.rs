@@ -6,11 +6,11 @@ use clap::Subcommand;
 use serde_json::json;
 
 use crate::cli::braces::expand_all_braces;
-use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::table;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
 use crate::clock::wall_time;
+use crate::cluster::MachineLookup;
 use crate::model::options::UnitPatterns;
 use crate::model::records::budget::{self, BUDGETS_DIR, Budget, BudgetSlot, DisruptionCause, MaxUnavailable};
 use crate::schedule::budget as budget_store;

@@ -7,11 +7,11 @@ use jiff::tz::TimeZone;
 
 use super::journal::parse_time;
 use super::unit::unit_name;
-use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::screen::{Colour, ColourMode};
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::clock::wall_time;
+use crate::cluster::MachineLookup;
 use crate::timeline::{
     self, Explanation, ExplanationSubject, MAX_EVENTS, Severity, TimelineError, TimelineEvent, TimelineFeed,
     TimelineQuery,
@@ -182,9 +182,9 @@ impl WhyArgs {
                 return Ok(explanation);
             }
         }
-        let id = machines.find_or_parse_id(&self.name).map_err(|failure| match is_machine {
-            true => failure,
-            false => Failure::new(format!("no unit is named {}, and {}", self.name, failure.message)),
+        let id = machines.find_or_parse_id(&self.name).map_err(|error| match is_machine {
+            true => Failure::new(error),
+            false => Failure::new(format!("no unit is named {}, and {error}", self.name)),
         })?;
         let explanation =
             timeline::fetch_explanation(client, &ExplanationSubject::Machine(id.to_string())).await?;

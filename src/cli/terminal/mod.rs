@@ -5,7 +5,6 @@
 pub mod say;
 
 pub mod foreground;
-pub mod machines;
 pub mod password;
 pub mod screen;
 pub mod signals;

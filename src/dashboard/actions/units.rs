@@ -56,7 +56,7 @@ fn describe_effect_on_running_units(view: &ClusterView, units: &[UnitName], effe
     let mut lines = Vec::new();
     for unit in units {
         let running =
-            view.states.get(unit).into_iter().flatten().filter(|(_, state)| state.active != "inactive");
+            view.states.get(unit).into_iter().flatten().filter(|(_, state)| !state.active.is_stopped());
         lines.extend(running.map(|(id, _)| format!("{unit}: {effect} on {}", view.machine_name(id))));
     }
     lines

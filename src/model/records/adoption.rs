@@ -11,6 +11,7 @@ use super::heartbeat::{ServiceInfo, validate_tag};
 use super::machine::MachineInfo;
 use super::unit::UnitState;
 use crate::ids::{MachineId, UnitName};
+use crate::model::ActiveState;
 use crate::model::options::heartbeat::{HealthCheck, HeartbeatOptions};
 use crate::model::tree::VersionedValue;
 use crate::model::{MACHINES_DIR, RecordTime, machine_info_key};
@@ -93,12 +94,14 @@ impl AdoptedUnit {
         let Some(AdoptedUnitReport { state, healthy, .. }) = &self.report else {
             return Some("not reported by the machine".into());
         };
-        match state.active.as_str() {
+        match state.active {
             _ if *healthy => None,
             _ if !state.error.is_empty() => Some(state.error.clone()),
-            "active" | "reloading" => Some("health check not passing".into()),
-            "failed" if !state.result.is_empty() => Some(format!("failed with result {}", state.result)),
-            other => Some(other.into()),
+            _ if state.active.is_running() => Some("health check not passing".into()),
+            ActiveState::Failed if !state.result.is_empty() => {
+                Some(format!("failed with result {}", state.result))
+            }
+            _ => Some(state.active.to_string()),
         }
     }
 

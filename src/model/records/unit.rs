@@ -7,6 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{MachineId, UnitName};
+use crate::model::ActiveState;
 
 use super::job::JobState;
 use crate::model::RecordTime;
@@ -341,8 +342,7 @@ impl AssignmentRecord {
 pub struct UnitState {
     /// systemd's load state: `loaded`, `not-found`, …
     pub load: String,
-    /// systemd's active state: `active`, `failed`, …
-    pub active: String,
+    pub active: ActiveState,
     /// systemd's sub state: `running`, `dead`, …
     pub sub: String,
     /// How a service's last run ended: `success`, `exit-code`, …; empty if unknown.

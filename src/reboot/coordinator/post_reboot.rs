@@ -156,7 +156,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 Some(state) if state.refused => {}
                 // Do not wait for failed units, which may have failed before the reboot too. The check of systemd's
                 // system state covers them.
-                Some(state) if state.finished || matches!(state.active.as_str(), "active" | "failed") => {}
+                Some(state) if state.finished || state.active.is_running() || state.active.is_failed() => {}
                 Some(state) => return Ok(Some(format!("{unit} is still {}", state.active))),
                 None => return Ok(Some(format!("{unit} has not started yet"))),
             }

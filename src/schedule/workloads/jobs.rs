@@ -310,7 +310,7 @@ fn current_run(placement: &PlacementRecord) -> Option<&CurrentRun> {
 }
 
 fn is_idle(state: &UnitState) -> bool {
-    matches!(state.active.as_str(), "inactive" | "failed")
+    state.active.is_stopped()
 }
 
 /// Fills in the outcome, duration and output of `run` from the final `state` that its machine has reported. The caller

@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::change::{RecordChange, str_or_empty};
 use crate::ids::UnitName;
+use crate::model::ActiveState;
 use crate::model::records::unit::describe_exit;
 use crate::timeline::event::{EventKind, State, TimelineEvent};
 
@@ -109,17 +110,18 @@ pub(super) fn placement_event(change: &RecordChange, unit: &str) -> Option<Timel
 /// Returns the state that a machine reports for a unit; `None` if the unit is stopping or its state is unknown.
 fn reported_state(report: &Value) -> Option<State> {
     let has_failed = !matches!(str_or_empty(&report["result"]), "" | "success");
-    match str_or_empty(&report["active"]) {
+    let active = ActiveState::from(str_or_empty(&report["active"]));
+    match active {
         _ if report["refused"] == true => Some(State::Failed),
         _ if report["finished"] == true => Some(State::Finished),
-        "active" | "reloading" => Some(State::Running),
-        "failed" => Some(State::Failed),
-        "activating" if has_failed && str_or_empty(&report["sub"]).starts_with("auto-restart") => {
+        _ if active.is_running() => Some(State::Running),
+        ActiveState::Failed => Some(State::Failed),
+        ActiveState::Activating if has_failed && str_or_empty(&report["sub"]).starts_with("auto-restart") => {
             Some(State::Failed)
         }
-        "activating" => Some(State::Starting),
+        ActiveState::Activating => Some(State::Starting),
         _ if !str_or_empty(&report["problem"]).is_empty() => Some(State::Failed),
-        "inactive" => Some(State::Stopped),
+        ActiveState::Inactive => Some(State::Stopped),
         _ => None,
     }
 }
@@ -149,7 +151,8 @@ pub(super) fn unit_state_event(change: &RecordChange, machine: &str, unit: &str)
         return Some(event(EventKind::HeartbeatLost, "lost its heartbeat").into_error());
     }
     let before = reported_state(old);
-    let was_up = matches!(before, Some(State::Running | State::Starting)) || old["active"] == "deactivating";
+    let was_up = matches!(before, Some(State::Running | State::Starting))
+        || ActiveState::from(str_or_empty(&old["active"])).is_stopping();
     let after = if change.raw.is_removal() { State::Stopped } else { reported_state(new)? };
     // A quick restart may show only as a new process id or start time, without a change of state.
     let is_new_run = |field: &str| !old[field].is_null() && !new[field].is_null() && old[field] != new[field];

@@ -39,7 +39,8 @@ async fn is_registered(client: &Client, machine: &str) -> bool {
 }
 
 async fn wait_for_state(client: &Client, unit: &str, active: &str) {
-    let matches = async || state(client, "m1", unit).await.is_some_and(|state| state.active == active);
+    let matches =
+        async || state(client, "m1", unit).await.is_some_and(|state| state.active.as_str() == active);
     until(&format!("{unit} to be {active}"), matches).await;
 }
 
@@ -230,7 +231,7 @@ fn failed_first_status_query_keeps_units_and_heartbeats() {
         machine.systemd.set_status_query_error(Some("reexecuting"));
         start_with_settings(&mut machine, &etcd.url(), settings);
         until("the registration", async || is_registered(&client, "m1").await).await;
-        let reported = state(&client, "m1", "a.service").await.map(|state| state.active);
+        let reported = state(&client, "m1", "a.service").await.map(|state| state.active.to_string());
         assert_eq!(reported.as_deref(), Some("unknown"));
         for key in keys {
             let has_ttl =

@@ -188,15 +188,15 @@ impl Manager {
         if unit.spec.text.is_empty() {
             return status;
         }
-        let is_idle_oneshot = unit.spec.is_oneshot && status.active == "inactive" && unit.failure.is_none();
-        let is_refused = status.active == "inactive" && unit.failure == Some("exec-condition");
+        let is_idle_oneshot = unit.spec.is_oneshot && status.active.is_inactive() && unit.failure.is_none();
+        let is_refused = status.active.is_inactive() && unit.failure == Some("exec-condition");
         UnitStatus {
             load: "loaded".into(),
             result: if name.suffix() == "service" { unit.failure.unwrap_or("success") } else { "" }.into(),
             main_pid: unit.main_pid,
             finished: is_idle_oneshot && unit.has_main_exited,
             is_unloaded_oneshot: is_idle_oneshot && !unit.spec.remains && unit.since_us == 0,
-            exit_status: (status.active == "failed").then_some(unit.exit_status),
+            exit_status: (status.active.is_failed()).then_some(unit.exit_status),
             failed_condition: if is_refused { "ExecCondition=" } else { "" }.into(),
             ..status
         }

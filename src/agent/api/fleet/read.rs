@@ -225,7 +225,7 @@ fn current_state(record: &UnitRecord, state: Option<&unit::UnitState>) -> Desire
             record.desired.max(DesiredUnitState::Loaded)
         }
         // The machine has not acted on the latest request yet.
-        Some(state) if state.active == "inactive" || record.desired == DesiredUnitState::Launched => {
+        Some(state) if state.active.is_inactive() || record.desired == DesiredUnitState::Launched => {
             DesiredUnitState::Loaded
         }
         Some(_) => DesiredUnitState::Launched,
@@ -237,7 +237,7 @@ fn to_fleet_state(name: &UnitName, id: &MachineId, state: &unit::UnitState) -> F
         hash: state.hash.clone(),
         machine_id: id.clone(),
         name: name.to_string(),
-        systemd_active_state: state.active.clone(),
+        systemd_active_state: state.active.to_string(),
         systemd_load_state: state.load.clone(),
         systemd_sub_state: state.sub.clone(),
     }

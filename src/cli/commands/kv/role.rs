@@ -5,8 +5,8 @@ use serde_json::json;
 
 use super::output::KvOutput;
 use crate::cli::Failure;
-use crate::cli::terminal::machines::MachineLookup;
 use crate::client::{AuthRole, Client, ClientError, PermissionKind};
+use crate::cluster::MachineLookup;
 use crate::ids::MachineId;
 use crate::model::builtin_roles;
 

@@ -12,17 +12,15 @@ use clap::Subcommand;
 use serde_json::json;
 
 use crate::cli::commands::unit::{ClusterView, DryRunArgs};
-use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::table;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
+use crate::cluster::MachineLookup;
 use crate::config::ClientSettings;
 use crate::ids::MachineId;
 use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::machine::{self, MachineInfo};
-use crate::status::machines::{
-    claimed_amounts, machine_note, machines_with_duplicate_id, note_needs_attention,
-};
+use crate::status::machines::{claimed_amounts, machine_note, machines_with_duplicate_id};
 
 use resources::{MachineUsage, fetch_usage, format_amounts};
 
@@ -162,28 +160,21 @@ async fn list_machines(client: &Client, settings: &ClientSettings, format: Forma
 /// Returns the rows of `muster machine ls -o wide`.
 fn wide_rows(view: &ClusterView, usage: &MachineUsage) -> Vec<Vec<String>> {
     let claimed = claimed_amounts(view);
-    let mut rows = machine_rows(view, true);
-    for row in &mut rows {
-        // The first cell has the full machine ID.
-        let Some(info) = row[0].parse::<MachineId>().ok().and_then(|id| view.machines.get(&id)) else {
-            continue;
-        };
-        let used = usage.get(&info.id).and_then(|usage| usage.as_ref().ok());
-        row.extend([info.resources.allocatable.as_ref(), claimed.get(&info.id), used].map(format_amounts));
-    }
-    rows
+    let rows = machine_rows(view, true).into_iter().map(|(id, mut row)| {
+        if let Some(info) = view.machines.get(id) {
+            let used = usage.get(id).and_then(|usage| usage.as_ref().ok());
+            row.extend([info.resources.allocatable.as_ref(), claimed.get(id), used].map(format_amounts));
+        }
+        row
+    });
+    rows.collect()
 }
 
 pub(in crate::cli) const COLUMNS: [&str; 7] =
     ["MACHINE", "HOSTNAME", "ADDRESSES", "METADATA", "UNITS", "SINCE", "NOTE"];
 
 fn render_machine_table(view: &ClusterView) -> String {
-    table::render(&COLUMNS, &machine_rows(view, false))
-}
-
-/// Returns whether a row of `muster machine ls` shows an offline machine, a stopped agent or a duplicate machine ID.
-pub(in crate::cli) fn needs_attention(row: &[String]) -> bool {
-    row.last().is_some_and(|note| note_needs_attention(note))
+    table::render(&COLUMNS, &machine_rows(view, false).into_iter().map(|(_, row)| row).collect::<Vec<_>>())
 }
 
 pub(in crate::cli) fn machines_to_json(view: &ClusterView) -> Vec<serde_json::Value> {
@@ -200,15 +191,14 @@ fn absent_machine_json(view: &ClusterView, id: &MachineId) -> serde_json::Value 
 
 /// Returns the table rows of `muster machine ls`, one per machine. If `extended` is set, the rows also show resources,
 /// version and boot ID.
-pub(in crate::cli) fn machine_rows(view: &ClusterView, extended: bool) -> Vec<Vec<String>> {
-    let mut rows: Vec<_> =
-        view.machines.iter().map(|(id, info)| present_machine_row(view, id, info, extended)).collect();
-    rows.extend(
-        view.absent_machines
-            .iter()
-            .map(|(id, hostname)| absent_machine_row(view, id, hostname.as_deref(), extended)),
-    );
-    rows.sort_by(|a, b| (&a[1], &a[0]).cmp(&(&b[1], &b[0])));
+pub(in crate::cli) fn machine_rows(view: &ClusterView, extended: bool) -> Vec<(&MachineId, Vec<String>)> {
+    let present = view.machines.iter().map(|(id, info)| (id, present_machine_row(view, id, info, extended)));
+    let absent = view
+        .absent_machines
+        .iter()
+        .map(|(id, name)| (id, absent_machine_row(view, id, name.as_deref(), extended)));
+    let mut rows: Vec<_> = present.chain(absent).collect();
+    rows.sort_by_cached_key(|(id, row)| (row[1].clone(), *id));
     rows
 }
 
@@ -317,7 +307,7 @@ mod tests {
         let view = ClusterView { absent_machines: absent, ..ClusterView::default() };
         for extended in [false, true] {
             assert_eq!(
-                machine_rows(&view, extended)[0].join(" ").split_whitespace().collect::<Vec<_>>(),
+                machine_rows(&view, extended)[0].1.join(" ").split_whitespace().collect::<Vec<_>>(),
                 ["abcd", "m3", "absent"]
             );
         }

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use crate::agent::presence::facts;
 use crate::cli::Failure;
 use crate::cli::commands::cert;
-use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::tree::read_tree;
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, MemberInfo};
+use crate::cluster::EnrolledMachines;
+use crate::cluster::MachineLookup;
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::partition;
 use crate::model::records::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodes};
@@ -19,7 +20,6 @@ use crate::model::{
 use crate::ops;
 use crate::reboot::cleanup;
 use crate::schedule::budget;
-use crate::status::EnrolledMachines;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -14,7 +14,7 @@ use crate::config::ClientSettings;
 use crate::ids::MachineId;
 use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::machine;
-use crate::status::machines::{claimed_amounts, format_duplicate_id_note, machines_with_duplicate_id};
+use crate::status::machines::{MachineNote, claimed_amounts, machines_with_duplicate_id};
 
 pub(super) async fn print_machine_status(
     client: &Client,
@@ -103,7 +103,7 @@ fn format_status(
         }
     }
     for other in machines_with_duplicate_id(view, id) {
-        add_line("Refused:", format!(" {}", format_duplicate_id_note(other)));
+        add_line("Refused:", format!(" {}", MachineNote::DuplicateId(other)));
     }
     let here: Vec<_> =
         unit_rows(view, true).into_iter().filter(|row| row.machine.as_ref() == Some(id)).collect();

@@ -15,6 +15,7 @@ use crate::client::Client;
 use crate::ids::UnitName;
 use crate::lock::LockSession;
 use crate::lock::queue::LockQueueEntry;
+use crate::model::ActiveState;
 use crate::reboot::member_probe::probe_members;
 use crate::reboot::policy::health::StoreMemberHealth;
 use crate::systemd::{Bus, JobResult, systemctl, systemd1};
@@ -79,7 +80,7 @@ fn temporary_failure(reason: impl std::fmt::Display) -> Failure {
 async fn require_local_store_node() -> Result<(), Failure> {
     let properties = systemctl::read_properties(STORE_UNIT, &["ActiveState"]).await;
     match properties.as_ref().and_then(|properties| properties.get("ActiveState")).map(String::as_str) {
-        Some("active" | "activating" | "reloading") => Ok(()),
+        Some(state) if ActiveState::from(state).is_running_or_starting() => Ok(()),
         Some(state) => Err(Failure::new(format!(
             "{STORE_UNIT} is {state}: this machine has no running store node to restart"
         ))),

@@ -20,10 +20,10 @@ use std::fmt::Display;
 use clap::Subcommand;
 
 use crate::agent::presence::facts;
-use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::this_machine;
 use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
+use crate::client::{Client, ClientError};
+use crate::cluster::MachineLookup;
 use crate::cluster::id_claim;
 use crate::config::{RebootdFragment, RebootdSettings};
 use crate::ids::MachineId;
@@ -226,7 +226,7 @@ fn validate_local_machine_id(
 async fn load_machine_lookup(
     client: &Client,
     overview: &RebootGroupStatus,
-) -> Result<MachineLookup, Failure> {
+) -> Result<MachineLookup, ClientError> {
     let statuses = overview.machines.iter();
     MachineLookup::load(
         client,

@@ -7,9 +7,9 @@ use jiff::Timestamp;
 use tokio::time::Instant;
 
 use super::render::format_local_time;
-use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::{Failure, Format};
 use crate::clock::wall_time;
+use crate::cluster::MachineLookup;
 use crate::ids::MachineId;
 use crate::model::RecordTime;
 use crate::reboot::blockers::RebootBlockers;

@@ -2,9 +2,9 @@
 
 use jiff::Timestamp;
 
-use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::table;
 use crate::clock::wall_time;
+use crate::cluster::MachineLookup;
 use crate::ids::MachineId;
 use crate::model::RecordTime;
 use crate::model::records::reboot::RebootGroup;

@@ -101,7 +101,7 @@ pub(super) async fn watch_reboots(client: Client, group: RebootGroup, output: Fo
         }
         match super::load_machine_lookup(&client, &overview).await {
             Ok(lookup) => return reboot_watch.wait_for_pending_reboots(&lookup).await,
-            Err(failure) if failures == MAX_ACCESS_DENIED_ERRORS => return Err(failure),
+            Err(error) if failures == MAX_ACCESS_DENIED_ERRORS => return Err(error.into()),
             // If the store is unavailable, the status read in the next iteration waits until it is back.
             Err(_) => failures += 1,
         }

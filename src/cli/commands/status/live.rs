@@ -12,6 +12,7 @@ use crate::cli::commands::cert;
 use crate::cli::commands::unit::ClusterView;
 use crate::cli::{Failure, Format};
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
+use crate::cluster::EnrolledMachines;
 use crate::heartbeat::HeartbeatError;
 use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
 use crate::heartbeat::mirror::HeartbeatMirror;
@@ -24,7 +25,6 @@ use crate::model::{CERTIFICATES_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR, REFUSED_M
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
 use crate::schedule::UnitMirrors;
-use crate::status::EnrolledMachines;
 
 /// Maximum time to wait for the local copies of the store's directories to load before the first report is printed.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(2);

@@ -8,11 +8,12 @@ use url::Url;
 use super::health::{OverallHealth, assess_health};
 use super::report::{MemberReport, ReportPart, StatusReport};
 use crate::cli::commands::{heartbeat, machine, reboot, unit};
-use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::screen::{Colour, ColourMode};
 use crate::cli::terminal::{screen, table};
+use crate::cluster::MachineLookup;
 use crate::config::is_remote_plain_http;
 use crate::reboot::overview::RebootGroupStatus;
+use crate::status::machines::machine_needs_attention;
 
 /// Maximum number of rows for which a table is shown in full. For a longer table, only totals and the rows with a
 /// problem or note are shown.
@@ -49,9 +50,9 @@ pub(super) fn render_screen(report: &StatusReport, now: Timestamp, options: Rend
     let paragraphs = [
         render_section("Members", &report.members, options, |lines| render_members(lines, now, options)),
         render_section("Machines", &report.cluster, options, |cluster| {
-            let line = |row: Vec<String>| {
+            let line = |(id, row): (_, Vec<String>)| {
                 let note = row.last().cloned().unwrap_or_default();
-                let severity = row_severity(machine::needs_attention(&row), !note.is_empty());
+                let severity = row_severity(machine_needs_attention(&cluster.view, id), !note.is_empty());
                 (row, severity, if note.is_empty() { "present".into() } else { note })
             };
             let rows = machine::machine_rows(&cluster.view, false).into_iter().map(line).collect();
@@ -65,7 +66,7 @@ pub(super) fn render_screen(report: &StatusReport, now: Timestamp, options: Rend
         }),
         render_section("Units", &report.cluster, options, |cluster| {
             let line = |row: &unit::UnitRow| {
-                let state = row.state.as_ref().map_or("pending", |state| &state.active);
+                let state = row.state.as_ref().map_or("pending", |state| state.active.as_str());
                 let severity = row_severity(row.needs_attention(&cluster.view), !row.note.is_empty());
                 (unit::row_cells(&cluster.view, row), severity, state.to_string())
             };

@@ -9,11 +9,11 @@ use tokio::time::Instant;
 
 use super::{combine_failures, names, unit_name, unit_names};
 use crate::cli::braces::expand_all_braces;
-use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::tree::read_tree;
 use crate::cli::{Failure, Format};
 use crate::client::{Client, DeleteOptions, PutOptions};
 use crate::clock::wall_time;
+use crate::cluster::MachineLookup;
 use crate::ids::{MachineId, UnitName};
 use crate::model::records::adoption::{
     self, ADOPTED_UNITS_DIR, AdoptedUnit, AdoptionRecord, MAX_ADOPTED_UNITS_PER_MACHINE,
@@ -232,7 +232,7 @@ async fn wait_for_adoption_report(
             if !report.state.error.is_empty() {
                 return Err(Failure::new(&report.state.error));
             }
-            let awaits_check = report.state.active == "active" && !report.healthy;
+            let awaits_check = report.state.active.is_running() && !report.healthy;
             if !awaits_check || started_at.elapsed() >= HEALTH_CHECK_TIMEOUT {
                 return Ok(adopted);
             }

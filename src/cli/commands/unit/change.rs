@@ -13,8 +13,8 @@ use super::verify::{verify_new_files, verify_unit_texts};
 use super::{WaitArgs, combine_failures, names, unit_name, unit_names};
 use crate::cli::Failure;
 use crate::cli::commands::budget;
-use crate::cli::terminal::machines::MachineLookup;
 use crate::client::Client;
+use crate::cluster::MachineLookup;
 use crate::ids::UnitName;
 use crate::model::options::UnitOptions;
 use crate::model::records::unit::{DesiredUnitState, UnitRecord};
@@ -178,9 +178,7 @@ pub(super) async fn require_known_machine(
         return Ok(());
     }
     let found = MachineLookup::load(client, []).await?.find(machine);
-    found
-        .map(drop)
-        .map_err(|failure| Failure::new(format!("{unit}: MachineID={machine}: {}", failure.message)))
+    found.map(drop).map_err(|error| Failure::new(format!("{unit}: MachineID={machine}: {error}")))
 }
 
 /// Rejects a unit name that starts with `_`. systemd allows such names, but the store hides such keys from listings, so

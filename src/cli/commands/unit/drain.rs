@@ -148,7 +148,7 @@ fn is_job_with_stopped_schedule(view: &ClusterView, unit: &UnitName) -> bool {
 
 fn is_unit_running_on(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> bool {
     let state = view.states.get(unit).and_then(|states| states.get(machine));
-    state.is_some_and(|state| !matches!(state.active.as_str(), "inactive" | "failed"))
+    state.is_some_and(|state| !state.active.is_stopped())
 }
 
 /// State of one unit during a drain. The strings are status messages.
@@ -188,7 +188,7 @@ fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> Drai
     let new_state = view.placed_on(unit).and_then(|id| view.states.get(unit)?.get(id));
     let is_refused = new_state.is_some_and(|state| state.refused);
     match unit_operation_status(view, unit, AwaitedUnitState::Started(0)) {
-        UnitOperationStatus::Reached(message) if old_state.is_some_and(|state| state.active == "active") => {
+        UnitOperationStatus::Reached(message) if old_state.is_some_and(|state| state.active.is_running()) => {
             DrainState::Pending(format!("{message}; waiting until it and its dependents are healthy there"))
         }
         UnitOperationStatus::Reached(_) if old_state.is_some() => {

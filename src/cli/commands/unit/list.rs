@@ -101,7 +101,7 @@ pub(in crate::cli) fn simple_table(view: &ClusterView, rows: &[UnitRow]) -> Stri
 
 /// Formats a unit's row as the table cells of `muster unit ls`.
 pub(in crate::cli) fn row_cells(view: &ClusterView, row: &UnitRow) -> Vec<String> {
-    let (active, sub) = row.state.as_ref().map_or(("", ""), |state| (&state.active, &state.sub));
+    let (active, sub) = row.state.as_ref().map_or(("", ""), |state| (state.active.as_str(), &state.sub));
     let machine = row.machine.as_ref().map(|id| view.machine_name(id)).unwrap_or_default();
     vec![row.unit.to_string(), machine, active.into(), sub.into(), row.note.clone()]
 }
@@ -115,7 +115,7 @@ fn extended_table(rows: &[UnitRow]) -> String {
             row.machine.as_ref().map(MachineId::to_string).unwrap_or_default(),
             row.hostname.clone().unwrap_or_default(),
             state_field(|state| state.load.clone()),
-            state_field(|state| state.active.clone()),
+            state_field(|state| state.active.to_string()),
             state_field(|state| state.sub.clone()),
             state_field(|state| state.main_pid.map(|pid| pid.to_string()).unwrap_or_default()),
             state_field(|state| state.since.clone()),

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{MachineId, UnitName};
+use crate::model::ActiveState;
 use crate::model::records::unit::{DesiredUnitState, UnitJobType, UnitState};
 use crate::model::unitfile::trigger::parse_missing_target;
 use crate::status::ClusterView;
@@ -143,18 +144,18 @@ fn unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> Un
         return Pending(format!("waiting for {target} on {name}"));
     }
     let (active, sub) = (&state.active, &state.sub);
-    match active.as_str() {
-        "active" | "reloading" if is_reload && !state.error.is_empty() => {
+    match active {
+        _ if active.is_running() && is_reload && !state.error.is_empty() => {
             Failed(format!("{active} ({sub}) on {name}, but the reload failed: {}", state.error))
         }
-        "active" | "reloading" => Reached(format!("active ({sub}) on {name}")),
-        "activating" | "deactivating" => Pending(format!("{active} ({sub}) on {name}")),
+        _ if active.is_running() => Reached(format!("active ({sub}) on {name}")),
+        ActiveState::Activating | ActiveState::Deactivating => Pending(format!("{active} ({sub}) on {name}")),
         _ if !state.error.is_empty() => Failed(format!("{active} on {name}: {}", state.error)),
-        "inactive" if state.finished => Reached(format!("finished on {name}")),
-        "inactive" if state.result != "success" && !state.result.is_empty() => {
+        ActiveState::Inactive if state.finished => Reached(format!("finished on {name}")),
+        ActiveState::Inactive if state.result != "success" && !state.result.is_empty() => {
             Failed(format!("inactive on {name}: {}", state.result))
         }
-        "inactive" => Reached(format!("started and exited on {name}")),
+        ActiveState::Inactive => Reached(format!("started and exited on {name}")),
         _ if will_retry(view, unit) => {
             Retrying(format!("{active} on {name}, will be retried: {}", failure_text(state)))
         }
@@ -183,7 +184,7 @@ fn job_start_status(view: &ClusterView, unit: &UnitName, generation: u64) -> Uni
 ///
 /// Returns `None` if no unit is missing, or if the missing unit will never be installed on that machine.
 fn missing_trigger_target(view: &ClusterView, trigger: &UnitName, state: &UnitState) -> Option<UnitName> {
-    let target = parse_missing_target(&state.error).filter(|_| state.active != "active")?;
+    let target = parse_missing_target(&state.error).filter(|_| !state.active.is_running())?;
     let record = view
         .units
         .get(&target)
@@ -323,20 +324,20 @@ fn global_unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64
         let names = reports.iter().filter(|(_, state)| predicate(state)).map(|(id, _)| view.machine_name(id));
         Some(names.collect::<Vec<_>>().join(", ")).filter(|names| !names.is_empty())
     };
-    if let Some(on) = on(|state| state.active == "active") {
+    if let Some(on) = on(|state| state.active.is_running()) {
         return Reached(format!("active on {on} (global unit: runs on every eligible machine)"));
     }
     if let Some(on) = on(|state| state.finished) {
         return Reached(format!("finished on {on} (global unit: runs on every eligible machine)"));
     }
-    let error_text = |id: &MachineId, state: &UnitState| match state.active.as_str() {
+    let error_text = |id: &MachineId, state: &UnitState| match state.active {
         _ if state.refused => Some(view.rejection_text(id, state)),
         _ if parse_missing_target(&state.error).is_some()
             && missing_trigger_target(view, unit, state).is_none() =>
         {
             Some(format!("inactive on {}: {}", view.machine_name(id), state.error))
         }
-        "failed" => Some(format!("failed on {}: {}", view.machine_name(id), failure_text(state))),
+        ActiveState::Failed => Some(format!("failed on {}: {}", view.machine_name(id), failure_text(state))),
         _ => None,
     };
     let refused: BTreeMap<_, _> =
@@ -354,7 +355,7 @@ fn global_unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64
 fn unit_stop_status(view: &ClusterView, unit: &UnitName, generation: u64) -> UnitOperationStatus {
     let empty = Default::default();
     let states = view.states.get(unit).unwrap_or(&empty);
-    let running = states.iter().find(|(_, state)| !matches!(state.active.as_str(), "inactive" | "failed"));
+    let running = states.iter().find(|(_, state)| !state.active.is_stopped());
     if let Some((id, state)) = running {
         return Pending(format!("{} ({}) on {}", state.active, state.sub, view.machine_name(id)));
     }

@@ -144,8 +144,7 @@ fn is_active(view: &ClusterView, unit: &UnitName) -> bool {
         return view.adoptions_of(unit).all(|adopted| adopted.is_healthy());
     }
     let states = || view.states.get(unit).into_iter().flat_map(|states| states.values());
-    states().any(|state| matches!(state.active.as_str(), "active" | "reloading"))
-        && states().all(|state| state.active != "failed")
+    states().any(|state| state.active.is_running()) && states().all(|state| !state.active.is_failed())
 }
 
 fn is_cluster_unit(view: &ClusterView, unit: &UnitName) -> bool {
@@ -264,7 +263,7 @@ fn failure_history(
 ) -> FailureHistory {
     let recorded = placement.failures.clone();
     let state = |id: &MachineId| view.states.get(unit)?.get(id);
-    let is_last = |state: &UnitState| state.active == "failed" && state.generation == placement.generation;
+    let is_last = |state: &UnitState| state.active.is_failed() && state.generation == placement.generation;
     match placement.machine.as_ref().filter(|id| state(id).is_some_and(is_last)) {
         Some(id) => recorded.with_failure_on(record.generation, id),
         None => recorded,
@@ -284,7 +283,7 @@ fn format_state(state: &UnitState) -> String {
     if let Some(pid) = state.main_pid {
         text.push_str(&format!(", main PID {pid}"));
     }
-    if state.active == "failed" && !state.result.is_empty() {
+    if state.active.is_failed() && !state.result.is_empty() {
         text.push_str(&format!(", result: {}", state.result));
     }
     text

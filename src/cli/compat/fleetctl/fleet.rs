@@ -19,6 +19,7 @@ use crate::client::{AgentClient, Client, GetOptions, send_json_request};
 use crate::config::{ClientFragment, ClientSettings, ClientTls, ClientTlsFragment, Config};
 use crate::daemon::http::HttpPeer;
 use crate::ids::{MachineId, UnitName};
+use crate::model::ActiveState;
 use crate::model::records::machine::MachineInfo;
 use crate::model::records::unit::PlacementRecord;
 use crate::model::{self, MACHINES_DIR, MachineKey};
@@ -56,8 +57,8 @@ pub(super) struct ListedUnitState {
     pub machine: String,
     #[serde(rename = "systemdLoadState", default)]
     pub load: String,
-    #[serde(rename = "systemdActiveState", default)]
-    pub active: String,
+    #[serde(rename = "systemdActiveState", default = "ActiveState::unknown")]
+    pub active: ActiveState,
     #[serde(rename = "systemdSubState", default)]
     pub sub: String,
 }

@@ -97,7 +97,7 @@ pub(super) async fn list_units(fleet: &FleetClient, args: &FleetctlArgs) -> Resu
             ("unit", state.name.clone()),
             ("machine", machine_label(&state.machine, &machines, full)),
             ("load", state.load.clone()),
-            ("active", state.active.clone()),
+            ("active", state.active.to_string()),
             ("sub", state.sub.clone()),
             ("hash", format_hash(&state.hash, full)),
         ])

@@ -103,10 +103,10 @@ pub(super) async fn wait_until_units_active(fleet: &FleetClient, units: &[UnitNa
         let started_at = Instant::now();
         loop {
             let states = fetch_unit_states(fleet, name).await?;
-            if !states.is_empty() && states.iter().all(|state| state.active == "active") {
+            if !states.is_empty() && states.iter().all(|state| state.active.is_running()) {
                 break;
             }
-            let is_starting = states.iter().any(|state| state.active == "activating");
+            let is_starting = states.iter().any(|state| state.active.is_starting());
             let timeout = if is_starting { START_TIMEOUT } else { TIMEOUT_PER_BLOCK_ATTEMPT };
             if started_at.elapsed() >= timeout {
                 let seconds = timeout.as_secs();

@@ -8,10 +8,10 @@ use std::time::Duration;
 use clap::{Arg, Command, CommandFactory, FromArgMatches};
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate, PathCompleter, ValueCompleter};
 
-use crate::cli::terminal::machines::MachineLookup;
 use crate::cli::terminal::tree::read_tree;
 use crate::cli::{Cli, Context, Failure, GlobalArgs, block_on};
 use crate::client::{Client, GetOptions};
+use crate::cluster::MachineLookup;
 use crate::ids::UnitName;
 use crate::model::records::adoption::{self, ADOPTED_UNITS_DIR};
 use crate::model::records::budget::BUDGETS_DIR;

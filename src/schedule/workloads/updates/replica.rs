@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::ids::{MachineId, UnitName};
 use crate::model;
+use crate::model::ActiveState;
 use crate::model::options::update_policy::UpdatePolicy;
 use crate::model::records::heartbeat::{HeartbeatRecord, heartbeat_key, machine_heartbeat_key};
 use crate::model::records::unit::{PlacementRecord, UnitRecord, UnitState};
@@ -238,19 +239,21 @@ fn health_of_placed_replica(
     // A stopped unit is not a failure until its machine has handled the latest start request.
     let is_started = is_current && state.unit_generation >= record.generation && !state.refused;
     let exit = || state.exit_status.map(|status| format!(", status {status}")).unwrap_or_default();
-    match state.active.as_str() {
-        "active" | "reloading" if is_current && (report.has_heartbeat || !needs_heartbeat) => {
+    match state.active {
+        _ if state.active.is_running() && is_current && (report.has_heartbeat || !needs_heartbeat) => {
             ReplicaHealth::Healthy
         }
-        "active" | "reloading" if is_current => {
+        _ if state.active.is_running() && is_current => {
             ReplicaHealth::Unhealthy("has not passed its health check".into())
         }
-        "failed" if is_started => ReplicaHealth::Failed(format!("failed ({}{})", state.result, exit())),
+        ActiveState::Failed if is_started => {
+            ReplicaHealth::Failed(format!("failed ({}{})", state.result, exit()))
+        }
         _ if is_started && state.sub.starts_with("auto-restart") => {
             ReplicaHealth::Failed("exited and is being restarted by systemd".into())
         }
         _ if !state.error.is_empty() => ReplicaHealth::Unhealthy(format!("cannot start: {}", state.error)),
-        "inactive" if is_started => ReplicaHealth::Unhealthy("has exited".into()),
+        ActiveState::Inactive if is_started => ReplicaHealth::Unhealthy("has exited".into()),
         _ => ReplicaHealth::Pending("is starting".into()),
     }
 }

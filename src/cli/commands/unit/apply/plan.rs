@@ -208,7 +208,7 @@ fn plan_step_for_file(
         ApplyAction::Update if has_update_policy => notes.push("rolling update".into()),
         ApplyAction::Update if trigger.is_some() && !is_launched => {
             let mut states = view.states.get(unit).into_iter().flat_map(BTreeMap::values);
-            let is_busy = states.any(|state| matches!(state.active.as_str(), "active" | "activating"));
+            let is_busy = states.any(|state| state.active.is_running_or_starting());
             notes.extend(is_busy.then(|| "stops until it is activated again".into()));
         }
         ApplyAction::Update if !running_replicas_or_self(view, unit).is_empty() => {
@@ -271,7 +271,7 @@ fn machine_with_stopped_copy<'a>(view: &'a ClusterView, unit: &UnitName) -> Opti
         let (id, _) = view.states.get(unit)?.iter().find(|(id, state)| {
             let is_expected =
                 state.finished || state.refused || state.error.starts_with(UNMET_CONDITION_PREFIX);
-            state.active == "inactive" && !is_expected && (is_global || view.placed_on(unit) == Some(*id))
+            state.active.is_inactive() && !is_expected && (is_global || view.placed_on(unit) == Some(*id))
         })?;
         Some(id)
     })
@@ -287,7 +287,7 @@ fn unchanged_unit_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     }
     let units = replicas_or_self(view, unit);
     let mut states = units.iter().filter_map(|unit| view.states.get(unit)).flatten();
-    let (id, _) = states.find(|(_, state)| state.active == "failed")?;
+    let (id, _) = states.find(|(_, state)| state.active.is_failed())?;
     let is_job = view.units.get(unit).is_some_and(|record| record.options.job.is_scheduled());
     let command = if is_job { "run-now" } else { "start" };
     Some(format!("failed on {}; run `muster unit {command} {unit}` to retry", view.machine_name(id)))

@@ -79,7 +79,7 @@ pub(super) async fn print_history(
     let row = |revision: &UnitRevision| {
         let UnitRevision { revision: number, hash, .. } = revision;
         let is_latest = !history.revisions.iter().any(|it| it.hash == *hash && it.revision > *number);
-        let active = states().filter(|state| is_latest && state.active == "active" && state.hash == *hash);
+        let active = states().filter(|state| is_latest && state.active.is_running() && state.hash == *hash);
         let current = *number == history.current_revision();
         let update = UpdateStatus::latest_for_template(&view, &history.unit)
             .filter(|_| current)

@@ -2,14 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::tree::read_tree;
-use crate::cli::Failure;
-use crate::client::Client;
+use super::enrolled::EnrolledMachines;
+use crate::client::{Client, ClientError};
 use crate::ids::MachineId;
-use crate::model::lookup::{self, KnownMachine};
+use crate::model::lookup::{self, KnownMachine, MachineLookupError};
 use crate::model::records::machine::MachineInfo;
 use crate::model::{self, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey};
-use crate::status::EnrolledMachines;
 
 /// Number of hexadecimal digits in a standard machine ID (machine-id(5)). Manually configured IDs may have other
 /// lengths.
@@ -17,7 +15,7 @@ const MACHINE_ID_HEX_DIGITS: usize = 32;
 
 /// IDs and host names of all machines known to the store.
 #[derive(Debug, Default)]
-pub(in crate::cli) struct MachineLookup {
+pub struct MachineLookup {
     known_machines: Vec<KnownMachine>,
     present_machines: BTreeSet<MachineId>,
 }
@@ -28,13 +26,13 @@ impl MachineLookup {
     pub async fn load(
         client: &Client,
         others: impl IntoIterator<Item = (MachineId, Option<String>)>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, ClientError> {
         let mut known: BTreeMap<MachineId, Option<String>> = others.into_iter().collect();
         let mut present = BTreeSet::new();
         let (settings, machines, enrolled) = tokio::try_join!(
-            read_tree(client, MACHINE_SETTINGS_DIR),
-            read_tree(client, MACHINES_DIR),
-            async { Ok(EnrolledMachines::load(client).await?) }
+            client.read_tree(MACHINE_SETTINGS_DIR),
+            client.read_tree(MACHINES_DIR),
+            EnrolledMachines::load(client)
         )?;
         for key in settings.files.keys() {
             if let Some(id) = model::parse_machine_settings_key(key) {
@@ -76,14 +74,14 @@ impl MachineLookup {
     }
 
     /// Resolves a host name, an ID or a prefix of either. Fails unless exactly one machine matches.
-    pub fn find(&self, text: &str) -> Result<MachineId, Failure> {
-        lookup::find(&self.known_machines, text).cloned().map_err(Failure::new)
+    pub fn find(&self, text: &str) -> Result<MachineId, MachineLookupError> {
+        lookup::find(&self.known_machines, text).cloned()
     }
 
     /// Like [`Self::find`], but also accepts the full ID of a machine that has not joined yet.
-    pub fn find_or_parse_id(&self, text: &str) -> Result<MachineId, Failure> {
+    pub fn find_or_parse_id(&self, text: &str) -> Result<MachineId, MachineLookupError> {
         let is_id = text.len() == MACHINE_ID_HEX_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if is_id { text.parse().map_err(Failure::new) } else { self.find(text) }
+        text.parse().ok().filter(|_| is_id).map_or_else(|| self.find(text), Ok)
     }
 
     pub fn present_machine_ids(&self) -> impl Iterator<Item = &MachineId> {
