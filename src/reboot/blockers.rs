@@ -6,10 +6,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::ids::MachineId;
-use crate::model::records::reboot::{RebootMethod, RebootPhase, RebootRecord};
+use crate::model::records::reboot::{RebootBlocker, RebootMethod, RebootPhase, RebootRecord};
 use crate::reboot::forecast::RebootCandidate;
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
-use crate::reboot::policy::health::QUORUM_ERROR_PREFIX;
 use crate::reboot::records::WithStoreIndex;
 
 /// Extra time that a rebooting machine gets, on top of its usual reboot duration, before it counts as overdue.
@@ -36,14 +35,13 @@ impl RebootGroupSnapshot<'_> {
         let machine_blockers = candidates.iter().filter_map(|it| {
             Some((it.id.clone(), self.machine_blocking_reason(it, pending.get(&it.id).copied())?))
         });
-        let mut blocked: RebootBlockers = machine_blockers.collect();
+        let mut blocked: BTreeMap<MachineId, RebootBlocker> = machine_blockers.collect();
         if candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {
             // Another machine is rebooting. Do not count a machine as blocked if it waits for the quorum or a budget,
             // because that wait ends when the current reboot finishes.
-            blocked.retain(|_, reason| {
-                !reason.starts_with(QUORUM_ERROR_PREFIX) && !reason.starts_with("budget ")
-            });
+            blocked.retain(|_, blocker| !blocker.kind.ends_with_other_reboots());
         }
+        let mut blocked: RebootBlockers = blocked.into_iter().map(|(id, it)| (id, it.text)).collect();
         let statuses = &self.group_status.machines;
         let occupied: Vec<String> =
             statuses.iter().filter_map(|status| self.describe_indefinite_holder(status, &blocked)).collect();
@@ -84,25 +82,27 @@ impl RebootGroupSnapshot<'_> {
         &self,
         candidate: &RebootCandidate,
         pending: Option<&MachineRebootStatus>,
-    ) -> Option<String> {
+    ) -> Option<RebootBlocker> {
         let id = &candidate.id;
         let record = self.records.get(id).map(|(record, _)| record);
         if self.offline_machines.contains(id)
             && !record.is_some_and(|record| self.is_within_expected_downtime(record, candidate.duration))
         {
             return Some(match candidate.holds_slot {
-                true => format!("absent; if it will not return: muster reboot unlock {id}"),
+                true => format!("absent; if it will not return: muster reboot unlock {id}").into(),
                 false => "absent: the machine or its agent is down".into(),
             });
         }
         let status = pending?;
         match record {
-            _ if status.stuck => Some(format!("unhealthy: {}", failure_reason(status))),
-            None => status.wait_reason.clone().filter(|_| !status.is_newly_requested(self.now)),
+            _ if status.stuck => Some(format!("unhealthy: {}", failure_reason(status)).into()),
+            None => {
+                status.wait_reason.clone().filter(|_| !status.is_newly_requested(self.now)).map(Into::into)
+            }
             Some(record) => {
                 let is_held_back = !record.checks_passed
                     && matches!(record.phase, RebootPhase::WaitingForLock | RebootPhase::Leaving);
-                record.blocked_by.clone().filter(|_| is_held_back)
+                record.blocker().filter(|_| is_held_back)
             }
         }
     }
@@ -205,8 +205,13 @@ mod tests {
 
     #[test]
     fn the_quorum_blocks_only_if_no_running_reboot_will_restore_it() {
-        let waiting = || record(RebootPhase::WaitingForLock, Some(QUORUM_ERROR_PREFIX));
-        assert_eq!(blockers([record(RebootPhase::Leaving, None), waiting()], true, 1), ["", ""]);
-        assert_eq!(blockers([queued(), waiting()], false, 1), ["", QUORUM_ERROR_PREFIX]);
+        let reworded = ("too few voters", Some(crate::model::records::reboot::BlockerKind::Quorum));
+        for (text, blocker_kind) in
+            [reworded, ("the store would lose its quorum: 1 of 3", None), ("budget db: full", None)]
+        {
+            let waiting = || RebootRecord { blocker_kind, ..record(RebootPhase::WaitingForLock, Some(text)) };
+            assert_eq!(blockers([record(RebootPhase::Leaving, None), waiting()], true, 1), ["", ""]);
+            assert_eq!(blockers([queued(), waiting()], false, 1), ["", text]);
+        }
     }
 }

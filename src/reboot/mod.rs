@@ -5,6 +5,7 @@
 //!   decision logic.
 //! - [`lock`] and [`records`] keep the state in the store.
 //! - [`member_probe`], [`host`] and `package_locks` inspect the store's members and this machine.
+//! - `rebootd` has the parts of the daemon that keep state of their own, and [`fleetlock`] serves FleetLock clients.
 //! - [`RebootCoordinator`] connects them and runs the phases.
 
 pub mod blockers;
@@ -19,8 +20,10 @@ pub mod member_probe;
 pub mod metrics;
 pub mod overview;
 pub mod policy;
+mod rebootd;
 pub mod records;
 pub mod rollout;
+pub mod tracking;
 pub mod unlock;
 
 pub use coordinator::RebootCoordinator;

@@ -16,20 +16,22 @@ use muster::config::RebootdSettings;
 use muster::model::RecordTime;
 use muster::model::records::reboot::{RebootGroup, RebootPause, RebootPhase, RebootRecord};
 use muster::reboot::RebootCoordinator;
+use muster::reboot::fleetlock::grants::FleetLockGrants;
 use muster::reboot::fleetlock::{FleetLockClient, FleetLockError};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-/// Creates the coordinator that serves FleetLock on the fixture's machine.
-fn server(fixture: &RebootFixture, settings: RebootdSettings) -> RebootCoordinator<Boot> {
+/// Creates the FleetLock handler on the fixture's machine.
+fn server(fixture: &RebootFixture, settings: RebootdSettings) -> Arc<FleetLockGrants<Boot>> {
     RebootCoordinator::new(
         fixture.client.clone(),
         Boot(fixture.machine.clone()),
         fixture.machine.id.clone(),
         settings,
     )
+    .fleetlock_grants()
 }
 
 fn caller(name: &str) -> FleetLockClient {

@@ -65,7 +65,8 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
             }
             None => None,
         };
-        let serving = server.map(|server| tokio::spawn(fleetlock::serve(server, driver.clone(), secret)));
+        let serving =
+            server.map(|server| tokio::spawn(fleetlock::serve(server, driver.fleetlock_grants(), secret)));
         let _serving = serving.map(AbortOnDropHandle::new);
         let mut signals = crate::cli::terminal::signals::ShutdownSignals::listen()?;
         tokio::spawn(watchdog::keep_alive(Vec::new()));

@@ -38,7 +38,7 @@ impl Backoff {
     /// Repeats `operation` until it succeeds or `on_error` returns an error.
     pub async fn retry<T, E, Fatal>(
         mut self,
-        operation: impl AsyncFn() -> Result<T, E>,
+        mut operation: impl AsyncFnMut() -> Result<T, E>,
         mut on_error: impl FnMut(E) -> Result<(), Fatal>,
     ) -> Result<T, Fatal> {
         loop {

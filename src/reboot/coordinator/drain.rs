@@ -8,12 +8,10 @@ use tokio::time::Instant;
 use super::checks::StuckMachineSearchScope;
 use super::{ActiveReboot, RebootCoordinator};
 use crate::client::GetOptions;
-use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
-use crate::model::records::budget::{BudgetSlot, DisruptionCause};
-use crate::model::records::reboot::{RebootPhase, RebootRecord};
+use crate::model;
+use crate::model::records::reboot::{BlockerKind, RebootBlocker, RebootPhase, RebootRecord};
 use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
-use crate::model::{self, RecordTime};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
 use crate::reboot::policy::lifecycle::RebootEvent;
@@ -34,17 +32,17 @@ impl<H: RebootHost> RebootCoordinator<H> {
         // The machine with the later request releases its slot.
         let since = reboot.record.since;
         let goes_first = |id: &MachineId, record: &RebootRecord, _| {
-            record.phase == RebootPhase::Leaving || (record.since, id) < (since, &self.id)
+            record.phase == RebootPhase::Leaving || (record.since, id) < (since, &self.context.id)
         };
-        if let Err(reason) = self.check_quorum(goes_first).await? {
-            return self.postpone_reboot(reboot, reason, self.settings.check_interval).await;
+        if let Err(reason) = self.quorum.check_quorum(goes_first).await? {
+            return self.postpone_reboot(reboot, reason, self.context.settings.check_interval).await;
         }
         self.record_reboot_causes(reboot).await?;
         // Reserve the machine in the disruption budgets first. Units that cannot move are reserved after the drain.
-        if let Some(event) = self.reserve_budget(reboot, vec![self.id.to_string()]).await? {
+        if let Some(event) = self.reserve_budget(reboot, vec![self.context.id.to_string()]).await? {
             return Ok(event);
         }
-        if let Some(timeout) = self.settings.drain_timeout {
+        if let Some(timeout) = self.context.settings.drain_timeout {
             reboot.record.drains_units = true;
             self.write_record(reboot).await?;
             if let Some(event) = self.wait_for_evictions(reboot, timeout).await? {
@@ -79,14 +77,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Copies the current reboot request and local triggers, such as `/run/reboot-required`, into the in-memory reboot
     /// record. They then count as handled by this reboot and do not cause a second one.
     pub(super) async fn record_reboot_causes(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
-        let (request, _) = self.records.read_request(&self.id).await?;
+        let (request, _) = self.context.records.read_request(&self.context.id).await?;
         reboot.record.request_index = request.as_ref().map(|(_, index)| *index);
         reboot.record.via_fleetlock = request.as_ref().is_some_and(|(request, _)| request.via_fleetlock);
         if let Some((request, _)) = request {
             reboot.record.reason = request.reason;
         }
         reboot.record.triggers =
-            self.current_triggers().await.into_iter().map(|trigger| trigger.fingerprint).collect();
+            self.triggers.current_triggers().await.into_iter().map(|trigger| trigger.fingerprint).collect();
         Ok(())
     }
 
@@ -110,8 +108,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 tracing::warn!(units = %names, timeout = ?drain_timeout, "drain timed out; the shutdown will stop the units that have not moved");
                 return Ok(None);
             }
-            self.set_wait_reason(reboot, &format!("waiting for units to move: {names}")).await?;
-            if last_check.elapsed() >= self.settings.check_interval {
+            self.set_wait_reason(reboot, format!("waiting for units to move: {names}")).await?;
+            if last_check.elapsed() >= self.context.settings.check_interval {
                 last_check = Instant::now();
                 if let Some(event) = self.check_for_abort(reboot, StuckMachineSearchScope::Holders).await? {
                     return Ok(Some(event));
@@ -130,30 +128,23 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot: &mut ActiveReboot,
         subjects: Vec<String>,
     ) -> Result<Option<RebootEvent>, RebootError> {
-        let slots = self.budget_slots(subjects, &reboot.record.reason);
-        let Err(reason) = budget::reserve_slots(&self.client, &slots).await else { return Ok(None) };
-        self.postpone_reboot(reboot, reason.to_string(), BUDGET_RETRY_DELAY).await.map(Some)
-    }
-
-    pub(super) fn budget_slots(&self, what: Vec<String>, reason: &str) -> Vec<BudgetSlot> {
-        what.into_iter().map(|what| self.budget_slot(what, reason)).collect()
-    }
-
-    /// Builds the disruption budget entry for a unit or machine that this reboot makes unavailable.
-    pub(super) fn budget_slot(&self, subject: String, reason: &str) -> BudgetSlot {
-        let (since, machine) = (RecordTime::new(wall_time()), Some(self.id.clone()));
-        BudgetSlot {
-            unit_or_machine: subject,
-            cause: DisruptionCause::Reboot,
-            machine,
-            since,
-            reason: reason.into(),
-        }
+        let slots = Vec::from_iter(
+            subjects.into_iter().map(|it| self.context.budget_slot(it, &reboot.record.reason)),
+        );
+        let Err(reason) = budget::reserve_slots(&self.context.client, &slots).await else { return Ok(None) };
+        let kind = if matches!(reason, budget::BudgetError::Store(_)) {
+            BlockerKind::Other
+        } else {
+            BlockerKind::Budget
+        };
+        self.postpone_reboot(reboot, RebootBlocker { kind, text: reason.to_string() }, BUDGET_RETRY_DELAY)
+            .await
+            .map(Some)
     }
 
     /// Returns the names of the units that are still assigned to this machine with the desired state `launched`.
     pub(super) async fn units_still_assigned(&self) -> Result<Vec<String>, RebootError> {
-        let assignments = self.client.read_tree(&model::assignments_dir(&self.id)).await;
+        let assignments = self.context.client.read_tree(&model::assignments_dir(&self.context.id)).await;
         let assignments = assignments.map_err(RebootError::store("read this machine's assignments"))?;
         let remaining = assignments.files.iter().filter_map(|(key, file)| {
             let (_, unit) = model::parse_assignment_key(key)?;
@@ -167,7 +158,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Returns the units that still have to move off this machine. The scheduler moves them when it sees this machine's
     /// reboot record.
     async fn units_being_moved(&self) -> Result<BTreeSet<UnitName>, RebootError> {
-        let assignments = self.client.read_tree(&model::assignments_dir(&self.id)).await;
+        let assignments = self.context.client.read_tree(&model::assignments_dir(&self.context.id)).await;
         let assignments = assignments.map_err(RebootError::store("read this machine's assignments"))?;
         let mut remaining = BTreeSet::new();
         for (key, file) in &assignments.files {
@@ -186,7 +177,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Returns whether `unit` is placed on a machine and is not a finished `oneshot` service. A drain waits only for
     /// such units. Global units have no placement, and neither do units that fit on no other machine.
     async fn has_active_placement(&self, unit: &UnitName) -> Result<bool, RebootError> {
-        let found = self.client.get(&model::placement_key(unit), &GetOptions::linearizable()).await;
+        let found = self.context.client.get(&model::placement_key(unit), &GetOptions::linearizable()).await;
         let found = match found {
             Err(error) if error.is_not_found() => return Ok(false),
             found => found.map_err(RebootError::store("read the unit's placement"))?,
@@ -198,11 +189,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Warns logged-in users with wall(1) and waits up to `users_wait` for them to log out.
     async fn wait_for_logouts(&self, reboot: &mut ActiveReboot) -> Result<Option<RebootEvent>, RebootError> {
-        let timeout = self.settings.users_wait;
+        let timeout = self.context.settings.users_wait;
         let until = Instant::now() + timeout;
         let mut warned = false;
         while Instant::now() < until {
-            let users = self.host.logged_in_users().await?;
+            let users = self.context.host.logged_in_users().await?;
             if users.is_empty() {
                 return Ok(None);
             }
@@ -214,16 +205,16 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     reboot.record.reason
                 );
                 let argv = ["/usr/bin/wall".to_string(), text];
-                if let Err(error) = self.host.run("wall", &argv, Default::default()).await {
+                if let Err(error) = self.context.host.run("wall", &argv, Default::default()).await {
                     tracing::warn!(%error, "cannot warn logged-in users of the reboot");
                 }
             }
-            self.set_wait_reason(reboot, &format!("waiting up to users_wait for users to log out: {users}"))
+            self.set_wait_reason(reboot, format!("waiting up to users_wait for users to log out: {users}"))
                 .await?;
             if let Some(event) = self.check_for_abort(reboot, StuckMachineSearchScope::Holders).await? {
                 return Ok(Some(event));
             }
-            tokio::time::sleep(self.settings.check_interval).await;
+            tokio::time::sleep(self.context.settings.check_interval).await;
         }
         Ok(None)
     }

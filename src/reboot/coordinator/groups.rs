@@ -16,9 +16,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// `Unfinished` if a reboot in a former group has already reached the pre-reboot hooks or the shutdown.
     pub(super) async fn leave_other_groups(&self) -> Result<(), RebootError> {
         let mut keys = Vec::new();
-        for group in self.records.list_groups().await? {
-            if group != *self.records.group() {
-                let id = &self.id;
+        for group in self.context.records.list_groups().await? {
+            if group != *self.context.records.group() {
+                let id = &self.context.id;
                 keys.extend([
                     group.record_key(id),
                     group.request_key(id),
@@ -27,11 +27,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 ]);
             }
         }
-        let files = self.records.read_keys_recursively(keys).await?;
+        let files = self.context.records.read_keys_recursively(keys).await?;
         let others = files.iter().filter_map(|(key, file)| Some((key, file, parse_group_from_key(key)?)));
         let others: Vec<_> = others.collect();
         for (key, file, group) in &others {
-            if **key != group.record_key(&self.id) {
+            if **key != group.record_key(&self.context.id) {
                 continue;
             }
             let record = serde_json::from_str::<RebootRecord>(&file.value).ok();
@@ -42,24 +42,26 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 return Err(RebootError::Unfinished(group.clone()));
             }
             if record.is_none_or(|record| record.took_lock) {
-                RebootLock::new(self.client.clone(), group).release(&self.id).await?;
+                RebootLock::new(self.context.client.clone(), group).release(&self.context.id).await?;
             }
-            RebootRecords::new(self.client.clone(), group.clone()).remove_reboot_record(&self.id).await?;
+            RebootRecords::new(self.context.client.clone(), group.clone())
+                .remove_reboot_record(&self.context.id)
+                .await?;
         }
         for (key, file, group) in others {
-            if *key == group.request_key(&self.id) {
+            if *key == group.request_key(&self.context.id) {
                 let request = RebootRequest::parse(&file.value).unwrap_or_default();
-                self.records.put_request(&self.id, &request).await?;
-            } else if *key == group.handled_triggers_key(&self.id) {
+                self.context.records.put_request(&self.context.id, &request).await?;
+            } else if *key == group.handled_triggers_key(&self.context.id) {
                 // Copy the record of handled triggers to the new group, or those triggers would cause another reboot.
                 if let Ok(handled) = serde_json::from_str(&file.value) {
-                    self.records.put_handled_triggers(&self.id, &handled).await?;
+                    self.context.records.put_handled_triggers(&self.context.id, &handled).await?;
                 }
-            } else if *key != group.rebootd_info_key(&self.id) {
+            } else if *key != group.rebootd_info_key(&self.context.id) {
                 continue;
             }
             tracing::info!(%group, "removing this machine from its former reboot group");
-            match self.client.delete(key, &DeleteOptions::default()).await {
+            match self.context.client.delete(key, &DeleteOptions::default()).await {
                 Err(error) if !error.is_not_found() => {
                     return Err(RebootError::store("leave the previous reboot group")(error));
                 }

@@ -19,13 +19,15 @@ impl<H: RebootHost> RebootCoordinator<H> {
         &self,
         reboot: &mut ActiveReboot,
     ) -> Result<(), RebootError> {
-        let earlier_reason = reboot.record.blocked_by.clone();
-        while let Some(unit) = self.host.running_commands(&["hook", "method", "health"]).await?.iter().min() {
-            self.set_wait_reason(reboot, &format!("waiting for an earlier command to end: {unit}")).await?;
-            tokio::time::sleep(self.settings.check_interval).await;
+        let earlier_reason = reboot.record.blocker();
+        while let Some(unit) =
+            self.context.host.running_commands(&["hook", "method", "health"]).await?.iter().min()
+        {
+            self.set_wait_reason(reboot, format!("waiting for an earlier command to end: {unit}")).await?;
+            tokio::time::sleep(self.context.settings.check_interval).await;
         }
-        if reboot.record.blocked_by != earlier_reason {
-            reboot.record.blocked_by = earlier_reason;
+        if reboot.record.blocker() != earlier_reason {
+            reboot.record.set_blocker(earlier_reason);
             self.write_record(reboot).await?;
         }
         Ok(())
@@ -53,7 +55,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let is_aborted = reboot.record.pre_hooks_started;
         loop {
             self.wait_for_earlier_commands(reboot).await?;
-            let trigger = if is_aborted { self.due_trigger().await? } else { None };
+            let trigger = if is_aborted { self.triggers.due_trigger().await? } else { None };
             let run = async {
                 self.run_hooks(&self.list_hooks(hooks::POST_REBOOT_DIR)?, &reboot.record.reason, is_aborted)
                     .await
@@ -66,7 +68,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     self.ensure_aborted_reboot_is_retried(reboot, &trigger.description).await
                 {
                     tracing::warn!(%error, "cannot reschedule the aborted reboot; retrying");
-                    tokio::time::sleep(self.settings.check_interval).await;
+                    tokio::time::sleep(self.context.settings.check_interval).await;
                 }
             }
             let Err(failure) = outcome else { return Ok(()) };
@@ -85,8 +87,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reason: &str,
     ) -> Result<(), RebootError> {
         // The hooks may have changed the result of `trigger_command`.
-        self.check_results.lock().await.clear();
-        if self.due_trigger().await?.is_some() || self.records.read_request(&self.id).await?.0.is_some() {
+        self.triggers.forget_check_results().await;
+        if self.triggers.due_trigger().await?.is_some()
+            || self.context.records.read_request(&self.context.id).await?.0.is_some()
+        {
             return Ok(());
         }
         let request = RebootRequest {
@@ -94,7 +98,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             reason: reason.into(),
             ..RebootRequest::default()
         };
-        self.records.put_request(&self.id, &request).await?;
+        self.context.records.put_request(&self.context.id, &request).await?;
         tracing::warn!(
             reason,
             "the trigger of an aborted reboot no longer exists; created a reboot request to retry it"
@@ -117,39 +121,39 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(());
         }
         // A shutdown may already be under way. Run the hooks only once systemd confirms that none is pending.
-        while !self.no_shutdown_pending().await {
-            tokio::time::sleep(self.settings.check_interval).await;
+        while !self.context.no_shutdown_pending().await {
+            tokio::time::sleep(self.context.settings.check_interval).await;
         }
         // Clear `took_lock` if the slot is already gone. Otherwise, if a hook fails later, the missing slot would look
         // as if an operator had released it to override the failure.
         if reboot.record.took_lock && !reboot.record.health_timed_out {
-            reboot.record.took_lock = self.lock.read().await?.semaphore.is_held_by(&self.id);
+            reboot.record.took_lock = self.context.lock.read().await?.semaphore.is_held_by(&self.context.id);
         }
         tracing::info!("reboot aborted; running post-reboot.d to undo pre-reboot.d");
         self.run_post_hooks(reboot).await?;
         (reboot.record.pre_hooks_started, reboot.record.health_timed_out) = (false, false);
-        reboot.record.blocked_by = reboot.backoff.as_ref().map(|(_, reason)| reason.clone());
+        reboot.record.set_blocker(reboot.backoff.as_ref().map(|(_, reason)| reason.clone()));
         // Retry here instead of returning the error, because the next phase does not always release the slot.
         while let Err(error) = self.release_lock_and_clear_flag(reboot).await {
             tracing::warn!(%error, "cannot release the reboot lock; retrying");
-            tokio::time::sleep(self.settings.check_interval).await;
+            tokio::time::sleep(self.context.settings.check_interval).await;
         }
         self.write_record(reboot).await
     }
 
     fn list_hooks(&self, directory: &str) -> Result<Vec<PathBuf>, String> {
-        let directory = self.settings.hooks_dir.join(directory);
+        let directory = self.context.settings.hooks_dir.join(directory);
         hooks::list_executables(&directory)
             .map_err(|error| format!("cannot list {}: {error}", directory.display()))
     }
 
     async fn run_hooks(&self, programs: &[PathBuf], reason: &str, is_aborted: bool) -> Result<(), String> {
-        let mut environment = self.command_environment(reason);
+        let mut environment = self.context.command_environment(reason);
         if is_aborted {
             environment.insert(REBOOT_ABORTED_ENV_VAR.into(), "1".into());
         }
         for program in programs {
-            self.run_command("hook", &[program.display().to_string()], environment.clone()).await?;
+            self.context.run_command("hook", &[program.display().to_string()], environment.clone()).await?;
         }
         Ok(())
     }

@@ -1,83 +1,57 @@
 //! Drives one machine through the phases of a reboot. Each phase depends only on the record in the store, so the
 //! coordinator can be stopped at any point and resumes in this boot or the next.
 //!
-//! `wait` handles the phases up to acquiring the lock; `drain`, `shutdown` and `post_reboot` handle the rest. `triggers`
-//! detects that a reboot is needed. `checks` and `quorum` decide whether it may proceed.
+//! `wait` handles the phases up to acquiring the lock; `drain`, `shutdown` and `post_reboot` handle the rest. `checks`
+//! decides whether a reboot may proceed.
 
 mod checks;
 mod drain;
-mod fleetlock;
 mod groups;
 mod hooks;
-mod lost_holders;
 mod post_reboot;
-mod quorum;
 mod shutdown;
-mod triggers;
 mod wait;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::RebootError;
+use super::fleetlock::grants::FleetLockGrants;
 use super::host::RebootHost;
-use super::lock::RebootLock;
-use super::member_probe::probe_members;
 use super::policy::lifecycle::{self, RebootEvent};
 use super::policy::queue::RebootQueuePosition;
-use super::records::RebootRecords;
-use crate::client::{Client, ClientError, KeyWatch, jitter};
+use super::rebootd::context::{MAX_RETRY_DELAY, RebootdContext};
+use super::rebootd::health_check::MachineHealthCheck;
+use super::rebootd::info::InfoPublisher;
+use super::rebootd::known_machines::KnownMachineCache;
+use super::rebootd::lost_holders::LostHolderReaper;
+use super::rebootd::quorum::QuorumCheck;
+use super::rebootd::triggers::TriggerDetector;
+use crate::client::{Client, jitter};
 use crate::clock::wall_time;
 use crate::cluster::id_claim;
-use crate::config::{RebootStrategy, RebootdSettings};
+use crate::config::RebootdSettings;
 use crate::ids::MachineId;
 use crate::model::RecordTime;
-use crate::model::duplicate_id::MachineIdOwner;
 use crate::model::records::machine::RefusedMachineRecord;
-use crate::model::records::reboot::{
-    PendingManualReboot, RebootPhase, RebootRecord, RebootSchedule, RebootdInfo,
-};
-use crate::model::time::calendar::CalendarSpec;
+use crate::model::records::reboot::{RebootBlocker, RebootPhase, RebootRecord};
 use crate::systemd::notify;
 
 /// Delay before a reboot is retried after a failure of a hook, of the shutdown request or of a check such as
 /// `block_command`.
 const BLOCKED_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Maximum delay before the reboot coordinator retries after an error.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
-
-/// Interval for refreshing this machine's `RebootdInfo` record, including its list of other reboot managers.
-const INFO_REFRESH_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// Time after startup during which rebootd polls for the local agent's registration. The polling lets
-/// `RebootdInfo::has_agent` become true before the next periodic refresh.
-const AGENT_DETECTION_PERIOD: Duration = Duration::from_secs(120);
-
 pub struct RebootCoordinator<H> {
-    client: Client,
-    lock: RebootLock,
-    records: RebootRecords,
-    host: H,
-    id: MachineId,
-    settings: RebootdSettings,
-    /// Time at which this coordinator started. The machine has been up at least since then.
-    started_at: Instant,
-    /// Cached results of the commands that check whether a reboot is needed. Maps a command's label, such as `trigger`,
-    /// to the time of its last run and its exit status.
-    check_results: Mutex<BTreeMap<&'static str, (Instant, Option<i32>)>>,
-    /// Calendar schedule for periodic reboots.
-    schedule: Mutex<Option<RebootSchedule>>,
-    /// Cache of the known machines, with the time it was loaded.
-    machine_cache: Mutex<Option<(Instant, fleetlock::FleetLockMachineCache)>>,
-    /// Ensures that FleetLock reboot requests from other machines are handled one at a time.
-    grant_mutex: Mutex<()>,
-    absent_holders: Mutex<BTreeMap<MachineId, lost_holders::LockHolderOfflinePeriod>>,
-    /// This machine's `RebootdInfo` record as last written; `None` before the first write.
-    published_info: Mutex<Option<RebootdInfo>>,
+    context: Arc<RebootdContext<H>>,
+    triggers: Arc<TriggerDetector<H>>,
+    reaper: Arc<LostHolderReaper<H>>,
+    grants: Arc<FleetLockGrants<H>>,
+    quorum: QuorumCheck<H>,
+    health: MachineHealthCheck<H>,
+    info: InfoPublisher<H>,
 }
 
 /// In-memory state of this machine's reboot in progress, including a copy of its record in the store.
@@ -86,7 +60,7 @@ struct ActiveReboot {
     index: u64,
     /// Earliest time at which to try the reboot lock again, and the reason for waiting. Set when this machine gives up
     /// the lock because something blocks its reboot.
-    backoff: Option<(Instant, String)>,
+    backoff: Option<(Instant, RebootBlocker)>,
     /// Whether the reboot record must be written to the store again, for example because the last write failed.
     needs_write: bool,
     /// Whether this process has already requested the shutdown of the machine.
@@ -114,24 +88,23 @@ impl ActiveReboot {
 
 impl<H: RebootHost> RebootCoordinator<H> {
     pub fn new(client: Client, host: H, id: MachineId, settings: RebootdSettings) -> Self {
-        let lock = RebootLock::new(client.clone(), &settings.group);
-        let records = RebootRecords::new(client.clone(), settings.group.clone());
-        let started_at = Instant::now();
+        let context = Arc::new(RebootdContext::new(client, host, id, settings));
+        let triggers = Arc::new(TriggerDetector::new(context.clone()));
+        let reaper = Arc::new(LostHolderReaper::new(context.clone()));
+        let machines = Arc::new(KnownMachineCache::new(context.clone()));
         Self {
-            client,
-            lock,
-            records,
-            host,
-            id,
-            settings,
-            started_at,
-            check_results: Mutex::default(),
-            schedule: Mutex::default(),
-            machine_cache: Mutex::default(),
-            grant_mutex: Mutex::default(),
-            absent_holders: Mutex::default(),
-            published_info: Mutex::default(),
+            grants: Arc::new(FleetLockGrants::new(context.clone(), machines.clone(), reaper.clone())),
+            quorum: QuorumCheck::new(context.clone(), machines),
+            health: MachineHealthCheck::new(context.clone()),
+            info: InfoPublisher::new(context.clone(), triggers.clone()),
+            context,
+            triggers,
+            reaper,
         }
+    }
+
+    pub fn fleetlock_grants(&self) -> Arc<FleetLockGrants<H>> {
+        self.grants.clone()
     }
 
     /// Runs the reboot coordinator until the future is dropped. Retries after errors from the store, systemd and logind.
@@ -144,16 +117,16 @@ impl<H: RebootHost> RebootCoordinator<H> {
     pub async fn run(&self) -> Result<Infallible, RebootError> {
         let outcome = tokio::select! {
             ended = async { loop { if let Err(error) = self.run_phase_loop(true).await { break Err(error) } } } => ended,
-            never = self.keep_rebootd_info_current() => match never {},
+            never = self.info.keep_current() => match never {},
         };
         if let Err(RebootError::Duplicate(_)) = &outcome {
-            let addresses = self.host.addresses()?;
+            let addresses = self.context.host.addresses()?;
             let addresses = addresses.iter().filter(|address| !address.is_loopback());
             let addresses = addresses.map(ToString::to_string).collect();
-            let (hostname, boot_id) = (self.host.hostname(), self.host.boot_id()?);
+            let (hostname, boot_id) = (self.context.host.hostname(), self.context.host.boot_id()?);
             let refusal =
                 RefusedMachineRecord { hostname, addresses, boot_id, since: RecordTime::new(wall_time()) };
-            id_claim::record_duplicate_id(&self.client, &self.id, &refusal).await;
+            id_claim::record_duplicate_id(&self.context.client, &self.context.id, &refusal).await;
         }
         outcome
     }
@@ -169,10 +142,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// If `is_current_group` is true, the method runs forever. If it is false, the machine has left this coordinator's
     /// group, and the method returns once the pending reboot in that group is complete.
     async fn run_phase_loop(&self, is_current_group: bool) -> Result<(), RebootError> {
-        let boot_id = self.host.boot_id()?;
+        let boot_id = self.context.host.boot_id()?;
         // Wait while another machine uses this id, or until the registration from the previous boot has expired.
-        id_claim::wait_until_id_available(&self.client, &self.id, &boot_id).await?;
-        let mut retry_delay = self.settings.check_interval;
+        id_claim::wait_until_id_available(&self.context.client, &self.context.id, &boot_id).await?;
+        let mut retry_delay = self.context.settings.check_interval;
         let mut is_initialized = false;
         let mut reboot = None;
         loop {
@@ -185,7 +158,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 Ok(next) => {
                     reboot = next;
                     is_initialized = true;
-                    retry_delay = self.settings.check_interval;
+                    retry_delay = self.context.settings.check_interval;
                     if reboot.is_none() && !is_current_group {
                         return Ok(());
                     }
@@ -198,7 +171,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 ) => return Err(error),
                 Err(error) => {
                     if matches!(error, RebootError::Store { .. }) {
-                        self.reset_offline_timers().await;
+                        self.reaper.reset_offline_timers().await;
                     }
                     tracing::warn!(%error, delay = ?retry_delay, "reboot coordinator step failed; retrying");
                     notify::status(&format!("retrying in {retry_delay:?}: {error}"));
@@ -209,17 +182,6 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    /// Checks that no other machine has claimed this machine's id. Call before any write under that id.
-    async fn wait_until_machine_id_available(&self) -> Result<(), RebootError> {
-        let boot_id = self.host.boot_id()?;
-        let found = id_claim::read_registration(&self.client, &self.id, &boot_id).await;
-        let found = found.map_err(RebootError::store("read the owner of this machine id"))?;
-        if found.is_some_and(|found| matches!(found.owner, MachineIdOwner::OtherBoot(_))) {
-            id_claim::wait_until_id_available(&self.client, &self.id, &boot_id).await?;
-        }
-        Ok(())
-    }
-
     /// Creates the group, publishes this machine's `RebootdInfo` and loads any reboot in progress. Detects whether the
     /// machine has rebooted since the reboot record was written.
     async fn initialize(
@@ -227,22 +189,24 @@ impl<H: RebootHost> RebootCoordinator<H> {
         boot_id: &str,
         is_current_group: bool,
     ) -> Result<Option<ActiveReboot>, RebootError> {
-        self.lock.create().await?;
+        self.context.lock.create().await?;
         if is_current_group {
             self.leave_other_groups().await?;
         }
-        let info = self.publish_rebootd_info(None).await?;
+        let info = self.info.publish(None).await?;
         if !info.other_reboot_managers.is_empty() {
             tracing::warn!(
                 managers = %info.other_reboot_managers.join(", "), "other software also reboots this machine; disable either that software or rebootd"
             );
         }
-        *self.schedule.lock().await = info.schedule;
-        let Some((record, index)) = self.records.read_reboot_record(&self.id).await? else { return Ok(None) };
+        self.triggers.set_schedule(info.schedule).await;
+        let Some((record, index)) = self.context.records.read_reboot_record(&self.context.id).await? else {
+            return Ok(None);
+        };
         tracing::info!(phase = %record.phase, reason = %record.reason, "resuming a reboot");
         let mut reboot = ActiveReboot::new(record, index);
         let userspace = match reboot.record.userspace_started_at {
-            Some(_) => Some(self.host.userspace_start_monotonic_us().await?),
+            Some(_) => Some(self.context.host.userspace_start_monotonic_us().await?),
             None => None,
         };
         if reboot.record.boot_id != boot_id || reboot.record.userspace_started_at != userspace {
@@ -301,7 +265,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let to = lifecycle::next_phase(from, event)?;
         reboot.record.phase = to;
         reboot.record.leaving_index.take_if(|_| !matches!(to, RebootPhase::Back | RebootPhase::Checking));
-        reboot.record.blocked_by = reboot.backoff.as_ref().map(|(_, reason)| reason.clone());
+        reboot.record.set_blocker(reboot.backoff.as_ref().map(|(_, reason)| reason.clone()));
         reboot.record.rebooted |= event == RebootEvent::Booted;
         reboot.record.pre_hooks_started &= event != RebootEvent::Booted;
         // A waiting machine holds no slot, unless it still has to undo its pre-reboot hooks.
@@ -324,66 +288,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(reboot)
     }
 
-    /// Keeps this machine's `RebootdInfo` record current, so that the reboot status is accurate.
-    ///
-    /// The record is rewritten every [`INFO_REFRESH_INTERVAL`]. It is rewritten sooner if the need for a manual reboot
-    /// changes. It is also rewritten if the agent registers shortly after rebootd starts.
-    async fn keep_rebootd_info_current(&self) -> Infallible {
-        let mut refreshed = Instant::now();
-        loop {
-            tokio::time::sleep(self.settings.check_interval).await;
-            let Some(published) = self.published_info.lock().await.clone() else { continue };
-            let is_current = published.required_reboot.map(|required| required.reason)
-                == self.manual_reboot_reason().await;
-            let has_agent_started = !published.has_agent
-                && self.started_at.elapsed() < AGENT_DETECTION_PERIOD
-                && self.is_machine_registered(&self.id).await.is_ok_and(|is_present| is_present);
-            if is_current && !has_agent_started && refreshed.elapsed() < INFO_REFRESH_INTERVAL {
-                continue;
-            }
-            refreshed = Instant::now();
-            let refresh = async {
-                self.wait_until_machine_id_available().await?;
-                self.publish_rebootd_info(None).await
-            };
-            if let Err(error) = refresh.await {
-                tracing::warn!(%error, "cannot publish rebootd's settings and state; reboot status may be stale");
-                tokio::time::sleep(jitter(MAX_RETRY_DELAY)).await;
-            }
-        }
-    }
-
-    /// Writes this machine's `RebootdInfo` record to the store. `reboot_seconds` is the duration of the last reboot;
-    /// `None` keeps the stored duration.
-    async fn publish_rebootd_info(&self, reboot_seconds: Option<u64>) -> Result<RebootdInfo, RebootError> {
-        let strategy = match self.settings.strategy {
-            RebootStrategy::Off => "off",
-            RebootStrategy::Lock => "lock",
-            RebootStrategy::Reboot => "reboot",
-        };
-        let mut published = self.published_info.lock().await;
-        let now = RecordTime::new(wall_time());
-        let info = RebootdInfo {
-            hostname: self.host.hostname(),
-            strategy: strategy.into(),
-            windows: self.settings.windows.iter().map(Into::into).collect(),
-            schedule: self.settings.schedule.as_ref().map(|calendar| RebootSchedule::new(calendar, now)),
-            other_reboot_managers: self.host.other_reboot_managers().await,
-            last_reboot_seconds: reboot_seconds,
-            blackout_dates: self.settings.blackout_dates.iter().map(CalendarSpec::to_zoned_string).collect(),
-            keep_quorum: self.settings.keep_quorum,
-            has_agent: self.is_machine_registered(&self.id).await?,
-            required_reboot: self
-                .manual_reboot_reason()
-                .await
-                .map(|reason| PendingManualReboot { since: now, reason }),
-        };
-        Ok(published.insert(self.records.put_rebootd_info(&self.id, &info).await?).clone())
-    }
-
     /// Stores and logs what the reboot is waiting for, if that has changed.
-    async fn set_wait_reason(&self, reboot: &mut ActiveReboot, waits_for: &str) -> Result<(), RebootError> {
-        self.write_wait_status(reboot, waits_for, false).await
+    async fn set_wait_reason(
+        &self,
+        reboot: &mut ActiveReboot,
+        blocker: impl Into<RebootBlocker>,
+    ) -> Result<(), RebootError> {
+        self.write_wait_status(reboot, blocker.into(), false).await
     }
 
     /// Records in the store that all preconditions of the reboot hold. `waits_for` is the status text; it names what
@@ -393,15 +304,16 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot: &mut ActiveReboot,
         waits_for: &str,
     ) -> Result<(), RebootError> {
-        self.write_wait_status(reboot, waits_for, true).await
+        self.write_wait_status(reboot, waits_for.into(), true).await
     }
 
     async fn write_wait_status(
         &self,
         reboot: &mut ActiveReboot,
-        waits_for: &str,
+        blocker: RebootBlocker,
         ready: bool,
     ) -> Result<(), RebootError> {
+        let waits_for = blocker.text.as_str();
         let is_reported =
             reboot.record.blocked_by.as_deref() == Some(waits_for) && reboot.record.checks_passed == ready;
         if is_reported && !reboot.needs_write {
@@ -409,47 +321,16 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         tracing::info!(phase = %reboot.record.phase, reason = %waits_for, "reboot is waiting");
         notify::status(&format!("{}: {waits_for}", reboot.record.phase));
-        reboot.record.blocked_by = Some(waits_for.to_string());
+        reboot.record.set_blocker(Some(blocker));
         reboot.record.checks_passed = ready;
         self.write_record(reboot).await
     }
 
     async fn write_record(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         reboot.needs_write = true;
-        self.wait_until_machine_id_available().await?;
-        reboot.index = self.records.put_reboot_record(&self.id, &reboot.record).await?;
+        self.context.wait_until_machine_id_available().await?;
+        reboot.index = self.context.records.put_reboot_record(&self.context.id, &reboot.record).await?;
         reboot.needs_write = false;
         Ok(())
-    }
-
-    /// Probes the store's members from this machine.
-    async fn probe_members(&self) -> Result<Vec<super::policy::health::StoreMemberHealth>, RebootError> {
-        let addresses = self.host.addresses()?;
-        probe_members(&self.client, &addresses).await.map_err(RebootError::store("probe the store members"))
-    }
-
-    /// Waits for a watch event or error. The caller must reread the key.
-    async fn wait_for_change(&self, watch: KeyWatch) {
-        self.wait_for_matching_value(watch, |_| true).await;
-    }
-
-    /// Waits for a watch error, or for an event whose new value satisfies `is_relevant`.
-    async fn wait_for_matching_value(&self, mut watch: KeyWatch, is_relevant: impl Fn(&str) -> bool) {
-        let mut outcome = watch.next().await;
-        while outcome
-            .as_ref()
-            .is_ok_and(|event| !is_relevant(event.node.value.as_deref().unwrap_or_default()))
-        {
-            outcome = watch.next().await;
-        }
-        match outcome {
-            Ok(_) => {}
-            // Sleep to avoid a busy loop if the store's event history is so short that every watch fails.
-            Err(ClientError::HistoryCleared { .. }) => tokio::time::sleep(self.settings.check_interval).await,
-            Err(error) => {
-                tracing::warn!(%error, "cannot watch the reboot keys; polling instead");
-                tokio::time::sleep(self.settings.check_interval).await;
-            }
-        }
     }
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::checks::StuckMachineSearchScope;
-use super::fleetlock::withdraw_fleetlock_request;
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::ids::MachineId;
-use crate::model::records::reboot::{RebootMethod, RebootPhase, RebootRecord};
+use crate::model::records::reboot::{RebootBlocker, RebootMethod, RebootPhase, RebootRecord};
 use crate::reboot::RebootError;
+use crate::reboot::fleetlock::grants::withdraw_fleetlock_request;
 use crate::reboot::host::RebootHost;
 use crate::reboot::policy::lifecycle::RebootEvent;
 use crate::reboot::policy::method::{self, RebootScope};
@@ -47,18 +47,18 @@ impl<H: RebootHost> RebootCoordinator<H> {
             // each record's last write, so a later write would change the order.
             let method = match self.select_reboot_method(reboot).await? {
                 Ok(method) => method,
-                Err(reason) => return self.postpone_reboot(reboot, reason.into(), BLOCKED_RETRY_DELAY).await,
+                Err(reason) => return self.postpone_reboot(reboot, reason, BLOCKED_RETRY_DELAY).await,
             };
             // Two machines must not both shut down on the assumption that the other stays up. Each writes its record
             // before checking, so the second machine sees the first and waits.
             let came_first =
                 |_: &MachineId, other: &RebootRecord, index| other_shuts_down_first(other, index, reboot);
-            if let Err(blocker) = self.check_quorum(came_first).await? {
-                self.wait_with_slot(reboot, &blocker).await?;
+            if let Err(blocker) = self.quorum.check_quorum(came_first).await? {
+                self.wait_with_slot(reboot, blocker).await?;
                 continue;
             }
             if !reboot.record.via_fleetlock {
-                self.wait_until_machine_id_available().await?;
+                self.context.wait_until_machine_id_available().await?;
                 // Check once more: probing the members takes time, and a shutdown cannot be undone.
                 if let Some(event) =
                     self.check_for_abort(reboot, StuckMachineSearchScope::AllMachines).await?
@@ -68,13 +68,15 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             // Check this last, because logind does not know of a package manager's lock.
             if let Some(inhibitor) = self.describe_inhibitors().await?
-                && self.no_shutdown_pending().await
+                && self.context.no_shutdown_pending().await
             {
                 if !reboot.is_shutdown_requested {
-                    return self.postpone_reboot(reboot, inhibitor, self.settings.check_interval).await;
+                    return self
+                        .postpone_reboot(reboot, inhibitor, self.context.settings.check_interval)
+                        .await;
                 }
                 // Keep the slot, because the earlier request may still take effect.
-                self.wait_with_slot(reboot, &inhibitor).await?;
+                self.wait_with_slot(reboot, inhibitor.into()).await?;
                 continue;
             }
             if reboot.record.via_fleetlock {
@@ -89,9 +91,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    async fn wait_with_slot(&self, reboot: &mut ActiveReboot, reason: &str) -> Result<(), RebootError> {
+    async fn wait_with_slot(
+        &self,
+        reboot: &mut ActiveReboot,
+        reason: RebootBlocker,
+    ) -> Result<(), RebootError> {
         self.set_wait_reason(reboot, reason).await?;
-        tokio::time::sleep(self.settings.check_interval).await;
+        tokio::time::sleep(self.context.settings.check_interval).await;
         Ok(())
     }
 
@@ -104,12 +110,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
         tracing::info!(%method, reason = %reboot.record.reason, "shutting down this machine");
         if let Err(refusal) = self.request_shutdown(method, reboot).await {
             // The shutdown may have begun anyway and stopped D-Bus before the reply arrived. Wait, then check.
-            tokio::time::sleep(self.settings.check_interval).await;
-            if self.no_shutdown_pending().await {
+            tokio::time::sleep(self.context.settings.check_interval).await;
+            if self.context.no_shutdown_pending().await {
                 // After an inhibitor blocked the shutdown, retry soon: the machine does not take the reboot lock
                 // again while the inhibitor exists.
                 let is_inhibited = matches!(self.describe_inhibitors().await, Ok(Some(_)));
-                let delay = if is_inhibited { self.settings.check_interval } else { BLOCKED_RETRY_DELAY };
+                let delay =
+                    if is_inhibited { self.context.settings.check_interval } else { BLOCKED_RETRY_DELAY };
                 return self.postpone_reboot(reboot, refusal, delay).await.map(Some);
             }
         }
@@ -146,26 +153,27 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ) -> Result<Option<RebootEvent>, RebootError> {
         let until = Instant::now() + EXTERNAL_REBOOT_TIMEOUT;
         loop {
-            if self.needs_lock() && !self.lock.read().await?.semaphore.is_held_by(&self.id) {
+            if self.needs_lock() && !self.context.lock.read().await?.semaphore.is_held_by(&self.context.id) {
                 return Ok(Some(RebootEvent::LockLost));
             }
-            let (request, index) = self.records.read_request(&self.id).await?;
-            if self.no_shutdown_pending().await {
+            let (request, index) = self.context.records.read_request(&self.context.id).await?;
+            if self.context.no_shutdown_pending().await {
                 if request.map(|(_, index)| index) != reboot.record.request_index {
-                    (reboot.record.checks_passed, reboot.record.blocked_by) = (false, None);
+                    reboot.record.checks_passed = false;
+                    reboot.record.set_blocker(None);
                     return Ok(None);
                 }
                 if Instant::now() >= until {
                     tracing::warn!(timeout = ?EXTERNAL_REBOOT_TIMEOUT, "the FleetLock client did not reboot this machine in time; withdrawing its request");
-                    withdraw_fleetlock_request(&self.records, &self.id).await?;
+                    withdraw_fleetlock_request(&self.context.records, &self.context.id).await?;
                     continue;
                 }
             }
-            let request = self.records.group().request_key(&self.id);
+            let request = self.context.records.group().request_key(&self.context.id);
             tokio::select! {
-                () = self.wait_for_change(self.client.watch(&request, false, Some(index))) => {}
-                () = self.wait_for_change(self.client.watch(self.lock.key(), false, Some(index))) => {}
-                () = tokio::time::sleep(self.settings.check_interval) => {}
+                () = self.context.wait_for_change(self.context.client.watch(&request, false, Some(index))) => {}
+                () = self.context.wait_for_change(self.context.client.watch(self.context.lock.key(), false, Some(index))) => {}
+                () = tokio::time::sleep(self.context.settings.check_interval) => {}
             }
         }
     }
@@ -178,15 +186,23 @@ impl<H: RebootHost> RebootCoordinator<H> {
         // An explicit request does not say what was updated, so assume that a full reboot is needed.
         let scope = match reboot.record.request_index {
             Some(_) => RebootScope::All,
-            None => {
-                self.current_triggers().await.iter().map(|trigger| trigger.scope).max().unwrap_or_default()
-            }
+            None => self
+                .triggers
+                .current_triggers()
+                .await
+                .iter()
+                .map(|trigger| trigger.scope)
+                .max()
+                .unwrap_or_default(),
         };
-        let (method, why) =
-            match method::choose_reboot_method(self.settings.method, scope, self.host.capabilities().await) {
-                Ok(chosen) => chosen,
-                Err(why) => return Ok(Err(why)),
-            };
+        let (method, why) = match method::choose_reboot_method(
+            self.context.settings.method,
+            scope,
+            self.context.host.capabilities().await,
+        ) {
+            Ok(chosen) => chosen,
+            Err(why) => return Ok(Err(why)),
+        };
         if reboot.record.method != Some(method)
             || reboot.record.userspace_started_at.is_none()
             || reboot.needs_write
@@ -195,7 +211,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             reboot.record.method = Some(method);
             // Record the userspace start time for every method: a command or FleetLock client may soft-reboot, which
             // the boot id does not reveal.
-            reboot.record.userspace_started_at = Some(self.host.userspace_start_monotonic_us().await?);
+            reboot.record.userspace_started_at =
+                Some(self.context.host.userspace_start_monotonic_us().await?);
             self.write_record(reboot).await?;
         }
         Ok(Ok(method))
@@ -204,10 +221,15 @@ impl<H: RebootHost> RebootCoordinator<H> {
     async fn request_shutdown(&self, method: RebootMethod, reboot: &ActiveReboot) -> Result<(), String> {
         match method {
             RebootMethod::Command => {
-                self.run_configured_command("method", &self.settings.method_command, &reboot.record.reason)
+                self.context
+                    .run_configured_command(
+                        "method",
+                        &self.context.settings.method_command,
+                        &reboot.record.reason,
+                    )
                     .await
             }
-            _ => self.host.shut_down(method).await.map_err(|refusal| refusal.to_string()),
+            _ => self.context.host.shut_down(method).await.map_err(|refusal| refusal.to_string()),
         }
     }
 }

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::checks::{StuckMachineSearchScope, find_stuck_machine};
+use super::checks::StuckMachineSearchScope;
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::clock::wall_time;
 use crate::config::RebootStrategy;
 use crate::model::RecordTime;
-use crate::model::records::reboot::{RebootRecord, RebootRequest};
+use crate::model::records::reboot::{RebootBlocker, RebootRecord, RebootRequest};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
 use crate::reboot::lock::LockSnapshot;
 use crate::reboot::member_probe::local_member_id;
-use crate::reboot::policy::health;
+use crate::reboot::policy::health::{self, find_stuck_machine};
 use crate::reboot::policy::lifecycle::RebootEvent;
 use crate::reboot::policy::method::{self, RebootScope};
 use crate::reboot::policy::queue::{QueueSortKey, RebootQueueState};
@@ -46,21 +46,22 @@ struct QueuePredecessor {
 }
 
 /// Why the reboot is blocked, and the delay until the next check.
-type BlockReasonAndDelay = (String, Duration);
+type BlockReasonAndDelay = (RebootBlocker, Duration);
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Waits for a request or trigger and creates the reboot record.
     pub(super) async fn wait_for_request(&self, boot_id: &str) -> Result<ActiveReboot, RebootError> {
         let (request, request_index) = self.next_request().await?;
-        self.wait_until_machine_id_available().await?;
+        self.context.wait_until_machine_id_available().await?;
         // Republish this machine's info, because the reboot forecast needs to know whether it currently runs an agent.
-        self.publish_rebootd_info(None).await?;
+        self.info.publish(None).await?;
         let since = request.since.unwrap_or_else(|| RecordTime::new(wall_time()));
         let record = RebootRecord {
             request_index,
-            hostname: Some(self.host.hostname()),
+            hostname: Some(self.context.host.hostname()),
             // Record the system state now, in case the machine reboots before the precondition checks record it.
             system_state_before: self
+                .context
                 .host
                 .system_state()
                 .await
@@ -77,17 +78,17 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// local trigger caused the reboot.
     async fn next_request(&self) -> Result<(RebootRequest, Option<u64>), RebootError> {
         loop {
-            let (request, index) = self.records.read_request(&self.id).await?;
+            let (request, index) = self.context.records.read_request(&self.context.id).await?;
             if let Some((request, index)) = request {
                 return Ok((request, Some(index)));
             }
-            if let Some(trigger) = self.due_trigger().await? {
+            if let Some(trigger) = self.triggers.due_trigger().await? {
                 return Ok((RebootRequest { reason: trigger.description, ..RebootRequest::default() }, None));
             }
-            let key = self.records.group().request_key(&self.id);
+            let key = self.context.records.group().request_key(&self.context.id);
             tokio::select! {
-                () = self.wait_for_change(self.client.watch(&key, false, Some(index))) => {}
-                result = self.wait_for_trigger() => result?,
+                () = self.context.wait_for_change(self.context.client.watch(&key, false, Some(index))) => {}
+                result = self.triggers.wait_for_trigger() => result?,
             }
         }
     }
@@ -98,12 +99,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot: &mut ActiveReboot,
     ) -> Result<RebootEvent, RebootError> {
         loop {
-            let (request, index) = self.records.read_request(&self.id).await?;
-            if request.is_none() && self.due_trigger().await?.is_none() {
+            let (request, index) = self.context.records.read_request(&self.context.id).await?;
+            if request.is_none() && self.triggers.due_trigger().await?.is_none() {
                 return Ok(RebootEvent::Withdrawn);
             }
             reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
-            let (reason, delay) = match self.check_pause_and_window(reboot).await? {
+            let (reason, delay) = match self.context.check_pause_and_window(&reboot.record).await? {
                 Ok(()) => return Ok(RebootEvent::WindowOpened),
                 Err(closed) => closed,
             };
@@ -114,9 +115,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 self.load_reboot_queue(reboot, &[RebootQueueState::Queued, RebootQueueState::Suspended])
                     .await?;
             }
-            let max_wait = self.settings.lost_after.map_or(MAX_WATCH_WAIT_WHILE_PAUSED, |lost_after| {
-                (lost_after / POLLS_BETWEEN_OFFLINE_CHECKS).clamp(MAX_WATCH_WAIT, MAX_WATCH_WAIT_WHILE_PAUSED)
-            });
+            let max_wait =
+                self.context.settings.lost_after.map_or(MAX_WATCH_WAIT_WHILE_PAUSED, |lost_after| {
+                    (lost_after / POLLS_BETWEEN_OFFLINE_CHECKS)
+                        .clamp(MAX_WATCH_WAIT, MAX_WATCH_WAIT_WHILE_PAUSED)
+                });
             tokio::select! {
                 () = self.wait_for_request_change(index) => {}
                 () = self.wait_for_pause_change(index) => {}
@@ -128,18 +131,19 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Waits until the reboot window opens or closes. It polls instead of sleeping, because the wall clock may jump.
     async fn wait_for_window_change(&self) {
-        let was_open = self.check_window().is_ok();
-        while self.check_window().is_ok() == was_open {
+        let was_open = self.context.check_window().is_ok();
+        while self.context.check_window().is_ok() == was_open {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     async fn wait_for_pause_change(&self, index: u64) {
-        let group = self.records.group();
-        let watch = |key: String| self.wait_for_change(self.client.watch(&key, false, Some(index)));
+        let group = self.context.records.group();
+        let watch =
+            |key: String| self.context.wait_for_change(self.context.client.watch(&key, false, Some(index)));
         tokio::select! {
             () = watch(group.pause_key()) => {}
-            () = watch(group.machine_pause_key(&self.id)) => {}
+            () = watch(group.machine_pause_key(&self.context.id)) => {}
         }
     }
 
@@ -154,15 +158,15 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let mut is_percentage_applied = false;
         loop {
             if !is_percentage_applied && reboot.queue.is_near_front() {
-                self.lock.apply_percentage_limit(&self.records).await?;
+                self.context.lock.apply_percentage_limit(&self.context.records).await?;
                 is_percentage_applied = true;
             }
-            let (request, index) = self.records.read_request(&self.id).await?;
-            if request.is_none() && self.due_trigger().await?.is_none() {
+            let (request, index) = self.context.records.read_request(&self.context.id).await?;
+            if request.is_none() && self.triggers.due_trigger().await?.is_none() {
                 return Ok(RebootEvent::Withdrawn);
             }
             reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
-            if self.check_pause_and_window(reboot).await?.is_err() {
+            if self.context.check_pause_and_window(&reboot.record).await?.is_err() {
                 self.release_lock_and_clear_flag(reboot).await?;
                 return Ok(RebootEvent::WindowClosed);
             }
@@ -172,13 +176,15 @@ impl<H: RebootHost> RebootCoordinator<H> {
             if let Err((blocker, delay)) = self.check_preconditions(reboot).await? {
                 reboot.queue.reset_free_slot_timer();
                 self.release_lock_and_clear_flag(reboot).await?;
-                self.set_wait_reason(reboot, &blocker).await?;
+                self.set_wait_reason(reboot, blocker).await?;
                 self.sleep_unless_cancelled(Instant::now() + delay.max(reboot.queue.poll_interval())).await;
                 continue;
             }
             let Some(snapshot) = self.confirm_next_in_queue(reboot).await? else { continue };
             // An operator or another program may have acquired the slot for this machine.
-            if !self.needs_lock() || !reboot.record.took_lock && snapshot.semaphore.is_held_by(&self.id) {
+            if !self.needs_lock()
+                || !reboot.record.took_lock && snapshot.semaphore.is_held_by(&self.context.id)
+            {
                 reboot.record.external_lock = self.needs_lock();
                 return Ok(RebootEvent::Granted);
             }
@@ -188,9 +194,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 reboot.record.took_lock = true;
                 self.write_record(reboot).await?;
             } else {
-                self.wait_until_machine_id_available().await?;
+                self.context.wait_until_machine_id_available().await?;
             }
-            match self.lock.acquire(&self.id).await {
+            match self.context.lock.acquire(&self.context.id).await {
                 Ok(_) => return Ok(RebootEvent::Granted),
                 // Another machine won the race.
                 Err(RebootError::Semaphore(SemaphoreError::Full { .. })) => reboot.record.took_lock = false,
@@ -201,9 +207,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Reads the reboot lock and updates this machine's estimated position in the reboot queue.
     async fn observe_lock(&self, reboot: &mut ActiveReboot) -> Result<LockSnapshot, RebootError> {
-        let snapshot = self.lock.read().await?;
+        let snapshot = self.context.lock.read().await?;
         let lock_index = snapshot.modified_index.unwrap_or(0);
-        reboot.queue.observe_lock(&snapshot.semaphore, lock_index, self.started_at.elapsed());
+        reboot.queue.observe_lock(&snapshot.semaphore, lock_index, self.context.started_at.elapsed());
         Ok(snapshot)
     }
 
@@ -212,8 +218,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot: &mut ActiveReboot,
         states: &[RebootQueueState],
     ) -> Result<(), RebootError> {
-        let records = self.records.list_reboot_records().await?;
-        reboot.queue.load_queue(&records, &(reboot.record.since, self.id.clone()), states);
+        let records = self.context.records.list_reboot_records().await?;
+        reboot.queue.load_queue(&records, &(reboot.record.since, self.context.id.clone()), states);
         Ok(())
     }
 
@@ -225,24 +231,24 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot: &mut ActiveReboot,
     ) -> Result<Option<LockSnapshot>, RebootError> {
         // Read the lock again: another machine may have taken the free slot during the precondition checks.
-        if self.needs_lock() && self.lock.read().await?.semaphore.acquire(&self.id).is_err() {
+        if self.needs_lock() && self.context.lock.read().await?.semaphore.acquire(&self.context.id).is_err() {
             return Ok(None);
         }
-        let records = self.records.list_reboot_records().await?;
+        let records = self.context.records.list_reboot_records().await?;
         reboot.queue.load_queue(
             &records,
-            &(reboot.record.since, self.id.clone()),
+            &(reboot.record.since, self.context.id.clone()),
             &[RebootQueueState::Queued],
         );
         let snapshot = self.observe_lock(reboot).await?;
-        if let Some((machine, _)) = find_stuck_machine(&records, &snapshot.semaphore, &self.id) {
+        if let Some((machine, _)) = find_stuck_machine(&records, &snapshot.semaphore, &self.context.id) {
             // Remember the unhealthy machine, so that the next `check_preconditions` reports it.
             reboot.stuck_machine = Some(machine);
             return Ok(None);
         }
         if !self.needs_lock()
-            || snapshot.semaphore.is_held_by(&self.id)
-            || reboot.queue.may_acquire(self.started_at.elapsed())
+            || snapshot.semaphore.is_held_by(&self.context.id)
+            || reboot.queue.may_acquire(self.context.started_at.elapsed())
         {
             return Ok(Some(snapshot));
         }
@@ -258,7 +264,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ) -> Result<Option<QueuePredecessor>, RebootError> {
         for _ in 0..MAX_PREDECESSOR_READS {
             let Some(key) = reboot.queue.predecessor_to_watch() else { return Ok(None) };
-            let record = self.records.read_reboot_records(vec![key.1.clone()]).await?.into_values().next();
+            let record =
+                self.context.records.read_reboot_records(vec![key.1.clone()]).await?.into_values().next();
             let record = record.filter(|(record, _)| record.since == key.0);
             match record.map_or(RebootQueueState::Left, |(record, _)| RebootQueueState::from_record(&record))
             {
@@ -266,7 +273,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     return Ok(Some(QueuePredecessor { key, state }));
                 }
                 RebootQueueState::Rebooting => {
-                    reboot.queue.record_lock_taken_by(key, self.started_at.elapsed())
+                    reboot.queue.record_lock_taken_by(key, self.context.started_at.elapsed())
                 }
                 RebootQueueState::Suspended | RebootQueueState::Left => reboot.queue.remove(&key),
             }
@@ -295,8 +302,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 || predecessor
                     .as_ref()
                     .is_some_and(|predecessor| predecessor.state == RebootQueueState::Blocked);
-            snapshot.semaphore.is_held_by(&self.id)
-                || reboot.queue.may_acquire(self.started_at.elapsed())
+            snapshot.semaphore.is_held_by(&self.context.id)
+                || reboot.queue.may_acquire(self.context.started_at.elapsed())
                 || reboot.queue.has_free_slot() && needs_checks
         };
         if should_try(reboot, &snapshot) {
@@ -315,7 +322,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         for poll in 0_u32.. {
             let checks_holders =
                 !reboot.queue.has_free_slot() && poll.is_multiple_of(POLLS_BETWEEN_OFFLINE_CHECKS);
-            if checks_holders && self.evict_offline_lock_holder(&snapshot.semaphore).await? {
+            if checks_holders && self.reaper.evict_offline_lock_holder(&snapshot.semaphore).await? {
                 break;
             }
             self.report_queued(reboot, &snapshot).await?;
@@ -342,8 +349,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         snapshot: &LockSnapshot,
     ) -> Result<(), RebootError> {
         let keepalive_at = reboot.queue.keepalive_due_at(reboot.index);
-        reboot.needs_write |= keepalive_at.is_some_and(|at| at <= self.started_at.elapsed());
-        match snapshot.semaphore.clone().acquire(&self.id) {
+        reboot.needs_write |= keepalive_at.is_some_and(|at| at <= self.context.started_at.elapsed());
+        match snapshot.semaphore.clone().acquire(&self.context.id) {
             Err(full) if reboot.queue.is_near_front() => {
                 self.mark_ready_to_reboot(reboot, &full.to_string()).await
             }
@@ -359,20 +366,21 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let Some(QueuePredecessor { key: (_, id), state }) = predecessor else {
             return std::future::pending().await;
         };
-        let watch = self.client.watch(&self.records.group().record_key(id), false, Some(index));
+        let watch =
+            self.context.client.watch(&self.context.records.group().record_key(id), false, Some(index));
         let has_changed = |value: &str| {
             !serde_json::from_str(value).is_ok_and(|record| RebootQueueState::from_record(&record) == *state)
         };
-        self.wait_for_matching_value(watch, has_changed).await;
+        self.context.wait_for_matching_value(watch, has_changed).await;
     }
 
     /// Frees a slot of a full reboot lock by evicting a holder that has been offline for longer than `lost_after`.
     /// Called while this machine waits for its reboot window.
     async fn evict_offline_holder_if_lock_full(&self) -> Result<(), RebootError> {
-        if self.needs_lock() && self.settings.lost_after.is_some() {
-            let semaphore = self.lock.read().await?.semaphore;
-            if semaphore.clone().acquire(&self.id).is_err() {
-                self.evict_offline_lock_holder(&semaphore).await?;
+        if self.needs_lock() && self.context.settings.lost_after.is_some() {
+            let semaphore = self.context.lock.read().await?.semaphore;
+            if semaphore.clone().acquire(&self.context.id).is_err() {
+                self.reaper.evict_offline_lock_holder(&semaphore).await?;
             }
         }
         Ok(())
@@ -392,7 +400,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     pub(super) fn needs_lock(&self) -> bool {
-        self.settings.strategy != RebootStrategy::Reboot
+        self.context.settings.strategy != RebootStrategy::Reboot
     }
 
     /// Checks the preconditions of a reboot before the reboot lock is taken. Also saves systemd's system state and the
@@ -401,41 +409,42 @@ impl<H: RebootHost> RebootCoordinator<H> {
         &self,
         reboot: &mut ActiveReboot,
     ) -> Result<Result<(), BlockReasonAndDelay>, RebootError> {
-        let retry_delay = self.settings.check_interval;
-        let state = match self.host.system_state().await {
+        let retry_delay = self.context.settings.check_interval;
+        let state = match self.context.host.system_state().await {
             Ok(state) => state,
-            Err(error) => return Ok(Err((error.to_string(), retry_delay))),
+            Err(error) => return Ok(Err((error.to_string().into(), retry_delay))),
         };
         if health::is_starting_or_stopping(&state) {
-            return Ok(Err((format!("the system state is {state}"), retry_delay)));
+            return Ok(Err((format!("the system state is {state}").into(), retry_delay)));
         }
         if let Some(inhibitor) = self.describe_inhibitors().await? {
-            return Ok(Err((inhibitor, retry_delay)));
+            return Ok(Err((inhibitor.into(), retry_delay)));
         }
         // Do not drain if the configured method is unavailable.
         if let Err(reason) = method::choose_reboot_method(
-            self.settings.method,
+            self.context.settings.method,
             RebootScope::All,
-            self.host.capabilities().await,
+            self.context.host.capabilities().await,
         ) {
             return Ok(Err((reason.into(), retry_delay)));
         }
         if let Some(stopped) = self.describe_stuck_machine(reboot, StuckMachineSearchScope::Holders).await? {
-            return Ok(Err((stopped, retry_delay)));
+            return Ok(Err((stopped.into(), retry_delay)));
         }
         if let Some(command) = self.describe_blocking_run().await? {
-            return Ok(Err((command, retry_delay)));
+            return Ok(Err((command.into(), retry_delay)));
         }
         reboot.record.system_state_before = Some(state);
-        let member_id = local_member_id(&self.client, &self.host.addresses()?).await;
+        let member_id = local_member_id(&self.context.client, &self.context.host.addresses()?).await;
         reboot.record.store_member_id = member_id.map_err(RebootError::store("list the store members"))?;
-        if let Err(reason) = self.check_quorum(|_, _, _| true).await? {
+        if let Err(reason) = self.quorum.check_quorum(|_, _, _| true).await? {
             return Ok(Err((reason, retry_delay)));
         }
         Ok(self
+            .context
             .check_configured_blockers(&reboot.record.reason)
             .await
-            .map_err(|reason| (reason, BLOCKED_RETRY_DELAY)))
+            .map_err(|reason| (reason.into(), BLOCKED_RETRY_DELAY)))
     }
 
     /// Waits until the reboot lock may have changed. `index` is the store index at which the lock was last read.
@@ -444,22 +453,22 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let is_watching = queue.is_near_front() || queue.has_free_slot();
         let max_wait = if !is_watching {
             queue.poll_interval()
-        } else if self.settings.lost_after.is_some() && !queue.has_free_slot() {
-            self.settings.check_interval.max(POLL_INTERVAL)
+        } else if self.context.settings.lost_after.is_some() && !queue.has_free_slot() {
+            self.context.settings.check_interval.max(POLL_INTERVAL)
         } else {
             MAX_WATCH_WAIT
         };
         let deadlines = queue.earliest_acquire_time().into_iter().chain(queue.keepalive_due_at(reboot.index));
-        let wake_at = deadlines.fold(self.started_at.elapsed() + max_wait, Duration::min);
+        let wake_at = deadlines.fold(self.context.started_at.elapsed() + max_wait, Duration::min);
         tokio::select! {
-            () = self.wait_for_change(self.client.watch(self.lock.key(), false, Some(index))), if is_watching => {}
-            () = tokio::time::sleep_until(self.started_at + wake_at) => {}
+            () = self.context.wait_for_change(self.context.client.watch(self.context.lock.key(), false, Some(index))), if is_watching => {}
+            () = tokio::time::sleep_until(self.context.started_at + wake_at) => {}
         }
     }
 
     /// Describes the inhibitors and package managers that block a shutdown, if any.
     pub(super) async fn describe_inhibitors(&self) -> Result<Option<String>, RebootError> {
-        let inhibitors = self.host.inhibitors().await?;
+        let inhibitors = self.context.host.inhibitors().await?;
         Ok((!inhibitors.is_empty()).then(|| inhibitors.join("; ")))
     }
 }

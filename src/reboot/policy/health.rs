@@ -1,9 +1,10 @@
 //! Pure checks: quorum before a reboot, and system and store health after it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Prefix of every error of [`check_quorum`].
-pub const QUORUM_ERROR_PREFIX: &str = "the store would lose its quorum";
+use super::semaphore::RebootSemaphore;
+use crate::ids::MachineId;
+use crate::model::records::reboot::RebootRecord;
 
 /// Result of probing a store member from this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,7 +67,7 @@ pub fn check_quorum(members: &[StoreMemberHealth], rebooting: &BTreeSet<String>)
         (None, None) => String::new(),
     };
     Err(format!(
-        "{QUORUM_ERROR_PREFIX}: {remaining} of {} members would remain, {majority} are needed{detail}{advice}",
+        "the store would lose its quorum: {remaining} of {} members would remain, {majority} are needed{detail}{advice}",
         members.len()
     ))
 }
@@ -107,6 +108,21 @@ pub fn check_local_member(members: &[StoreMemberHealth]) -> Result<(), String> {
         }
         None => Err(format!("store member {} does not report its index", local.name)),
     }
+}
+
+/// Finds a machine other than `id` that stayed unhealthy after its reboot and so blocks the group's reboots. Returns
+/// that machine and a message for operators.
+pub fn find_stuck_machine(
+    records: &BTreeMap<MachineId, (RebootRecord, u64)>,
+    semaphore: &RebootSemaphore,
+    id: &MachineId,
+) -> Option<(MachineId, String)> {
+    // An unhealthy machine stops blocking the group once its slot of the reboot lock has been released.
+    let (id, (record, _)) = records.iter().find(|(other, (record, _))| {
+        *other != id && record.health_timed_out && !record.is_unlocked(semaphore.is_held_by(other))
+    })?;
+    let reason = record.blocked_by.as_deref().unwrap_or("the machine is unhealthy");
+    Some((id.clone(), format!("the rollout has stopped at {id}: {reason}")))
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! `muster reboot`.
 
 mod follow;
-mod live;
 mod outdated;
 mod pause;
 mod plan;
 mod progress;
+mod queue_filter;
 mod render;
 mod request;
 mod retry;

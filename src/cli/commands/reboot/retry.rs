@@ -15,7 +15,7 @@ pub(super) const MAX_ACCESS_DENIED_ERRORS: usize = 5;
 /// Retries a store operation until it succeeds. There is no time limit, because the store may be unavailable while its
 /// leader reboots. Gives up if the reboot group does not exist or access is denied repeatedly.
 pub(super) async fn with_retries<T>(
-    operation: impl AsyncFn() -> Result<T, RebootError>,
+    operation: impl AsyncFnMut() -> Result<T, RebootError>,
 ) -> Result<T, Failure> {
     let (mut refusals, error_log) = (0, LogThrottle::log_once_until_reset());
     let on_error = |error: RebootError| {

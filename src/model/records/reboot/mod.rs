@@ -1,7 +1,9 @@
 //! Records of the reboot coordinator: requests, pauses, and the progress of each reboot.
 
+mod blocker;
 mod rebootd_info;
 
+pub use blocker::{BlockerKind, RebootBlocker};
 pub use rebootd_info::{PendingManualReboot, RebootSchedule, RebootWindowRecord, RebootdInfo};
 
 use std::fmt;
@@ -88,6 +90,9 @@ pub struct RebootRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "waits_for")]
     pub blocked_by: Option<String>,
+    /// Kind of `blocked_by`. Older versions never set it, so use [`Self::blocker`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocker_kind: Option<BlockerKind>,
     /// Method used to reboot the machine; `None` until it is chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub method: Option<RebootMethod>,
@@ -155,6 +160,7 @@ impl RebootRecord {
             took_lock: false,
             external_lock: false,
             blocked_by: None,
+            blocker_kind: None,
             method: None,
             userspace_started_at: None,
             shutdown_started_at: None,
@@ -167,6 +173,16 @@ impl RebootRecord {
             pre_hooks_started: false,
             rebooted: false,
         }
+    }
+
+    pub fn blocker(&self) -> Option<RebootBlocker> {
+        let text = self.blocked_by.clone()?;
+        let kind = self.blocker_kind.unwrap_or_else(|| BlockerKind::from_released_text(&text));
+        Some(RebootBlocker { kind, text })
+    }
+
+    pub fn set_blocker(&mut self, blocker: Option<RebootBlocker>) {
+        (self.blocker_kind, self.blocked_by) = blocker.map(|it| (it.kind, it.text)).unzip();
     }
 
     /// Returns whether the reboot has happened. The phase `releasing` follows both a reboot and a cancellation.

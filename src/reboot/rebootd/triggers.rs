@@ -1,17 +1,19 @@
 //! Local reboot triggers: sentinel files, the trigger command and the calendar schedule.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::{ActiveReboot, RebootCoordinator};
+use super::context::RebootdContext;
 use crate::clock::wall_time;
 use crate::config::RebootStrategy;
-use crate::model::records::reboot::{HandledTriggers, TriggerFingerprint};
+use crate::model::records::reboot::{HandledTriggers, RebootRecord, RebootSchedule, TriggerFingerprint};
 use crate::model::{RecordTime, unitfile};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
@@ -33,7 +35,7 @@ const DEFAULT_EXECUTABLE: &str = "/usr/bin/muster";
 const OUTDATED_PROCESS_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A local condition that calls for a reboot.
-pub(super) struct RebootTrigger {
+pub struct RebootTrigger {
     pub fingerprint: TriggerFingerprint,
     /// Description, used as the reboot reason.
     pub description: String,
@@ -41,11 +43,33 @@ pub(super) struct RebootTrigger {
     pub scope: RebootScope,
 }
 
-impl<H: RebootHost> RebootCoordinator<H> {
+pub struct TriggerDetector<H> {
+    context: Arc<RebootdContext<H>>,
+    /// Cached results of the commands that check whether a reboot is needed. Maps a command's label, such as `trigger`,
+    /// to the time of its last run and its exit status.
+    check_results: Mutex<BTreeMap<&'static str, (Instant, Option<i32>)>>,
+    /// Calendar schedule for periodic reboots.
+    schedule: Mutex<Option<RebootSchedule>>,
+}
+
+impl<H: RebootHost> TriggerDetector<H> {
+    pub fn new(context: Arc<RebootdContext<H>>) -> Self {
+        Self { context, check_results: Mutex::default(), schedule: Mutex::default() }
+    }
+
+    pub async fn set_schedule(&self, schedule: Option<RebootSchedule>) {
+        *self.schedule.lock().await = schedule;
+    }
+
+    /// Makes the next check run its commands again.
+    pub async fn forget_check_results(&self) {
+        self.check_results.lock().await.clear();
+    }
+
     /// Returns all local conditions that currently ask for a reboot, such as a sentinel file. The list is unfiltered: it
     /// includes conditions that already caused a reboot or that the rate limit postpones.
-    pub(super) async fn current_triggers(&self) -> Vec<RebootTrigger> {
-        if self.settings.strategy == RebootStrategy::Off {
+    pub async fn current_triggers(&self) -> Vec<RebootTrigger> {
+        if self.context.settings.strategy == RebootStrategy::Off {
             return Vec::new();
         }
         let mut triggers = self.file_and_command_triggers().await;
@@ -55,8 +79,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Returns why this machine needs a reboot while automatic reboots are off. Returns `None` if no reboot is needed or
     /// automatic reboots are on.
-    pub(super) async fn manual_reboot_reason(&self) -> Option<String> {
-        if self.settings.strategy != RebootStrategy::Off {
+    pub async fn manual_reboot_reason(&self) -> Option<String> {
+        if self.context.settings.strategy != RebootStrategy::Off {
             return None;
         }
         self.file_and_command_triggers().await.into_iter().next().map(|trigger| trigger.description)
@@ -65,7 +89,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Returns the sentinel files and the trigger command that currently ask for a reboot.
     async fn file_and_command_triggers(&self) -> Vec<RebootTrigger> {
         let (mut triggers, mut seen) = (Vec::new(), BTreeSet::new());
-        for path in &self.settings.sentinel_files {
+        for path in &self.context.settings.sentinel_files {
             // Sentinel paths often resolve to the same file.
             let canonical = tokio::fs::canonicalize(path).await.unwrap_or_else(|_| path.clone());
             if seen.insert(canonical)
@@ -77,7 +101,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         triggers.extend(self.command_trigger().await);
         // A userspace update needs no reboot if no process uses the old files.
         let is_userspace_only = |trigger: &RebootTrigger| {
-            self.settings.method.is_none() && trigger.scope == RebootScope::Userspace
+            self.context.settings.method.is_none() && trigger.scope == RebootScope::Userspace
         };
         if triggers.iter().any(is_userspace_only) && !self.has_outdated_processes().await {
             triggers.retain(|trigger| !is_userspace_only(trigger));
@@ -106,7 +130,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some((_, status)) = cache.get(purpose).filter(|(at, _)| at.elapsed() < interval) {
             return *status;
         }
-        let status = match self.host.run(purpose, argv, Default::default()).await {
+        let status = match self.context.host.run(purpose, argv, Default::default()).await {
             Ok(TransientUnitOutcome::Exited(status)) => Some(status),
             Ok(other) => {
                 tracing::warn!(command = %argv.join(" "), outcome = ?other, "reboot check command did not exit normally");
@@ -124,7 +148,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Returns a trigger if a scheduled reboot time has passed since boot.
     async fn calendar_trigger(&self) -> Option<RebootTrigger> {
         let schedule = self.schedule.lock().await.clone()?;
-        let userspace_start_time = self.host.userspace_start_time().await.ok()?;
+        let userspace_start_time = self.context.host.userspace_start_time().await.ok()?;
         let due = schedule.next(userspace_start_time).filter(|due| *due <= wall_time())?;
         let fingerprint = TriggerFingerprint {
             content_hash: unitfile::hash(&schedule.calendar),
@@ -139,7 +163,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Returns a trigger if the trigger command exits with the configured status.
     async fn command_trigger(&self) -> Option<RebootTrigger> {
-        let (argv, status, interval) = self.settings.trigger.as_ref()?;
+        let (argv, status, interval) = self.context.settings.trigger.as_ref()?;
         let is_triggered = self.cached_exit_status("trigger", argv, *interval).await == Some(*status);
         let name = format!("triggered by {}", argv.join(" "));
         // Stored fingerprints contain the hash of this text, so the text must not change.
@@ -150,12 +174,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Returns the first local trigger that should cause a reboot now. Skips triggers that already caused the last
     /// reboot, and triggers that the reboot rate limit postpones.
-    pub(super) async fn due_trigger(&self) -> Result<Option<RebootTrigger>, RebootError> {
+    pub async fn due_trigger(&self) -> Result<Option<RebootTrigger>, RebootError> {
         let triggers = self.current_triggers().await;
         if triggers.is_empty() {
             return Ok(None);
         }
-        let last = self.records.handled_triggers(&self.id).await?;
+        let last = self.context.records.handled_triggers(&self.context.id).await?;
         for trigger in triggers {
             if self.evaluate_trigger(last.as_ref(), &trigger)? == TriggerDecision::Reboot {
                 return Ok(Some(trigger));
@@ -173,19 +197,19 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(decide_on_trigger(
             last,
             &trigger.fingerprint,
-            &self.host.boot_id()?,
-            self.started_at.elapsed(),
+            &self.context.host.boot_id()?,
+            self.context.started_at.elapsed(),
             recent,
         ))
     }
 
     /// Waits until a local trigger, such as a sentinel file, should cause a reboot. If a trigger is present but ignored,
     /// writes the reason to the store.
-    pub(super) async fn wait_for_trigger(&self) -> Result<(), RebootError> {
-        if self.settings.strategy == RebootStrategy::Off {
+    pub async fn wait_for_trigger(&self) -> Result<(), RebootError> {
+        if self.context.settings.strategy == RebootStrategy::Off {
             return std::future::pending().await;
         }
-        let mut last = self.records.handled_triggers(&self.id).await?;
+        let mut last = self.context.records.handled_triggers(&self.context.id).await?;
         loop {
             let (triggers, mut ignore_reason) = (self.current_triggers().await, None);
             for trigger in &triggers {
@@ -221,45 +245,43 @@ impl<H: RebootHost> RebootCoordinator<H> {
                         tracing::warn!(reason = %ignore_reason, "ignoring a reboot trigger");
                     }
                     (handled.still_active, handled.ignore_reason) = (surviving, ignore_reason);
-                    self.wait_until_machine_id_available().await?;
-                    self.records.put_handled_triggers(&self.id, handled).await?;
+                    self.context.wait_until_machine_id_available().await?;
+                    self.context.records.put_handled_triggers(&self.context.id, handled).await?;
                 }
             }
-            tokio::time::sleep(self.settings.check_interval).await;
+            tokio::time::sleep(self.context.settings.check_interval).await;
         }
     }
 
     /// Waits until all local reboot triggers, such as sentinel files, have disappeared. Waits forever if no trigger is
     /// active at the time of the call.
-    pub(super) async fn wait_until_triggers_gone(&self) {
+    pub async fn wait_until_triggers_gone(&self) {
         match self.due_trigger().await {
             Ok(Some(_)) => {}
             _ => return std::future::pending().await,
         }
         while !self.current_triggers().await.is_empty() {
-            tokio::time::sleep(self.settings.check_interval).await;
+            tokio::time::sleep(self.context.settings.check_interval).await;
         }
     }
 
     /// Stores the time of this reboot and the triggers that are still active after it, such as a sentinel file that
     /// still exists. Those triggers are ignored until they change, which prevents a reboot loop.
-    pub(super) async fn record_handled_triggers(&self, reboot: &ActiveReboot) -> Result<(), RebootError> {
-        if reboot.record.triggers.is_empty() {
+    pub async fn record_handled_triggers(&self, record: &RebootRecord) -> Result<(), RebootError> {
+        if record.triggers.is_empty() {
             return Ok(());
         }
-        let before = self.records.handled_triggers(&self.id).await?;
+        let before = self.context.records.handled_triggers(&self.context.id).await?;
         let now = RecordTime::new(wall_time());
         let fingerprints = self.current_triggers().await.into_iter().map(|trigger| trigger.fingerprint);
         let handled = HandledTriggers {
-            boot_id: self.host.boot_id()?,
+            boot_id: self.context.host.boot_id()?,
             since: now,
-            still_active: fingerprints
-                .filter(|fingerprint| reboot.record.triggers.contains(fingerprint))
-                .collect(),
+            still_active: fingerprints.filter(|fingerprint| record.triggers.contains(fingerprint)).collect(),
             ignore_reason: None,
             recent_reboot_times: before.iter().flat_map(recent_reboots).chain([now]).collect(),
         };
-        self.records.put_handled_triggers(&self.id, &handled).await
+        self.context.records.put_handled_triggers(&self.context.id, &handled).await
     }
 }
 

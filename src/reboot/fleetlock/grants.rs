@@ -1,52 +1,37 @@
 //! Handles FleetLock requests with the same lock, windows, pauses and checks as other reboots. A request for the local
 //! machine runs through all phases; the client performs only the reboot itself.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::checks::find_stuck_machine;
-use super::{ActiveReboot, RebootCoordinator};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
+use crate::model::RecordTime;
 use crate::model::records::budget::BudgetSlot;
-use crate::model::records::machine::{MachineInfo, zincati_id};
-use crate::model::records::reboot::{RebootPhase, RebootRecord, RebootRequest, parse_rebootd_info_key};
-use crate::model::{MACHINES_DIR, MachineKey, REBOOT_DIR, RecordTime, parse_machine_key};
+use crate::model::records::machine::zincati_id;
+use crate::model::records::reboot::{RebootPhase, RebootRecord, RebootRequest};
 use crate::reboot::fleetlock::{FleetLockClient, FleetLockError};
 use crate::reboot::host::RebootHost;
 use crate::reboot::lock::RebootLock;
 use crate::reboot::overview::RebootGroupStatus;
+use crate::reboot::policy::health::find_stuck_machine;
+use crate::reboot::rebootd::context::RebootdContext;
+use crate::reboot::rebootd::known_machines::KnownMachineCache;
+use crate::reboot::rebootd::lost_holders::LostHolderReaper;
+use crate::reboot::rebootd::quorum::QuorumCheck;
 use crate::reboot::records::RebootRecords;
 use crate::reboot::{RebootError, metrics};
 use crate::schedule::budget;
 
-const MACHINE_CACHE_TTL: Duration = Duration::from_secs(2);
 /// Maximum time that a FleetLock handler waits for this machine's reboot coordinator to notice a new or withdrawn reboot
 /// request.
 const REQUEST_PICKUP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const FLEETLOCK_REBOOT_REASON: &str = "requested through FleetLock";
-
-#[derive(Clone, Debug, Default)]
-pub(super) struct FleetLockMachineCache {
-    /// Maps each id that a FleetLock client may send to a machine id. A client sends either the machine id itself or the
-    /// id that Zincati derives from it.
-    by_client_id: BTreeMap<MachineId, MachineId>,
-    /// Info records of the machines that are currently registered in the store.
-    pub infos: Vec<MachineInfo>,
-}
-
-impl FleetLockMachineCache {
-    fn add_machine(&mut self, id: &MachineId) {
-        self.by_client_id.insert(id.clone(), id.clone());
-        if let Some(alias) = zincati_id(id) {
-            self.by_client_id.insert(alias, id.clone());
-        }
-    }
-}
 
 /// Drop guard that withdraws a FleetLock client's reboot request if the client disconnects before it gets a response.
 struct FleetLockRequestGuard {
@@ -70,7 +55,25 @@ impl Drop for FleetLockRequestGuard {
     }
 }
 
-impl<H: RebootHost> RebootCoordinator<H> {
+pub struct FleetLockGrants<H> {
+    context: Arc<RebootdContext<H>>,
+    machines: Arc<KnownMachineCache<H>>,
+    reaper: Arc<LostHolderReaper<H>>,
+    quorum: QuorumCheck<H>,
+    /// Ensures that requests from other machines are handled one at a time.
+    grant_mutex: Mutex<()>,
+}
+
+impl<H: RebootHost> FleetLockGrants<H> {
+    pub(in crate::reboot) fn new(
+        context: Arc<RebootdContext<H>>,
+        machines: Arc<KnownMachineCache<H>>,
+        reaper: Arc<LostHolderReaper<H>>,
+    ) -> Self {
+        let quorum = QuorumCheck::new(context.clone(), machines.clone());
+        Self { context, machines, reaper, quorum, grant_mutex: Mutex::default() }
+    }
+
     /// Handles a FleetLock client's request for permission to reboot. If the client runs on this machine, first moves
     /// the units away, which can take a long time.
     ///
@@ -79,7 +82,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     pub async fn grant_reboot(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
         let outcome = self.try_grant_reboot(caller).await;
         if outcome.as_ref().is_err_and(|refusal| refusal.status.is_server_error()) {
-            self.reset_offline_timers().await;
+            self.reaper.reset_offline_timers().await;
         }
         outcome
     }
@@ -87,7 +90,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     async fn try_grant_reboot(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
         let lock = self.client_group_lock(caller).await?;
         let id = self.resolve_client_machine_id(caller, &lock).await?;
-        if id == self.id {
+        if id == self.context.id {
             return self.grant_local_reboot().await;
         }
         // Cheap check first: thousands of clients may compete for one slot.
@@ -131,23 +134,25 @@ impl<H: RebootHost> RebootCoordinator<H> {
             error => FleetLockError::server_error(error),
         })?;
         // Check the quorum after acquiring, so that concurrent holders see each other.
-        self.check_quorum_without_machine(id)
+        self.quorum
+            .check_quorum_without_machine(id)
             .await
             .map_err(FleetLockError::server_error)?
             .map_err(FleetLockError::locked)?;
         let slot = BudgetSlot {
             machine: Some(id.clone()),
-            ..self.budget_slot(id.to_string(), FLEETLOCK_REBOOT_REASON)
+            ..self.context.budget_slot(id.to_string(), FLEETLOCK_REBOOT_REASON)
         };
-        budget::reserve_slots(&self.client, &[slot])
+        budget::reserve_slots(&self.context.client, &[slot])
             .await
             .map_err(|error| FleetLockError::locked(error.to_string()))?;
         Ok(())
     }
 
     async fn find_reboot_in_any_group(&self, id: &MachineId) -> Result<Option<RebootRecord>, RebootError> {
-        let keys = self.records.list_groups().await?.iter().map(|group| group.record_key(id)).collect();
-        let files = self.records.read_keys_recursively(keys).await?;
+        let keys =
+            self.context.records.list_groups().await?.iter().map(|group| group.record_key(id)).collect();
+        let files = self.context.records.read_keys_recursively(keys).await?;
         Ok(files.values().next().and_then(|file| serde_json::from_str(&file.value).ok()))
     }
 
@@ -156,9 +161,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
     async fn require_free_slot(&self, lock: &RebootLock, id: &MachineId) -> Result<(), FleetLockError> {
         let semaphore = lock.read().await.map_err(FleetLockError::server_error)?.semaphore;
         let Err(full) = semaphore.clone().acquire(id) else { return Ok(()) };
-        let is_own_group = lock.key() == self.lock.key();
+        let is_own_group = lock.key() == self.context.lock.key();
         if is_own_group
-            && self.evict_offline_lock_holder(&semaphore).await.map_err(FleetLockError::server_error)?
+            && self
+                .reaper
+                .evict_offline_lock_holder(&semaphore)
+                .await
+                .map_err(FleetLockError::server_error)?
         {
             return Ok(());
         }
@@ -176,10 +185,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
     pub async fn release_client_lock(&self, caller: &FleetLockClient) -> Result<(), FleetLockError> {
         let lock = self.client_group_lock(caller).await?;
         let id = self.resolve_client_machine_id(caller, &lock).await?;
-        if id == self.id {
+        if id == self.context.id {
             return self.cancel_local_fleetlock_reboot().await;
         }
-        let records = RebootRecords::new(self.client.clone(), caller.group.clone());
+        let records = RebootRecords::new(self.context.client.clone(), caller.group.clone());
         match records.read_reboot_record(&id).await.map_err(FleetLockError::server_error)? {
             // rebootd is using the lock slot that the client acquired, and will not release it. The client must ask
             // again after that reboot.
@@ -196,12 +205,18 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// the coordinator has aborted the reboot. Releasing the reboot lock is left to the coordinator, which knows whether
     /// it took the lock.
     async fn cancel_local_fleetlock_reboot(&self) -> Result<(), FleetLockError> {
-        let boot_id = self.host.boot_id().map_err(FleetLockError::server_error)?;
-        withdraw_fleetlock_request(&self.records, &self.id).await.map_err(FleetLockError::server_error)?;
+        let boot_id = self.context.host.boot_id().map_err(FleetLockError::server_error)?;
+        withdraw_fleetlock_request(&self.context.records, &self.context.id)
+            .await
+            .map_err(FleetLockError::server_error)?;
         let started_at = Instant::now();
         while started_at.elapsed() < REQUEST_PICKUP_TIMEOUT {
-            let record =
-                self.records.read_reboot_record(&self.id).await.map_err(FleetLockError::server_error)?;
+            let record = self
+                .context
+                .records
+                .read_reboot_record(&self.context.id)
+                .await
+                .map_err(FleetLockError::server_error)?;
             let is_cancellable = |record: &RebootRecord| {
                 // Also wait while a cancelled reboot is in the phase `Releasing`, because it may still hold the reboot
                 // lock.
@@ -220,43 +235,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Returns the Prometheus metrics, or `None` if they are disabled.
     pub async fn metrics(&self) -> Option<Result<String, RebootError>> {
-        if !self.settings.serves_metrics {
+        if !self.context.settings.serves_metrics {
             return None;
         }
         let now = wall_time();
-        let is_open = self.check_window().is_ok();
-        let overview = RebootGroupStatus::read(&self.client, self.records.group()).await;
-        Some(overview.map(|overview| metrics::render(&overview, &self.id, is_open, now)))
-    }
-
-    /// Returns the known machines. Cached briefly, because thousands of clients may call at once.
-    pub(super) async fn known_machines(&self) -> Result<FleetLockMachineCache, RebootError> {
-        let mut known = self.machine_cache.lock().await;
-        if let Some((_, cache)) = known.as_ref().filter(|(read, _)| read.elapsed() < MACHINE_CACHE_TTL) {
-            return Ok(cache.clone());
-        }
-        let mut cache = FleetLockMachineCache::default();
-        cache.add_machine(&self.id);
-        let store_error = RebootError::store("list the machines");
-        let (machines, reboots) =
-            tokio::try_join!(self.client.read_tree(MACHINES_DIR), self.client.read_tree(REBOOT_DIR))
-                .map_err(store_error)?;
-        // Include machines that have a rebootd but no running agent.
-        reboots
-            .files
-            .keys()
-            .filter_map(|key| parse_rebootd_info_key(key))
-            .for_each(|id| cache.add_machine(&id));
-        for (key, file) in &machines.files {
-            if let Some((_, MachineKey::Info)) = parse_machine_key(key)
-                && let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value)
-            {
-                cache.add_machine(&info.id);
-                cache.infos.push(info);
-            }
-        }
-        *known = Some((Instant::now(), cache.clone()));
-        Ok(cache)
+        let is_open = self.context.check_window().is_ok();
+        let overview = RebootGroupStatus::read(&self.context.client, self.context.records.group()).await;
+        Some(overview.map(|overview| metrics::render(&overview, &self.context.id, is_open, now)))
     }
 
     /// Returns the machine id of a FleetLock client. The client sends either its machine id or an id that Zincati
@@ -267,7 +252,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         lock: &RebootLock,
     ) -> Result<MachineId, FleetLockError> {
         let known = self
-            .known_machines()
+            .machines
+            .get()
             .await
             .map_err(FleetLockError::server_error)?
             .by_client_id
@@ -284,7 +270,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Returns the lock of the client's group. Fails if the group does not exist.
     async fn client_group_lock(&self, caller: &FleetLockClient) -> Result<RebootLock, FleetLockError> {
-        let lock = RebootLock::new(self.client.clone(), &caller.group);
+        let lock = RebootLock::new(self.context.client.clone(), &caller.group);
         lock.require_group_exists().await.map_err(|error| match error {
             RebootError::NoGroup(_) => FleetLockError {
                 status: hyper::StatusCode::BAD_REQUEST,
@@ -299,8 +285,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Handles a FleetLock client that runs on this machine. Stores a reboot request, and waits until the machine is
     /// drained and ready to reboot.
     async fn grant_local_reboot(&self) -> Result<(), FleetLockError> {
-        let boot_id = self.host.boot_id().map_err(FleetLockError::server_error)?;
-        let (request, _) = self.records.read_request(&self.id).await.map_err(FleetLockError::server_error)?;
+        let boot_id = self.context.host.boot_id().map_err(FleetLockError::server_error)?;
+        let (request, _) = self
+            .context
+            .records
+            .read_request(&self.context.id)
+            .await
+            .map_err(FleetLockError::server_error)?;
         match request {
             Some((request, _)) if !request.via_fleetlock => {
                 return Err(FleetLockError::locked(format!(
@@ -317,14 +308,21 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     via_fleetlock: true,
                     ignore_windows: false,
                 };
-                self.records.put_request(&self.id, &request).await.map_err(FleetLockError::server_error)?;
+                self.context
+                    .records
+                    .put_request(&self.context.id, &request)
+                    .await
+                    .map_err(FleetLockError::server_error)?;
             }
         }
-        let mut pending =
-            FleetLockRequestGuard { records: self.records.clone(), id: self.id.clone(), is_answered: false };
+        let mut pending = FleetLockRequestGuard {
+            records: self.context.records.clone(),
+            id: self.context.id.clone(),
+            is_answered: false,
+        };
         let outcome = self.wait_until_ready(&boot_id).await;
         if outcome.is_err() {
-            withdraw_fleetlock_request(&self.records, &self.id)
+            withdraw_fleetlock_request(&self.context.records, &self.context.id)
                 .await
                 .map_err(FleetLockError::server_error)?;
         }
@@ -336,15 +334,23 @@ impl<H: RebootHost> RebootCoordinator<H> {
     async fn wait_until_ready(&self, boot_id: &str) -> Result<(), FleetLockError> {
         let started_at = Instant::now();
         loop {
-            let (request, _) =
-                self.records.read_request(&self.id).await.map_err(FleetLockError::server_error)?;
+            let (request, _) = self
+                .context
+                .records
+                .read_request(&self.context.id)
+                .await
+                .map_err(FleetLockError::server_error)?;
             let Some((_, index)) = request.filter(|(request, _)| request.via_fleetlock) else {
                 return Err(FleetLockError::locked(
                     "the FleetLock request was cancelled or replaced by another reboot request",
                 ));
             };
-            let record =
-                self.records.read_reboot_record(&self.id).await.map_err(FleetLockError::server_error)?;
+            let record = self
+                .context
+                .records
+                .read_reboot_record(&self.context.id)
+                .await
+                .map_err(FleetLockError::server_error)?;
             let reason = match record.map(|(record, _)| record) {
                 Some(record)
                     if record.phase == RebootPhase::Leaving
@@ -354,7 +360,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     if record.request_index == Some(index) {
                         // The record may be old, so recheck the window and pauses.
                         let allowed = self
-                            .check_pause_and_window(&ActiveReboot::new(record, index))
+                            .context
+                            .check_pause_and_window(&record)
                             .await
                             .map_err(FleetLockError::server_error)?;
                         return allowed.map_err(|(reason, _)| FleetLockError::locked(reason));
@@ -380,24 +387,24 @@ impl<H: RebootHost> RebootCoordinator<H> {
         caller: &FleetLockClient,
         id: &MachineId,
     ) -> Result<Option<String>, RebootError> {
-        let records = RebootRecords::new(self.client.clone(), caller.group.clone());
+        let records = RebootRecords::new(self.context.client.clone(), caller.group.clone());
         if let Some(pause) = records.effective_pause(id).await? {
             return Ok(Some(format!("reboots are paused: {}", pause.reason)));
         }
-        if let Err((reason, _)) = self.check_window() {
+        if let Err((reason, _)) = self.context.check_window() {
             return Ok(Some(reason));
         }
-        let lock = RebootLock::new(self.client.clone(), &caller.group);
+        let lock = RebootLock::new(self.context.client.clone(), &caller.group);
         let reboots = records.list_reboot_records().await?;
         if let Some((_, reason)) = find_stuck_machine(&reboots, &lock.read().await?.semaphore, id) {
             return Ok(Some(reason));
         }
-        Ok(self.check_configured_blockers(FLEETLOCK_REBOOT_REASON).await.err())
+        Ok(self.context.check_configured_blockers(FLEETLOCK_REBOOT_REASON).await.err())
     }
 }
 
 /// Deletes the machine's reboot request if a FleetLock client made it. The machine's rebootd then cancels the reboot.
-pub(super) async fn withdraw_fleetlock_request(
+pub(in crate::reboot) async fn withdraw_fleetlock_request(
     records: &RebootRecords,
     id: &MachineId,
 ) -> Result<(), RebootError> {

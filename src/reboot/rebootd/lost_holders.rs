@@ -1,11 +1,13 @@
 //! Releases the slots of lock holders that do not return.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::RebootCoordinator;
-use crate::client::GetOptions;
+use super::context::RebootdContext;
 use crate::ids::MachineId;
 use crate::model;
 use crate::reboot::RebootError;
@@ -18,23 +20,29 @@ const MAX_OFFLINE_CHECK_GAP: Duration = Duration::from_secs(15 * 60);
 
 /// Period during which a machine that holds the reboot lock was seen to be offline.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LockHolderOfflinePeriod {
+struct LockHolderOfflinePeriod {
     since: Instant,
     /// Time of the last check.
     last_checked: Instant,
 }
 
-impl<H: RebootHost> RebootCoordinator<H> {
+pub struct LostHolderReaper<H> {
+    context: Arc<RebootdContext<H>>,
+    absent_holders: Mutex<BTreeMap<MachineId, LockHolderOfflinePeriod>>,
+}
+
+impl<H: RebootHost> LostHolderReaper<H> {
+    pub fn new(context: Arc<RebootdContext<H>>) -> Self {
+        Self { context, absent_holders: Mutex::default() }
+    }
+
     /// Takes the reboot lock away from one holder that has been offline for longer than the `lost_after` setting.
     /// Returns whether there was such a holder.
-    pub(super) async fn evict_offline_lock_holder(
-        &self,
-        semaphore: &RebootSemaphore,
-    ) -> Result<bool, RebootError> {
-        let Some(offline_timeout) = self.settings.lost_after else { return Ok(false) };
+    pub async fn evict_offline_lock_holder(&self, semaphore: &RebootSemaphore) -> Result<bool, RebootError> {
+        let Some(offline_timeout) = self.context.settings.lost_after else { return Ok(false) };
         let mut offline_holders = Vec::new();
-        for id in semaphore.holders().filter(|id| **id != self.id) {
-            if !self.is_machine_registered(id).await? {
+        for id in semaphore.holders().filter(|id| **id != self.context.id) {
+            if !self.context.is_machine_registered(id).await? {
                 offline_holders.push(id.clone());
             }
         }
@@ -52,7 +60,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     machine = %id, timeout = ?offline_timeout,
                     "releasing the reboot lock of a machine that has been offline too long"
                 );
-                self.lock.release(&id).await?;
+                self.context.lock.release(&id).await?;
                 absent.remove(&id);
                 return Ok(true);
             }
@@ -62,31 +70,21 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Restarts the timers that measure how long each holder of the reboot lock has been offline. Call this after a
     /// store error, because a store outage makes running machines look offline too.
-    pub(super) async fn reset_offline_timers(&self) {
+    pub async fn reset_offline_timers(&self) {
         self.absent_holders.lock().await.clear();
-    }
-
-    pub(super) async fn is_machine_registered(&self, id: &MachineId) -> Result<bool, RebootError> {
-        self.key_exists(&model::machine_info_key(id)).await
     }
 
     /// Returns whether a machine shows no sign of life: its agent is not registered, it has no lease key, and it runs no
     /// healthy store member.
     async fn is_confirmed_offline(&self, id: &MachineId) -> Result<bool, RebootError> {
-        if self.is_machine_registered(id).await? || self.key_exists(&model::lease_guard_key(id)).await? {
+        if self.context.is_machine_registered(id).await?
+            || self.context.key_exists(&model::lease_guard_key(id)).await?
+        {
             return Ok(false);
         }
         let member =
-            self.records.read_reboot_record(id).await?.and_then(|(record, _)| record.store_member_id);
-        let members = self.probe_members().await?;
+            self.context.records.read_reboot_record(id).await?.and_then(|(record, _)| record.store_member_id);
+        let members = self.context.probe_members().await?;
         Ok(!members.iter().any(|probed| probed.healthy && Some(&probed.id) == member.as_ref()))
-    }
-
-    async fn key_exists(&self, key: &str) -> Result<bool, RebootError> {
-        match self.client.get(key, &GetOptions::linearizable()).await {
-            Ok(_) => Ok(true),
-            Err(error) if error.is_not_found() => Ok(false),
-            Err(cause) => Err(RebootError::store("check whether a lock holder is present")(cause)),
-        }
     }
 }

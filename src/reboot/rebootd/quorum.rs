@@ -2,43 +2,58 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use super::RebootCoordinator;
+use super::context::RebootdContext;
+use super::known_machines::KnownMachineCache;
 use crate::client::MemberInfo;
 use crate::ids::MachineId;
-use crate::model::records::reboot::{RebootGroup, RebootPhase, RebootRecord, parse_reboot_record_key};
+use crate::model::records::reboot::{
+    BlockerKind, RebootBlocker, RebootGroup, RebootPhase, RebootRecord, parse_reboot_record_key,
+};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
 use crate::reboot::lock::RebootLock;
 use crate::reboot::member_probe::{member_ids_at_addresses, probe_voters};
 use crate::reboot::policy::health::{self, StoreMemberHealth};
 
-impl<H: RebootHost> RebootCoordinator<H> {
+pub struct QuorumCheck<H> {
+    context: Arc<RebootdContext<H>>,
+    machines: Arc<KnownMachineCache<H>>,
+}
+
+impl<H: RebootHost> QuorumCheck<H> {
+    pub fn new(context: Arc<RebootdContext<H>>, machines: Arc<KnownMachineCache<H>>) -> Self {
+        Self { context, machines }
+    }
+
     /// Checks that the store keeps its quorum if this machine reboots now.
     ///
     /// Other machines that are still recovering from a reboot count as down until their slot is released; then only the
     /// probe of their member decides. A machine that is draining or about to shut down counts as down if
     /// `counts_as_down` returns true for it.
-    pub(super) async fn check_quorum(
+    pub async fn check_quorum(
         &self,
         counts_as_down: impl Fn(&MachineId, &RebootRecord, u64) -> bool,
-    ) -> Result<Result<(), String>, RebootError> {
-        if !self.settings.keep_quorum {
+    ) -> Result<Result<(), RebootBlocker>, RebootError> {
+        if !self.context.settings.keep_quorum {
             return Ok(Ok(()));
         }
         let voters = self.probe_voters().await?;
         if !voters.iter().any(StoreMemberHealth::may_be_local) {
             return Ok(Ok(()));
         }
-        Ok(health::check_quorum(&voters, &self.rebooting_members(&self.id, counts_as_down).await?))
+        let rebooting = self.rebooting_members(&self.context.id, counts_as_down).await?;
+        Ok(health::check_quorum(&voters, &rebooting)
+            .map_err(|text| RebootBlocker { kind: BlockerKind::Quorum, text }))
     }
 
     /// Checks that the store keeps its quorum if the remote machine `id` reboots.
-    pub(super) async fn check_quorum_without_machine(
+    pub async fn check_quorum_without_machine(
         &self,
         id: &MachineId,
     ) -> Result<Result<(), String>, RebootError> {
-        if !self.settings.keep_quorum {
+        if !self.context.settings.keep_quorum {
             return Ok(Ok(()));
         }
         let member_ids = self.store_members_on_machines(&BTreeSet::from([id.clone()])).await?;
@@ -50,8 +65,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     async fn probe_voters(&self) -> Result<Vec<StoreMemberHealth>, RebootError> {
-        let addresses = self.host.addresses()?;
-        probe_voters(&self.client, &addresses).await.map_err(RebootError::store("probe the store's voters"))
+        let addresses = self.context.host.addresses()?;
+        probe_voters(&self.context.client, &addresses)
+            .await
+            .map_err(RebootError::store("probe the store's voters"))
     }
 
     /// Returns the ids of the store members on rebooting machines other than `excluded`.
@@ -60,12 +77,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
         excluded: &MachineId,
         counts_as_down: impl Fn(&MachineId, &RebootRecord, u64) -> bool,
     ) -> Result<BTreeSet<String>, RebootError> {
-        let groups = self.records.list_groups().await?;
+        let groups = self.context.records.list_groups().await?;
         let directories = groups.iter().map(RebootGroup::records_dir).collect();
-        let records = self.records.read_keys_recursively(directories).await?;
+        let records = self.context.records.read_keys_recursively(directories).await?;
         let mut holders = BTreeSet::new();
         for group in groups {
-            let semaphore = RebootLock::new(self.client.clone(), &group).read().await?.semaphore;
+            let semaphore = RebootLock::new(self.context.client.clone(), &group).read().await?.semaphore;
             holders.extend(semaphore.holders().cloned());
         }
         let mut rebooting: BTreeMap<MachineId, Option<String>> = BTreeMap::new();
@@ -106,12 +123,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if machines.is_empty() {
             return Ok(BTreeSet::new());
         }
-        let cache = self.known_machines().await?;
+        let cache = self.machines.get().await?;
         let infos = cache.infos.iter().filter(|info| machines.contains(&info.id));
         let addresses: BTreeSet<IpAddr> =
             infos.flat_map(|info| &info.addresses).filter_map(|text| text.parse().ok()).collect();
         let members: Vec<MemberInfo> =
-            self.client.members().await.map_err(RebootError::store("list the store members"))?;
+            self.context.client.members().await.map_err(RebootError::store("list the store members"))?;
         Ok(member_ids_at_addresses(&members, &addresses).await)
     }
 }

@@ -1,5 +1,7 @@
 //! HTTP server for FleetLock, the reboot lock protocol of Zincati (zincati's `docs/development/fleetlock/protocol.md`).
-//! [`RebootCoordinator`] handles the parsed requests.
+//! [`FleetLockGrants`] handles the parsed requests.
+
+pub mod grants;
 
 use std::sync::Arc;
 
@@ -8,7 +10,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio_util::bytes::Bytes;
 
-use super::RebootCoordinator;
+use self::grants::FleetLockGrants;
 use super::host::RebootHost;
 use crate::daemon::http::{self, HttpServer};
 use crate::ids::MachineId;
@@ -71,15 +73,15 @@ struct FleetLockParams {
 /// Serves FleetLock until dropped. If `secret` is set, all paths must start with it.
 pub async fn serve<H: RebootHost + 'static>(
     server: HttpServer,
-    coordinator: Arc<RebootCoordinator<H>>,
+    grants: Arc<FleetLockGrants<H>>,
     secret: Option<String>,
 ) {
     let secret: Arc<str> = secret.map(|secret| format!("/{secret}")).unwrap_or_default().into();
     let never = server.serve(move |request| {
-        let (coordinator, secret) = (coordinator.clone(), secret.clone());
+        let (grants, secret) = (grants.clone(), secret.clone());
         async move {
             if request.uri().path().strip_prefix(&*secret) == Some("/metrics")
-                && let Some(metrics) = coordinator.metrics().await
+                && let Some(metrics) = grants.metrics().await
             {
                 return match metrics {
                     Ok(text) => http::text_response(StatusCode::OK, text),
@@ -87,8 +89,8 @@ pub async fn serve<H: RebootHost + 'static>(
                 };
             }
             let outcome = match parse_request(&request, &secret) {
-                Ok((FleetLockAction::PreReboot, caller)) => coordinator.grant_reboot(&caller).await,
-                Ok((FleetLockAction::SteadyState, caller)) => coordinator.release_client_lock(&caller).await,
+                Ok((FleetLockAction::PreReboot, caller)) => grants.grant_reboot(&caller).await,
+                Ok((FleetLockAction::SteadyState, caller)) => grants.release_client_lock(&caller).await,
                 Err(refusal) => Err(refusal),
             };
             match outcome {

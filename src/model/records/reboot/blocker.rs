@@ -1,0 +1,41 @@
+//! What a reboot waits for.
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BlockerKind {
+    Quorum,
+    Budget,
+    #[serde(other)]
+    Other,
+}
+
+impl BlockerKind {
+    /// Returns whether the wait may end when another machine finishes its reboot.
+    pub fn ends_with_other_reboots(self) -> bool {
+        self != Self::Other
+    }
+
+    /// Classifies the text in a record of version 0.1 or 0.2, which store no kind. The prefixes must never change.
+    pub(super) fn from_released_text(text: &str) -> Self {
+        let prefixes = [("the store would lose its quorum", Self::Quorum), ("budget ", Self::Budget)];
+        prefixes
+            .into_iter()
+            .find(|(prefix, _)| text.starts_with(prefix))
+            .map_or(Self::Other, |(_, kind)| kind)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RebootBlocker {
+    pub kind: BlockerKind,
+    /// Human-readable description.
+    pub text: String,
+}
+
+impl<T: Into<String>> From<T> for RebootBlocker {
+    fn from(text: T) -> Self {
+        Self { kind: BlockerKind::Other, text: text.into() }
+    }
+}

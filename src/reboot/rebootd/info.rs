@@ -1,0 +1,111 @@
+//! Publishes this machine's `RebootdInfo` record.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::context::{MAX_RETRY_DELAY, RebootdContext};
+use super::triggers::TriggerDetector;
+use crate::client::jitter;
+use crate::clock::wall_time;
+use crate::config::RebootStrategy;
+use crate::model::RecordTime;
+use crate::model::records::reboot::{PendingManualReboot, RebootSchedule, RebootdInfo};
+use crate::model::time::calendar::CalendarSpec;
+use crate::reboot::RebootError;
+use crate::reboot::host::RebootHost;
+
+/// Interval for refreshing this machine's `RebootdInfo` record, including its list of other reboot managers.
+const INFO_REFRESH_INTERVAL: Duration = Duration::from_secs(10 * 60);
+/// Time after startup during which rebootd polls for the local agent's registration. The polling lets
+/// `RebootdInfo::has_agent` become true before the next periodic refresh.
+const AGENT_DETECTION_PERIOD: Duration = Duration::from_secs(120);
+
+pub struct InfoPublisher<H> {
+    context: Arc<RebootdContext<H>>,
+    triggers: Arc<TriggerDetector<H>>,
+    /// The record as last written; `None` before the first write.
+    published_info: Mutex<Option<RebootdInfo>>,
+}
+
+impl<H: RebootHost> InfoPublisher<H> {
+    pub fn new(context: Arc<RebootdContext<H>>, triggers: Arc<TriggerDetector<H>>) -> Self {
+        Self { context, triggers, published_info: Mutex::default() }
+    }
+
+    /// Keeps this machine's `RebootdInfo` record current, so that the reboot status is accurate.
+    ///
+    /// The record is rewritten every [`INFO_REFRESH_INTERVAL`]. It is rewritten sooner if the need for a manual reboot
+    /// changes. It is also rewritten if the agent registers shortly after rebootd starts.
+    pub async fn keep_current(&self) -> Infallible {
+        let mut refreshed = Instant::now();
+        loop {
+            tokio::time::sleep(self.context.settings.check_interval).await;
+            let Some(published) = self.published_info.lock().await.clone() else { continue };
+            let is_current = published.required_reboot.map(|required| required.reason)
+                == self.triggers.manual_reboot_reason().await;
+            let has_agent_started = !published.has_agent
+                && self.context.started_at.elapsed() < AGENT_DETECTION_PERIOD
+                && self
+                    .context
+                    .is_machine_registered(&self.context.id)
+                    .await
+                    .is_ok_and(|is_present| is_present);
+            if is_current && !has_agent_started && refreshed.elapsed() < INFO_REFRESH_INTERVAL {
+                continue;
+            }
+            refreshed = Instant::now();
+            let refresh = async {
+                self.context.wait_until_machine_id_available().await?;
+                self.publish(None).await
+            };
+            if let Err(error) = refresh.await {
+                tracing::warn!(%error, "cannot publish rebootd's settings and state; reboot status may be stale");
+                tokio::time::sleep(jitter(MAX_RETRY_DELAY)).await;
+            }
+        }
+    }
+
+    /// Writes this machine's `RebootdInfo` record to the store. `reboot_seconds` is the duration of the last reboot;
+    /// `None` keeps the stored duration.
+    pub async fn publish(&self, reboot_seconds: Option<u64>) -> Result<RebootdInfo, RebootError> {
+        let strategy = match self.context.settings.strategy {
+            RebootStrategy::Off => "off",
+            RebootStrategy::Lock => "lock",
+            RebootStrategy::Reboot => "reboot",
+        };
+        let mut published = self.published_info.lock().await;
+        let now = RecordTime::new(wall_time());
+        let info = RebootdInfo {
+            hostname: self.context.host.hostname(),
+            strategy: strategy.into(),
+            windows: self.context.settings.windows.iter().map(Into::into).collect(),
+            schedule: self
+                .context
+                .settings
+                .schedule
+                .as_ref()
+                .map(|calendar| RebootSchedule::new(calendar, now)),
+            other_reboot_managers: self.context.host.other_reboot_managers().await,
+            last_reboot_seconds: reboot_seconds,
+            blackout_dates: self
+                .context
+                .settings
+                .blackout_dates
+                .iter()
+                .map(CalendarSpec::to_zoned_string)
+                .collect(),
+            keep_quorum: self.context.settings.keep_quorum,
+            has_agent: self.context.is_machine_registered(&self.context.id).await?,
+            required_reboot: self
+                .triggers
+                .manual_reboot_reason()
+                .await
+                .map(|reason| PendingManualReboot { since: now, reason }),
+        };
+        Ok(published.insert(self.context.records.put_rebootd_info(&self.context.id, &info).await?).clone())
+    }
+}

@@ -1,0 +1,80 @@
+//! A short-lived cache of the machines that the store knows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::context::RebootdContext;
+use crate::ids::MachineId;
+use crate::model::records::machine::{MachineInfo, zincati_id};
+use crate::model::records::reboot::parse_rebootd_info_key;
+use crate::model::{MACHINES_DIR, MachineKey, REBOOT_DIR, parse_machine_key};
+use crate::reboot::RebootError;
+use crate::reboot::host::RebootHost;
+
+const MACHINE_CACHE_TTL: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Debug, Default)]
+pub struct KnownMachines {
+    /// Maps each id that a FleetLock client may send to a machine id. A client sends either the machine id itself or the
+    /// id that Zincati derives from it.
+    pub by_client_id: BTreeMap<MachineId, MachineId>,
+    /// Info records of the machines that are currently registered in the store.
+    pub infos: Vec<MachineInfo>,
+}
+
+impl KnownMachines {
+    fn add_machine(&mut self, id: &MachineId) {
+        self.by_client_id.insert(id.clone(), id.clone());
+        if let Some(alias) = zincati_id(id) {
+            self.by_client_id.insert(alias, id.clone());
+        }
+    }
+}
+
+pub struct KnownMachineCache<H> {
+    context: Arc<RebootdContext<H>>,
+    /// The machines, with the time at which they were read.
+    cached: Mutex<Option<(Instant, KnownMachines)>>,
+}
+
+impl<H: RebootHost> KnownMachineCache<H> {
+    pub fn new(context: Arc<RebootdContext<H>>) -> Self {
+        Self { context, cached: Mutex::default() }
+    }
+
+    /// Returns the known machines. Cached briefly, because thousands of clients may call at once.
+    pub async fn get(&self) -> Result<KnownMachines, RebootError> {
+        let mut known = self.cached.lock().await;
+        if let Some((_, cache)) = known.as_ref().filter(|(read, _)| read.elapsed() < MACHINE_CACHE_TTL) {
+            return Ok(cache.clone());
+        }
+        let mut cache = KnownMachines::default();
+        cache.add_machine(&self.context.id);
+        let store_error = RebootError::store("list the machines");
+        let (machines, reboots) = tokio::try_join!(
+            self.context.client.read_tree(MACHINES_DIR),
+            self.context.client.read_tree(REBOOT_DIR)
+        )
+        .map_err(store_error)?;
+        // Include machines that have a rebootd but no running agent.
+        reboots
+            .files
+            .keys()
+            .filter_map(|key| parse_rebootd_info_key(key))
+            .for_each(|id| cache.add_machine(&id));
+        for (key, file) in &machines.files {
+            if let Some((_, MachineKey::Info)) = parse_machine_key(key)
+                && let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value)
+            {
+                cache.add_machine(&info.id);
+                cache.infos.push(info);
+            }
+        }
+        *known = Some((Instant::now(), cache.clone()));
+        Ok(cache)
+    }
+}
