@@ -7,20 +7,42 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 
-use super::UnitDriver;
+use super::DriverContext;
+use super::unit_table::UnitTable;
+use crate::agent::handover::PendingMoves;
 use crate::agent::steps::{UnitAssignment, UnitStep};
-use crate::agent::units::files::{ResumeCondition, StoppedDependent};
+use crate::agent::units::files::{AgentFiles, ResumeCondition, StoppedDependent, StoppedDependents};
 use crate::ids::UnitName;
 use crate::model::records::unit::UnitJobType;
 use crate::process;
 use crate::systemd::{BusError, JobResult, Systemd, UnitStatus};
 use crate::util::error_chain::format_error_chain;
 
-impl UnitDriver {
+/// The units that systemd stopped together with a dependency. Every change is saved to disk.
+pub(super) struct DependentTracker {
+    stopped: StoppedDependents,
+    files: AgentFiles,
+}
+
+impl DependentTracker {
+    pub fn load(files: AgentFiles) -> Self {
+        Self { stopped: files.read_stopped_dependents(), files }
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = &UnitName> {
+        self.stopped.keys()
+    }
+
     /// Records the dependents that `steps` will stop. Returns the steps that may run now.
-    pub(super) async fn prepare_stops(&mut self, steps: Vec<UnitStep>) -> Vec<UnitStep> {
-        let stops: Vec<_> = steps.iter().map(|step| self.unit_stopped_by(step)).collect();
-        let systemd = &self.context.systemd;
+    pub async fn prepare_stops(
+        &mut self,
+        context: &DriverContext,
+        units: &mut UnitTable,
+        pending_moves: &PendingMoves,
+        steps: Vec<UnitStep>,
+    ) -> Vec<UnitStep> {
+        let stops: Vec<_> = steps.iter().map(|step| unit_stopped_by(units, step)).collect();
+        let systemd = &context.systemd;
         let queries = stops.into_iter().map(|stop| async move {
             let (unit, condition) = stop?;
             Some((read_dependents(systemd, &unit).await, unit, condition))
@@ -32,20 +54,22 @@ impl UnitDriver {
         for (step, stop) in steps.iter().zip(join_all(queries).await) {
             match stop {
                 Some((Err(error), unit, _)) => {
-                    self.retry_after_transient_error(unit, format_error_chain(&error));
+                    units.retry_after_transient_error(unit, format_error_chain(&error));
                     continue;
                 }
-                Some((Ok(dependents), unit, _)) if self.is_needed_by_moving_unit(&unit, &dependents) => {
+                Some((Ok(dependents), unit, _))
+                    if is_needed_by_moving_unit(pending_moves, &unit, &dependents) =>
+                {
                     continue;
                 }
                 Some((Ok(mut dependents), unit, condition)) => {
                     dependents.retain(|it| {
                         it.is_running() && !it.active.is_stopping()
-                            || self.stopped_dependents.contains_key(&it.name)
-                            || self.running_jobs.contains_key(&it.name)
+                            || self.stopped.contains_key(&it.name)
+                            || units[&it.name].job.is_some()
                             || is_start_planned(&it.name)
                     });
-                    self.record_stopped_dependents(&unit, condition, dependents);
+                    self.record_stopped_dependents(units, &unit, condition, dependents);
                 }
                 None => {}
             }
@@ -56,32 +80,9 @@ impl UnitDriver {
         allowed
     }
 
-    /// Returns whether `unit` has moved, but must keep running for an old copy that still awaits its own successor.
-    fn is_needed_by_moving_unit(&self, unit: &UnitName, dependents: &[UnitStatus]) -> bool {
-        self.pending_moves.is_complete(unit)
-            && self.pending_moves.incomplete().any(|other| dependents.iter().any(|it| it.name == *other))
-    }
-
-    fn unit_stopped_by(&self, step: &UnitStep) -> Option<(UnitName, ResumeCondition)> {
-        match step {
-            UnitStep::Stop { unit, request: None }
-                if self.completed_request(unit).is_some_and(|it| !it.launched) =>
-            {
-                Some((unit.clone(), ResumeCondition::Installed))
-            }
-            UnitStep::Stop { unit, .. } => Some((unit.clone(), ResumeCondition::Running)),
-            // systemd restarts the dependents itself, but only if the restart succeeds.
-            UnitStep::Start { unit, request }
-                if self.job_type_for(unit, *request) == UnitJobType::Restart =>
-            {
-                Some((unit.clone(), ResumeCondition::Running))
-            }
-            _ => None,
-        }
-    }
-
-    pub(super) fn record_stopped_dependents(
+    pub fn record_stopped_dependents(
         &mut self,
+        units: &UnitTable,
         cause: &UnitName,
         condition: ResumeCondition,
         dependents: Vec<UnitStatus>,
@@ -90,21 +91,21 @@ impl UnitDriver {
             return;
         }
         for UnitStatus { name, .. } in dependents {
-            let (is_local, request) = (!self.managed.contains_key(&name), self.completed_request(&name));
+            let (is_local, request) = (units[&name].managed.is_none(), units.completed_request(&name));
             let new = StoppedDependent { is_local, request, causes: BTreeMap::new() };
-            self.stopped_dependents.entry(name).or_insert(new).causes.insert(cause.clone(), condition);
+            self.stopped.entry(name).or_insert(new).causes.insert(cause.clone(), condition);
         }
         self.save_stopped_dependents();
     }
 
-    pub(super) fn forget_stopped_dependent(&mut self, unit: &UnitName) {
-        if self.stopped_dependents.remove(unit).is_some() {
+    pub fn forget_stopped_dependent(&mut self, unit: &UnitName) {
+        if self.stopped.remove(unit).is_some() {
             self.save_stopped_dependents();
         }
     }
 
     fn save_stopped_dependents(&self) {
-        if let Err(error) = self.context.files.write_stopped_dependents(&self.stopped_dependents) {
+        if let Err(error) = self.files.write_stopped_dependents(&self.stopped) {
             tracing::warn!(
                 error = %format_error_chain(&error),
                 "cannot record the dependents of a stopped unit; a restarted agent may leave them stopped"
@@ -113,32 +114,38 @@ impl UnitDriver {
     }
 
     /// Returns whether a start of `unit` would cancel the stop of one of its dependencies, or run its outdated file.
-    pub(super) fn is_dependency_changing(
+    pub fn is_dependency_changing(
         &self,
+        units: &UnitTable,
         unit: &UnitName,
         desired: &BTreeMap<UnitName, UnitAssignment>,
     ) -> bool {
-        let is_outdated = |cause: &UnitName| match (desired.get(cause), self.managed.get(cause)) {
+        let is_outdated = |cause: &UnitName| match (desired.get(cause), units[cause].managed.as_ref()) {
             (Some(UnitAssignment::Assigned { hash, .. }), Some(installed)) => installed.hash != *hash,
             _ => false,
         };
-        let mut causes = self.stopped_dependents.get(unit).into_iter().flat_map(|it| it.causes.keys());
-        causes
-            .any(|cause| is_outdated(cause) || self.running_jobs.get(cause).is_some_and(|job| !job.is_start))
+        let mut causes = self.stopped.get(unit).into_iter().flat_map(|it| it.causes.keys());
+        causes.any(|cause| is_outdated(cause) || units[cause].job.as_ref().is_some_and(|job| !job.is_start))
     }
 
     /// Returns the message to publish for a started unit that is down until its dependencies are back.
-    pub(super) fn stopped_dependent_message(&self, status: &UnitStatus) -> Option<String> {
-        let dependent = self.stopped_dependents.get(&status.name).filter(|_| !status.is_running())?;
+    pub fn stopped_dependent_message(&self, units: &UnitTable, status: &UnitStatus) -> Option<String> {
+        let dependent = self.stopped.get(&status.name).filter(|_| !status.is_running())?;
         let causes: Vec<&str> = dependent.causes.keys().map(UnitName::as_str).collect();
-        self.completed_request(&status.name)?
+        units
+            .completed_request(&status.name)?
             .launched
             .then(|| format!("stopped until {} runs again", causes.join(" and ")))
     }
 
     /// Starts the stopped dependents whose dependencies are back, and forgets those that should no longer run.
-    pub(super) fn resume_dependents(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
-        for (unit, dependent) in self.stopped_dependents.clone() {
+    pub fn resume_dependents(
+        &mut self,
+        context: &DriverContext,
+        units: &mut UnitTable,
+        desired: &BTreeMap<UnitName, UnitAssignment>,
+    ) {
+        for (unit, dependent) in self.stopped.clone() {
             let start_request = match desired.get(&unit) {
                 _ if dependent.is_local => None,
                 Some(UnitAssignment::Unchanged) => continue,
@@ -150,51 +157,77 @@ impl UnitDriver {
                 }
             };
             let is_back = |(cause, condition): (&UnitName, &ResumeCondition)| match desired.get(cause) {
-                Some(assignment) => self.is_dependency_back(&unit, cause, *condition, assignment),
+                Some(assignment) => is_dependency_back(units, &unit, cause, *condition, assignment),
                 // If the unit needs the removed one, systemd refuses the start and the scheduler tries other machines.
-                None => start_request.is_some() && !self.managed.contains_key(cause),
+                None => start_request.is_some() && units[cause].managed.is_none(),
             };
-            if self.running_jobs.contains_key(&unit) || !dependent.causes.iter().all(is_back) {
+            if units[&unit].job.is_some() || !dependent.causes.iter().all(is_back) {
                 continue;
             }
             tracing::info!(%unit, "resuming a unit that was stopped together with a dependency");
             // Request the start at once if it has to replace a queued stop job, or to precede a socket's service.
             let is_urgent =
                 |it: &UnitStatus| it.active.is_running() || it.is_running() && unit.suffix() == "socket";
-            if start_request.is_none() || self.statuses.get(&unit).is_some_and(is_urgent) {
-                process::spawn(start_without_request(self.context.systemd.clone(), unit.clone()));
+            if start_request.is_none() || units[&unit].status.as_ref().is_some_and(is_urgent) {
+                process::spawn(start_without_request(context.systemd.clone(), unit.clone()));
             } else {
-                self.forget_start(unit.clone());
+                units.forget_start(unit.clone());
             }
             self.forget_stopped_dependent(&unit);
         }
     }
+}
 
-    fn is_dependency_back(
-        &self,
-        dependent: &UnitName,
-        cause: &UnitName,
-        condition: ResumeCondition,
-        assignment: &UnitAssignment,
-    ) -> bool {
-        let UnitAssignment::Assigned { hash, request, .. } = assignment else { return false };
-        let observed = self.observe_unit(cause);
-        if observed.busy || observed.is_running.is_none() {
-            return false;
-        }
-        // systemd refuses to start a socket once its service runs.
-        if dependent.suffix() == "socket"
-            && dependent.stem() == cause.stem()
-            && request.launched
-            && observed.completed != Some(*request)
+/// Returns whether `unit` has moved, but must keep running for an old copy that still awaits its own successor.
+fn is_needed_by_moving_unit(
+    pending_moves: &PendingMoves,
+    unit: &UnitName,
+    dependents: &[UnitStatus],
+) -> bool {
+    pending_moves.is_complete(unit)
+        && pending_moves.incomplete().any(|other| dependents.iter().any(|it| it.name == *other))
+}
+
+fn unit_stopped_by(units: &UnitTable, step: &UnitStep) -> Option<(UnitName, ResumeCondition)> {
+    match step {
+        UnitStep::Stop { unit, request: None }
+            if units.completed_request(unit).is_some_and(|it| !it.launched) =>
         {
-            return observed.is_running == Some(false);
+            Some((unit.clone(), ResumeCondition::Installed))
         }
-        let has_run = |status: &UnitStatus| status.active.is_running() || status.finished && request.launched;
-        observed.file_hash.as_ref() == Some(hash)
-            && observed.completed == Some(*request)
-            && (condition == ResumeCondition::Installed || self.statuses.get(cause).is_some_and(has_run))
+        UnitStep::Stop { unit, .. } => Some((unit.clone(), ResumeCondition::Running)),
+        // systemd restarts the dependents itself, but only if the restart succeeds.
+        UnitStep::Start { unit, request } if units.job_type_for(unit, *request) == UnitJobType::Restart => {
+            Some((unit.clone(), ResumeCondition::Running))
+        }
+        _ => None,
     }
+}
+
+fn is_dependency_back(
+    units: &UnitTable,
+    dependent: &UnitName,
+    cause: &UnitName,
+    condition: ResumeCondition,
+    assignment: &UnitAssignment,
+) -> bool {
+    let UnitAssignment::Assigned { hash, request, .. } = assignment else { return false };
+    let observed = units.observe(cause);
+    if observed.busy || observed.is_running.is_none() {
+        return false;
+    }
+    // systemd refuses to start a socket once its service runs.
+    if dependent.suffix() == "socket"
+        && dependent.stem() == cause.stem()
+        && request.launched
+        && observed.completed != Some(*request)
+    {
+        return observed.is_running == Some(false);
+    }
+    let has_run = |status: &UnitStatus| status.active.is_running() || status.finished && request.launched;
+    observed.file_hash.as_ref() == Some(hash)
+        && observed.completed == Some(*request)
+        && (condition == ResumeCondition::Installed || units[cause].status.as_ref().is_some_and(has_run))
 }
 
 pub(super) async fn read_dependents(systemd: &Systemd, unit: &UnitName) -> Result<Vec<UnitStatus>, BusError> {

@@ -1,29 +1,34 @@
 //! The driver's background tasks: systemd jobs, unit file fetches and journal reads. They run concurrently.
 
+use std::os::unix::fs::MetadataExt;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tokio::task::AbortHandle;
+use tokio::sync::Semaphore;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
+use super::DriverContext;
+use super::problems::ProblemKind;
+use super::unit_table::{RunningJob, UnitTable};
 use crate::agent::fencing::start_permission;
 use crate::agent::steps::UnitRequest;
 use crate::agent::units::files::{AgentFiles, CompletedRequest, PendingStart};
+use crate::agent::units::saved_units::SavedUnits;
 use crate::clock;
 use crate::ids::UnitName;
+use crate::model::records::job;
 use crate::model::records::unit::UnitJobType;
+use crate::model::unitfile;
 use crate::model::unitfile::quadlet::ContainerService;
 use crate::model::unitfile::trigger::{is_trigger_unit, missing_target_message};
 use crate::process;
 use crate::systemd::quadlet_generator::GeneratorError;
 use crate::systemd::{BusError, JobQueuedCallback, JobResult, Systemd};
 use crate::util::error_chain::format_error_chain;
-
-use super::UnitDriver;
-use super::problems::ProblemKind;
 
 pub(super) enum DriverTaskResult {
     Fetched {
@@ -38,7 +43,7 @@ pub(super) enum DriverTaskResult {
         start: bool,
         ended: JobReport,
     },
-    /// The last journal lines of a unit that has failed or exited, and the [`UnitDriver::last_exit_id`] of that exit.
+    /// The last journal lines of a unit that has failed or exited, and the `UnitSlot::last_exit_id` of that exit.
     FailureOutput {
         unit: UnitName,
         last_exit_id: u64,
@@ -65,18 +70,6 @@ pub(super) enum FetchOutcome {
     PullFailed(String),
 }
 
-/// The background task in progress for a unit.
-#[derive(Debug)]
-pub(super) struct RunningJob {
-    /// Sequence number of the job, used to recognize the result of a superseded job.
-    pub number: u64,
-    pub is_start: bool,
-    /// If the job starts a timer, path or socket whose target unit is not installed, the name of that target unit.
-    pub missing_target: Option<UnitName>,
-    /// Handle that aborts the task that waits for the systemd job. The job itself keeps running.
-    pub task: AbortHandle,
-}
-
 pub(super) struct JobReport {
     result: Result<JobResult, BusError>,
     /// The daemon-reload before the job failed, so the job never ran.
@@ -89,16 +82,32 @@ pub(super) struct JobReport {
 /// Error message reported in the state of a unit whose background task has panicked.
 pub(super) const TASK_PANIC_MESSAGE: &str = "an agent task panicked; see muster unit logs muster-agent";
 
-impl UnitDriver {
+/// Limit on concurrent journal reads for failed units.
+const MAX_JOURNAL_READERS: usize = 4;
+
+pub(super) struct DriverTasks {
+    pub running: JoinSet<DriverTaskResult>,
+    /// The saved list, while tasks use it in place of the unreachable store.
+    pub offline_units: Option<SavedUnits>,
+    job_counter: u64,
+    journal_permits: Arc<Semaphore>,
+}
+
+impl DriverTasks {
+    pub fn new() -> Self {
+        let journal_permits = Arc::new(Semaphore::new(MAX_JOURNAL_READERS));
+        Self { running: JoinSet::new(), offline_units: None, job_counter: 0, journal_permits }
+    }
+
     /// Runs the future `job` as a background task for `unit`. If the task panics, `on_panic` supplies its result.
     /// Without a result, the driver would treat the unit as busy forever.
-    pub(super) fn spawn_task(
+    pub fn spawn_task(
         &mut self,
         unit: UnitName,
         on_panic: impl FnOnce(UnitName) -> DriverTaskResult + Send + 'static,
         job: impl Future<Output = DriverTaskResult> + Send + 'static,
     ) -> AbortHandle {
-        self.jobs.spawn(AssertUnwindSafe(process::inherit(job)).catch_unwind().map(move |outcome| {
+        self.running.spawn(AssertUnwindSafe(process::inherit(job)).catch_unwind().map(move |outcome| {
             outcome.unwrap_or_else(|_| {
                 tracing::error!(%unit, "unit job task panicked");
                 on_panic(unit)
@@ -106,36 +115,24 @@ impl UnitDriver {
         }))
     }
 
-    /// Returns the job that makes `unit` run. A restart or reload applies once, to a unit that was here before the
-    /// request. After a boot or a move the unit needs a plain start.
-    pub(super) fn job_type_for(&self, unit: &UnitName, request: UnitRequest) -> UnitJobType {
-        let is_new =
-            self.completed_request(unit).is_some_and(|completed| completed.request < request.request);
-        if is_new { request.job_type } else { UnitJobType::Start }
-    }
-
-    pub(super) fn completed_request(&self, unit: &UnitName) -> Option<UnitRequest> {
-        Some(self.managed.get(unit)?.completed.as_ref()?.request)
-    }
-
-    pub(super) fn spawn_job(&mut self, unit: UnitName, request: Option<UnitRequest>, start: bool) {
-        let verb = request.map(|request| self.job_type_for(&unit, request)).filter(|_| start);
-        let job_name = match verb {
-            None => "stopping",
-            Some(UnitJobType::Start) => "starting",
-            Some(UnitJobType::Restart) => "restarting",
-            Some(UnitJobType::Reload) => "reloading",
-        };
+    pub fn spawn_job(
+        &mut self,
+        context: &DriverContext,
+        units: &mut UnitTable,
+        unit: UnitName,
+        request: Option<UnitRequest>,
+        start: bool,
+    ) {
+        let verb = request.map(|request| units.job_type_for(&unit, request)).filter(|_| start);
+        let job_name = describe_job(verb);
         tracing::info!(%unit, action = job_name, "running a systemd job");
         let (number, name) = (self.next_job_number(), unit.clone());
-        let is_guarded =
-            start && self.managed.get(&unit).is_some_and(|installed| installed.stop_within.is_some());
-        let (systemd, client, me) =
-            (self.context.systemd.clone(), self.context.client.clone(), self.context.machine_id.clone());
-        let (is_offline, files) = (self.offline_units.is_some(), self.context.files.clone());
-        let has_failed = self.statuses.get(&unit).is_some_and(|status| status.active.is_failed());
+        let (is_guarded, is_offline) = (start && units[&unit].is_guarded(), self.offline_units.is_some());
+        let (systemd, client) = (context.systemd.clone(), context.client.clone());
+        let (me, files) = (context.machine_id.clone(), context.files.clone());
+        let has_failed = units[&unit].status.as_ref().is_some_and(|status| status.active.is_failed());
         // A start in the journal proves nothing if the unit is already starting, or if its start check may refuse it.
-        let is_stopped = self.statuses.get(&unit).is_some_and(|status| !status.is_running());
+        let is_stopped = units[&unit].status.as_ref().is_some_and(|status| !status.is_running());
         let pending_start = request.filter(|_| start && is_stopped && !is_guarded);
         let has_queued = Arc::new(AtomicBool::new(false));
         let was_queued = has_queued.clone();
@@ -186,28 +183,28 @@ let queued = || {
             }
             DriverTaskResult::Job { unit, number, request, start, ended }
         });
-        self.track_job(name, RunningJob { number, is_start: start, missing_target: None, task });
+        units.track_job(name, RunningJob { number, is_start: start, missing_target: None, task });
     }
 
     /// Starts reading the last journal lines of units that have just failed, and of scheduled jobs whose run has just
     /// ended.
-    pub(super) fn spawn_exit_log_readers(&mut self) {
-        let mut known = std::mem::take(&mut self.failure_output);
-        known.retain(|unit, (id, _)| self.last_exit_id(unit) == Some(*id));
-        self.failure_output = known;
-        let new = self.statuses.keys().filter(|unit| !self.failure_output.contains_key(*unit));
-        let new: Vec<(UnitName, u64)> =
-            new.filter_map(|unit| Some((unit.clone(), self.last_exit_id(unit)?))).collect();
+    pub fn spawn_exit_log_readers(&mut self, context: &DriverContext, units: &mut UnitTable) {
+        let mut new = Vec::new();
+        for (unit, slot) in units.iter_mut() {
+            let exit_id = slot.last_exit_id();
+            slot.exit_output.take_if(|(id, _)| Some(*id) != exit_id);
+            new.extend(exit_id.filter(|_| slot.exit_output.is_none()).map(|id| (unit.clone(), id)));
+        }
         for (unit, last_exit_id) in new {
-            let run_output = self.run_output_reader(&unit);
+            let run_output = run_output_reader(context, &unit);
             if run_output.is_none()
-                && self.statuses.get(&unit).is_some_and(|status| !status.active.is_failed())
+                && units[&unit].status.as_ref().is_some_and(|status| !status.active.is_failed())
             {
-                self.failure_output.insert(unit, (last_exit_id, Some(Vec::new())));
+                units.slot(&unit).exit_output = Some((last_exit_id, Some(Vec::new())));
                 continue;
             }
-            self.failure_output.insert(unit.clone(), (last_exit_id, None));
-            let (systemd, readers) = (self.context.systemd.clone(), self.journal_permits.clone());
+            units.slot(&unit).exit_output = Some((last_exit_id, None));
+            let (systemd, readers) = (context.systemd.clone(), self.journal_permits.clone());
             let on_panic =
                 move |unit| DriverTaskResult::FailureOutput { unit, last_exit_id, lines: Vec::new() };
             self.spawn_task(unit.clone(), on_panic, async move {
@@ -221,131 +218,72 @@ let queued = || {
         }
     }
 
-    pub(super) fn next_job_number(&mut self) -> u64 {
+    pub fn next_job_number(&mut self) -> u64 {
         self.job_counter += 1;
         self.job_counter
     }
+}
 
-    /// Records `job` as the background task in progress for `unit`. Aborts the unit's previous task, if any.
-    pub(super) fn track_job(&mut self, unit: UnitName, job: RunningJob) {
-        if let Some(before) = self.running_jobs.insert(unit, job) {
-            before.task.abort();
+pub(super) fn handle_job_end(
+    context: &DriverContext,
+    units: &mut UnitTable,
+    unit: UnitName,
+    request: Option<UnitRequest>,
+    start: bool,
+    ended: &JobReport,
+    missing_target: Option<UnitName>,
+) {
+    let verb = match request.map(|request| units.job_type_for(&unit, request)) {
+        Some(UnitJobType::Reload) if start => "reload",
+        Some(UnitJobType::Restart) if start => "restart",
+        _ if start => "start",
+        _ => "stop",
+    };
+    let result = ended.result.as_ref().map_or("refused", JobResult::as_str);
+    context.metrics.record_job(verb, result, ended.duration);
+    let problem = match &ended.result {
+        // The unit keeps running, so its state does not show the failed reload.
+        Ok(JobResult::Failed) if verb == "reload" => "reload failed".into(),
+        // The unit's state explains a failure better than the job result does.
+        Ok(JobResult::Failed) => {
+            missing_target.map(|target| missing_target_message(&unit, &target)).unwrap_or_default()
         }
-    }
-
-    pub(super) fn handle_task_result(&mut self, outcome: Result<DriverTaskResult, tokio::task::JoinError>) {
-        match outcome {
-            Ok(DriverTaskResult::Fetched { unit, hash, outcome }) => {
-                self.running_jobs.remove(&unit);
-                self.handle_fetch_outcome(unit, hash, outcome);
-            }
-            Ok(DriverTaskResult::Job { unit, number, request, start, ended }) => {
-                self.stale_statuses.insert(unit.clone());
-                // Ignore the result of a start that a stop has superseded.
-                if self.running_jobs.get(&unit).is_some_and(|job| job.number == number) {
-                    let missing_target = self.running_jobs.remove(&unit).and_then(|job| job.missing_target);
-                    self.handle_job_end(unit, request, start, &ended, missing_target);
-                }
-            }
-            Ok(DriverTaskResult::FailureOutput { unit, last_exit_id, lines }) => {
-                self.failure_output.insert(unit, (last_exit_id, Some(lines)));
-            }
-            Ok(DriverTaskResult::RecoveryEnded { unit, request, problem }) => {
-                self.recovering.remove(&unit);
-                let completed = self.managed.get(&unit).and_then(|installed| installed.completed.as_ref());
-                if completed.is_some_and(|completed| completed.request == request) && !problem.is_empty() {
-                    self.mark_completed(&unit, CompletedRequest { problem, ..request.into() });
-                }
-            }
-            Ok(DriverTaskResult::Deferred { unit, problem }) => {
-                self.running_jobs.remove(&unit);
-                self.mark_request_incomplete(&unit);
-                self.retry_after_transient_error(unit, problem);
-            }
-            // The task was aborted because a newer job replaced it. It cannot be a panic: `spawn_task` catches those.
-            Err(_) => {}
+        Ok(JobResult::Done | JobResult::Skipped) => String::new(),
+        Ok(result) => format!("the {verb} job ended with \"{}\"", result.as_str()),
+        Err(error) if ended.reload_failed => daemon_reload_error(error),
+        Err(error) if error.is_job_type_unsupported() => {
+            "cannot reload: the unit has no ExecReload=; run `muster unit restart` instead".into()
         }
-    }
-
-    /// Marks a start request as not completed on disk, so that the start is retried.
-    ///
-    /// The agent records a start as completed on disk as soon as systemd queues the job. This function overwrites that
-    /// record with the previous one, which is still in memory.
-    fn mark_request_incomplete(&mut self, unit: &UnitName) {
-        let completed = self.managed.get(unit).and_then(|installed| installed.completed.as_ref());
-        let result = match completed {
-            Some(completed) => self.context.files.write_completed_request(unit, completed),
-            None => self.context.files.remove_completed_request(unit),
-        };
-        if let Err(error) = result {
-            tracing::error!(
-                error = %format_error_chain(&error), %unit,
-                "cannot record that the unit still needs to start; a restarted agent may not start it"
-            );
+        // Not an error: systemd still runs the queued job, and the unit's state will show the outcome.
+        Err(BusError::ConnectionLost { .. }) if ended.queued => String::new(),
+        Err(error) => format_error_chain(error),
+    };
+    let settled = match &ended.result {
+        Ok(_) => true,
+        Err(BusError::ConnectionLost { .. }) => ended.queued,
+        Err(error) => error.is_refusal() && !ended.reload_failed,
+    };
+    match request {
+        Some(request) if settled => {
+            // The error of an earlier attempt would count as the result of this one.
+            units.problems.remove(&unit);
+            if !problem.is_empty() {
+                tracing::warn!(%unit, job = verb, error = %problem, "unit job failed");
+            }
+            let is_refusal = |error: &BusError| ProblemKind::from_bus_error(error) == ProblemKind::Refusal;
+            let refused = matches!(verb, "start" | "restart")
+                && ended.result.as_ref().is_err_and(is_refusal)
+                && !units[&unit].is_running();
+            let done = matches!(ended.result, Ok(JobResult::Done)).then_some(request);
+            units.slot(&unit).examined_ends.done = done;
+            let failed = matches!(ended.result, Ok(JobResult::Failed));
+            units.mark_completed(&unit, CompletedRequest { problem, failed, refused, ..request.into() });
         }
-    }
-
-    pub(super) fn handle_job_end(
-        &mut self,
-        unit: UnitName,
-        request: Option<UnitRequest>,
-        start: bool,
-        ended: &JobReport,
-        missing_target: Option<UnitName>,
-    ) {
-        let verb = match request.map(|request| self.job_type_for(&unit, request)) {
-            Some(UnitJobType::Reload) if start => "reload",
-            Some(UnitJobType::Restart) if start => "restart",
-            _ if start => "start",
-            _ => "stop",
-        };
-        let result = ended.result.as_ref().map_or("refused", JobResult::as_str);
-        self.context.metrics.record_job(verb, result, ended.duration);
-        let problem = match &ended.result {
-            // The unit keeps running, so its state does not show the failed reload.
-            Ok(JobResult::Failed) if verb == "reload" => "reload failed".into(),
-            // The unit's state explains a failure better than the job result does.
-            Ok(JobResult::Failed) => {
-                missing_target.map(|target| missing_target_message(&unit, &target)).unwrap_or_default()
-            }
-            Ok(JobResult::Done | JobResult::Skipped) => String::new(),
-            Ok(result) => format!("the {verb} job ended with \"{}\"", result.as_str()),
-            Err(error) if ended.reload_failed => daemon_reload_error(error),
-            Err(error) if error.is_job_type_unsupported() => {
-                "cannot reload: the unit has no ExecReload=; run `muster unit restart` instead".into()
-            }
-            // Not an error: systemd still runs the queued job, and the unit's state will show the outcome.
-            Err(BusError::ConnectionLost { .. }) if ended.queued => String::new(),
-            Err(error) => format_error_chain(error),
-        };
-        let settled = match &ended.result {
-            Ok(_) => true,
-            Err(BusError::ConnectionLost { .. }) => ended.queued,
-            Err(error) => error.is_refusal() && !ended.reload_failed,
-        };
-        match request {
-            Some(request) if settled => {
-                // The error of an earlier attempt would count as the result of this one.
-                self.problems.remove(&unit);
-                if !problem.is_empty() {
-                    tracing::warn!(%unit, job = verb, error = %problem, "unit job failed");
-                }
-                let is_refusal =
-                    |error: &BusError| ProblemKind::from_bus_error(error) == ProblemKind::Refusal;
-                let refused = matches!(verb, "start" | "restart")
-                    && ended.result.as_ref().is_err_and(is_refusal)
-                    && !self.statuses.get(&unit).is_some_and(|status| status.is_running());
-                let done = matches!(ended.result, Ok(JobResult::Done)).then_some(request);
-                self.examined_ends.entry(unit.clone()).or_default().done = done;
-                let failed = matches!(ended.result, Ok(JobResult::Failed));
-                self.mark_completed(&unit, CompletedRequest { problem, failed, refused, ..request.into() });
-            }
-            None if problem.is_empty() => {}
-            _ if ended.reload_failed => self.retry_later(unit, ProblemKind::MachineFault, problem),
-            _ => {
-                self.interrupted_starts.insert(unit.clone());
-                self.retry_after_transient_error(unit, problem);
-            }
+        None if problem.is_empty() => {}
+        _ if ended.reload_failed => units.retry_later(unit, ProblemKind::MachineFault, problem),
+        _ => {
+            units.slot(&unit).is_start_interrupted = true;
+            units.retry_after_transient_error(unit, problem);
         }
     }
 }
@@ -396,4 +334,30 @@ async fn start_with_reload_fallback(
 
 pub(super) fn daemon_reload_error(error: &BusError) -> String {
     format!("systemd daemon-reload failed: {}", format_error_chain(error))
+}
+
+fn describe_job(verb: Option<UnitJobType>) -> &'static str {
+    match verb {
+        None => "stopping",
+        Some(UnitJobType::Start) => "starting",
+        Some(UnitJobType::Restart) => "restarting",
+        Some(UnitJobType::Reload) => "reloading",
+    }
+}
+
+/// Returns a future that reads the last output lines of the latest run of `unit`. Returns `None` if the unit is not a
+/// scheduled job.
+pub(super) fn run_output_reader(
+    context: &DriverContext,
+    unit: &UnitName,
+) -> Option<impl Future<Output = Vec<String>> + use<>> {
+    let path = context.files.unit_path(unit);
+    let entries = unitfile::parse(&std::fs::read_to_string(&path).ok()?).ok()?;
+    let file = std::fs::metadata(&path).ok().filter(|_| !job::schedule_entries(&entries).is_empty())?;
+    // The agent rewrites the unit file just before each run, so the file's mtime marks the start of the run.
+    let since_us = file.mtime() * 1_000_000 + file.mtime_nsec() / 1000;
+    // A container's journal needs filtering, because podman adds its own events and duplicates each output line.
+    let is_container = entries.iter().any(|entry| &*entry.section == "X-Container");
+    let (unit, systemd) = (unit.clone(), context.systemd.clone());
+    Some(async move { systemd.output_since(&unit, since_us, is_container).await })
 }

@@ -1,12 +1,16 @@
 //! Reconciles this machine's units with their assignments: waits for changes, plans steps and applies them.
 //!
 //! Jobs of different units run concurrently. A failed step is reported in the unit's state and retried.
+//!
+//! [`UnitDriver`] runs the loop. `UnitTable` holds one `UnitSlot` for each unit, `DriverTasks` the background tasks, and
+//! `DependentTracker` the units that stopped with a dependency. The other files are functions over these parts.
 
 mod apply;
 mod dependencies;
 mod dependents;
 mod fetch;
-mod install;
+mod install_section;
+mod installer;
 mod interrupted_starts;
 mod jobs;
 mod lease_loss;
@@ -15,30 +19,18 @@ mod offline_start;
 mod problems;
 mod publish;
 mod recovery_program;
-mod run_output;
 mod triggers;
+mod unit_table;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, broadcast, watch};
-use tokio::task::JoinSet;
+use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-
-use crate::client::{Client, Mirror};
-use crate::cluster::id_claim::MachineIdClaim;
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::UnitOptions;
-use crate::model::options::partition;
-use crate::model::tree::DirectoryTree;
-use crate::process;
-use crate::systemd::{Systemd, UnitChange, UnitStatus};
-use crate::util::error_chain::format_error_chain;
-use crate::util::log_throttle::LogThrottle;
 
 use crate::agent::assignments;
 use crate::agent::fencing::start_permission::clean_up_placeholder_states;
@@ -47,22 +39,30 @@ use crate::agent::metrics::AgentMetrics;
 use crate::agent::presence::UnitStates;
 use crate::agent::steps::UnitAssignment;
 use crate::agent::units::drift::detect_drift;
-use crate::agent::units::files::{AgentFileError, AgentFiles, ManagedUnit, StoppedDependents};
-use crate::agent::units::name_check::UnitNameChecker;
+use crate::agent::units::files::{AgentFileError, AgentFiles};
 use crate::agent::units::saved_units::SavedUnits;
+use crate::client::{Client, Mirror};
+use crate::cluster::id_claim::MachineIdClaim;
+use crate::ids::{MachineId, UnitName};
+use crate::model::options::{UnitOptions, partition};
+use crate::model::tree::DirectoryTree;
+use crate::process;
+use crate::systemd::{Systemd, UnitChange, UnitStatus};
+use crate::util::error_chain::format_error_chain;
+use crate::util::log_throttle::LogThrottle;
+use dependents::DependentTracker;
+use fetch::cancel_obsolete_fetches;
+use interrupted_starts::resolve_interrupted_starts;
+use jobs::DriverTasks;
+use lease_loss::restart_after_guard_failure;
 use lost_heartbeats::wait_for_heartbeat_losses;
-pub use lost_heartbeats::{LostHeartbeat, LostHeartbeats};
+use unit_table::{UnitSlot, UnitTable};
 
-use fetch::{ConvertedQuadlet, UnitPrefetchHandle};
-use jobs::{DriverTaskResult, RunningJob};
-use problems::UnitProblems;
+pub use lost_heartbeats::{LostHeartbeat, LostHeartbeats};
 
 /// Minimum time between two reconciliation rounds. Changes that arrive in this time are handled together.
 const MIN_RECONCILE_INTERVAL: Duration = Duration::from_millis(5);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-
-/// Limit on concurrent journal reads for failed units.
-const MAX_JOURNAL_READERS: usize = 4;
 
 pub struct DriverContext {
     pub client: Client,
@@ -87,43 +87,17 @@ pub struct DriverContext {
 pub struct UnitDriver {
     context: DriverContext,
     changes: broadcast::Receiver<UnitChange>,
-    managed: BTreeMap<UnitName, ManagedUnit>,
-    statuses: BTreeMap<UnitName, UnitStatus>,
-    /// Descriptions of local changes to each unit.
-    drifts: BTreeMap<UnitName, Vec<String>>,
+    units: UnitTable,
     /// systemd's unit search path; empty until it has been read.
     unit_search_path: Vec<PathBuf>,
-    /// Units whose status must be read from systemd again.
-    stale_statuses: BTreeSet<UnitName>,
     /// Ordinary unit files that are ready to be installed, by hash.
     fetched_unit_files: BTreeMap<String, String>,
-    converted_quadlets: BTreeMap<UnitName, ConvertedQuadlet>,
-    update_fetches: BTreeMap<UnitName, UnitPrefetchHandle>,
-    running_jobs: BTreeMap<UnitName, RunningJob>,
-    job_counter: u64,
-    name_checker: UnitNameChecker,
-    /// Units whose files were changed or removed since the last daemon-reload.
-    needs_reload: BTreeSet<UnitName>,
-    /// Time of the next retry for each unit whose last attempt failed.
-    retry_times: BTreeMap<UnitName, Instant>,
-    problems: UnitProblems,
     pending_moves: PendingMoves,
-    stopped_dependents: StoppedDependents,
-    /// Last journal lines of each unit that has failed or exited, paired with an id of that exit
-    /// ([`Self::last_exit_id`]). The lines are `None` while they are being read.
-    failure_output: BTreeMap<UnitName, (u64, Option<Vec<String>>)>,
-    journal_permits: Arc<Semaphore>,
-    jobs: JoinSet<DriverTaskResult>,
-    /// Units whose `OnHeartbeatLost=` program is currently running.
-    recovering: BTreeSet<UnitName>,
+    dependents: DependentTracker,
+    tasks: DriverTasks,
     /// Name of the systemd service that holds this machine's lease. `OnPartition=stop` units stop when that service
     /// exits.
     lease_guard_unit: UnitName,
-    examined_ends: BTreeMap<UnitName, lease_loss::ExaminedEnds>,
-    /// The saved list, while the driver starts units from it because the store is unreachable.
-    offline_units: Option<SavedUnits>,
-    /// Units whose start may have reached systemd although no reply is recorded.
-    interrupted_starts: BTreeSet<UnitName>,
 }
 
 impl UnitDriver {
@@ -132,48 +106,30 @@ impl UnitDriver {
     /// # Errors
     /// The agent's directories cannot be read.
     pub async fn new(context: DriverContext) -> Result<Self, AgentFileError> {
-        let managed = context.files.scan_units()?;
         let mut driver = Self {
             changes: context.systemd.subscribe_to_changes(),
-            stale_statuses: managed.keys().cloned().collect(),
-            interrupted_starts: managed.keys().cloned().collect(),
-            managed,
-            statuses: BTreeMap::new(),
-            drifts: BTreeMap::new(),
+            units: UnitTable::load(context.files.clone())?,
             unit_search_path: Vec::new(),
             fetched_unit_files: BTreeMap::new(),
-            converted_quadlets: BTreeMap::new(),
-            update_fetches: BTreeMap::new(),
-            running_jobs: BTreeMap::new(),
-            job_counter: 0,
-            recovering: BTreeSet::new(),
-            name_checker: UnitNameChecker::default(),
-            needs_reload: BTreeSet::new(),
-            retry_times: BTreeMap::new(),
-            problems: UnitProblems::default(),
             pending_moves: PendingMoves::new(context.client.clone(), context.machine_id.clone()),
-            stopped_dependents: context.files.read_stopped_dependents(),
-            failure_output: BTreeMap::new(),
-            journal_permits: Arc::new(Semaphore::new(MAX_JOURNAL_READERS)),
-            jobs: JoinSet::new(),
+            dependents: DependentTracker::load(context.files.clone()),
+            tasks: DriverTasks::new(),
             lease_guard_unit: partition::LEASE_GUARD_SERVICE.parse().expect("constant is a valid unit name"),
-            examined_ends: BTreeMap::new(),
-            offline_units: None,
 
             context,
         };
         driver.refresh_statuses(None).await;
-        driver.restart_after_guard_failure().await;
+        driver.handle_lease_loss().await;
         // A previous agent may have exited between writing a file and the daemon-reload.
-        let units: Vec<UnitName> = driver.managed.keys().cloned().collect();
+        let units: Vec<UnitName> = driver.units.managed_names().cloned().collect();
         match driver.context.systemd.units_needing_reload(&units).await {
-            Ok(changed) => driver.needs_reload.extend(changed),
+            Ok(changed) => driver.units.require_reload(&changed),
             Err(error) => {
                 tracing::warn!(error = %format_error_chain(&error), "cannot check which units need a daemon-reload; assuming that all units do");
-                driver.needs_reload.extend(units);
+                driver.units.require_reload(&units);
             }
         }
-        driver.spawn_exit_log_readers();
+        driver.tasks.spawn_exit_log_readers(&driver.context, &mut driver.units);
         driver.publish_states();
         Ok(driver)
     }
@@ -207,7 +163,7 @@ impl UnitDriver {
             () = self.context.id_claim.changed() => {}
             () = wait_for_heartbeat_losses(&mut self.context.lost_heartbeats) => {}
             change = self.changes.recv() => self.handle_unit_change(change),
-            Some(outcome) = self.jobs.join_next(), if !self.jobs.is_empty() => self.handle_task_result(outcome),
+            Some(outcome) = self.tasks.running.join_next(), if !self.tasks.running.is_empty() => self.handle_task_result(outcome),
             () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
         }
         sleep_until(earliest_round).await;
@@ -220,7 +176,7 @@ impl UnitDriver {
                 Err(_) => break,
             }
         }
-        while let Some(outcome) = self.jobs.try_join_next() {
+        while let Some(outcome) = self.tasks.running.try_join_next() {
             self.handle_task_result(outcome);
         }
     }
@@ -228,11 +184,11 @@ impl UnitDriver {
     /// Reconciles all units once. Returns the time at which to reconcile again even if nothing changes.
     async fn reconcile_once(&mut self) -> Option<Instant> {
         let now = Instant::now();
-        self.retry_times.retain(|_, until| *until > now);
+        self.units.expire_retry_delays(now);
         let desired = self.current_assignments();
         for unit in desired.iter().flat_map(BTreeMap::keys) {
-            if !self.statuses.contains_key(unit) && !self.managed.contains_key(unit) {
-                self.stale_statuses.insert(unit.clone());
+            if !self.units[unit].is_watched() {
+                self.units.slot(unit).is_status_stale = true;
             }
         }
         let mut retry_at = self.refresh_statuses(desired.as_ref()).await;
@@ -243,74 +199,66 @@ impl UnitDriver {
         }
         // Do this even while the machine is unregistered. Otherwise, after an outage, the agent would report a job that
         // was stopped by the lease loss as complete, and the scheduler would not repeat that job.
-        self.restart_after_guard_failure().await;
+        self.handle_lease_loss().await;
         if let Some(desired) = desired.filter(|_| holds_id) {
-            // Stop retrying units that are neither assigned nor installed here.
-            let is_relevant = |unit: &UnitName| {
-                desired.contains_key(unit)
-                    || self.managed.contains_key(unit)
-                    || self.needs_reload.contains(unit)
-            };
-            self.retry_times.retain(|unit, _| {
-                is_relevant(unit) && !self.problems.has_assignment_changed(unit, desired.get(unit))
-            });
+            self.units.cancel_obsolete_retries(&desired);
             // Check as late as possible, because a start job that is queued in systemd may still run.
-            self.resolve_interrupted_starts().await;
-            self.interrupted_starts
-                .retain(|unit| self.retry_times.contains_key(unit) || self.stale_statuses.contains(unit));
+            resolve_interrupted_starts(&self.context, &mut self.units).await;
+            for (_, slot) in self.units.iter_mut() {
+                slot.is_start_interrupted &= slot.retry_at.is_some() || slot.is_status_stale;
+            }
             self.apply_assignments(&desired).await;
             self.save_running_units();
-            let of_interest = |unit: &UnitName| {
-                *unit == self.lease_guard_unit
-                    && self.managed.values().any(|installed| installed.stop_within.is_some())
-                    || self.managed.contains_key(unit)
+            let needs_guard = self.units.any(UnitSlot::is_guarded);
+            for (unit, slot) in self.units.iter_mut() {
+                if !(slot.has_files()
                     || desired.contains_key(unit)
-                    || self.needs_reload.contains(unit)
-            };
-            let gone: Vec<_> = self.statuses.keys().filter(|unit| !of_interest(unit)).cloned().collect();
-            for unit in gone {
-                self.statuses.remove(&unit);
+                    || needs_guard && *unit == self.lease_guard_unit)
+                {
+                    slot.status = None;
+                }
             }
         }
         self.finish_round(retry_at)
     }
 
+    async fn handle_lease_loss(&mut self) {
+        let Self { context, units, dependents, lease_guard_unit, .. } = self;
+        restart_after_guard_failure(context, units, dependents, lease_guard_unit).await;
+    }
+
     /// Publishes the unit states. Returns the time of the next round, which is no later than `retry_at`.
     fn finish_round(&mut self, retry_at: Option<Instant>) -> Option<Instant> {
-        self.spawn_exit_log_readers();
+        self.tasks.spawn_exit_log_readers(&self.context, &mut self.units);
         self.publish_states();
-        let retry_at = retry_at.or_else(|| (!self.stale_statuses.is_empty()).then(Instant::now));
-        self.retry_times.values().copied().chain(retry_at).min()
+        let retry_at = retry_at.or_else(|| self.units.any(|slot| slot.is_status_stale).then(Instant::now));
+        self.units.remove_empty_slots();
+        self.units.iter().filter_map(|(_, slot)| slot.retry_at).chain(retry_at).min()
     }
 
     /// Installs, starts, stops and removes units to match `desired`. First checks that no new unit has the same name as
     /// a local unit.
     async fn apply_assignments(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
-        let (managed, context) = (|unit: &UnitName| self.managed.contains_key(unit), &self.context);
-        let checked = self.name_checker.check_names(desired, managed, &context.systemd, &context.files).await;
-        if let Err((units, problem)) = checked {
-            units.into_iter().for_each(|unit| self.retry_after_transient_error(unit, problem.clone()));
-        }
-        self.cancel_obsolete_fetches(desired);
-        self.resume_dependents(desired);
+        self.units.check_names(desired, &self.context.systemd).await;
+        cancel_obsolete_fetches(&mut self.units, desired);
+        self.dependents.resume_dependents(&self.context, &mut self.units, desired);
         self.apply_steps(desired).await;
-        self.problems.update(desired, |unit| {
-            self.retry_times.contains_key(unit) || self.running_jobs.contains_key(unit)
-        });
+        self.units.update_problems(desired);
     }
 
     /// Returns the units that are assigned to this machine. Returns `None` if the assignments have not been loaded from
     /// the store yet.
     fn current_assignments(&mut self) -> Option<BTreeMap<UnitName, UnitAssignment>> {
         let assignments = self.context.assignments.read(DirectoryTree::clone)?;
-        let managed = self.managed.keys().cloned().collect();
+        let managed = self.units.managed_names().cloned().collect();
         let mut desired = assignments::parse_assignments(&assignments, &managed);
         // A moved unit keeps running here until it is healthy on its new machine.
-        let is_running = |unit: &UnitName| self.statuses.get(unit).is_none_or(UnitStatus::is_running);
+        let is_running =
+            |unit: &UnitName| self.units[unit].status.as_ref().is_none_or(UnitStatus::is_running);
         desired.moved_away.retain(|unit, _| is_running(unit));
         self.pending_moves.update(&desired.moved_away, |unit| {
             // A oneshot service in mid-run must not keep its timer here, which could start it again.
-            let is_active = self.statuses.get(unit).is_none_or(|status| status.active.is_running());
+            let is_active = self.units[unit].status.as_ref().is_none_or(|status| status.active.is_running());
             let text = self.context.files.read_unit_source(unit).ok().filter(|_| is_active);
             text.and_then(|text| UnitOptions::parse(unit, &text).ok()).unwrap_or_default().machine_of
         });
@@ -326,20 +274,19 @@ impl UnitDriver {
         &mut self,
         desired: Option<&BTreeMap<UnitName, UnitAssignment>>,
     ) -> Option<Instant> {
-        if !self.statuses.contains_key(&self.lease_guard_unit)
-            && self.managed.values().any(|installed| installed.stop_within.is_some())
-        {
-            self.stale_statuses.insert(self.lease_guard_unit.clone());
+        if self.units[&self.lease_guard_unit].status.is_none() && self.units.any(UnitSlot::is_guarded) {
+            self.units.slot(&self.lease_guard_unit).is_status_stale = true;
         }
-        if self.stale_statuses.is_empty() {
+        let stale = self.units.names_where(|slot| slot.is_status_stale);
+        if stale.is_empty() {
             return None;
         }
         // Units that are being removed need only the cheaper query for their active state.
         let is_being_removed = |unit: &UnitName| {
-            self.managed.contains_key(unit) && desired.is_some_and(|desired| !desired.contains_key(unit))
+            self.units[unit].managed.is_some() && desired.is_some_and(|desired| !desired.contains_key(unit))
         };
         let (removing, staying): (Vec<UnitName>, Vec<UnitName>) =
-            self.stale_statuses.iter().cloned().partition(is_being_removed);
+            stale.into_iter().partition(is_being_removed);
         let systemd = &self.context.systemd;
         if self.unit_search_path.is_empty() {
             // If systemd is unreachable, the status query below reports it.
@@ -348,10 +295,12 @@ impl UnitDriver {
         let result = tokio::try_join!(systemd.status(&staying), systemd.brief_status(&removing));
         match result {
             Ok((staying, removing)) => {
-                self.stale_statuses.clear();
+                self.units.iter_mut().for_each(|(_, slot)| slot.is_status_stale = false);
                 self.update_drift(&staying);
-                let statuses = staying.into_iter().chain(removing);
-                self.statuses.extend(statuses.map(|status| (status.name.clone(), status)));
+                for status in staying.into_iter().chain(removing) {
+                    let slot = self.units.slot(&status.name);
+                    slot.status = Some(status);
+                }
                 None
             }
             Err(error) => {
@@ -371,27 +320,26 @@ impl UnitDriver {
         for status in statuses {
             let unit = &status.name;
             let (files, directories) = (&self.context.files, &self.unit_search_path);
-            let found = self
+            let found = self.units[unit]
                 .managed
-                .get(unit)
+                .as_ref()
                 .map(|installed| detect_drift(files, directories, unit, &installed.hash, status));
-            match found.filter(|found| !found.is_empty()) {
-                Some(found) => drop(self.drifts.insert(unit.clone(), found)),
-                None => drop(self.drifts.remove(unit)),
-            }
+            self.units.slot(unit).drift = found.unwrap_or_default();
         }
     }
 
     fn handle_unit_change(&mut self, change: Result<UnitChange, broadcast::error::RecvError>) {
         match change {
             Ok(UnitChange::Unit(unit)) => {
-                if self.statuses.contains_key(&unit) || self.managed.contains_key(&unit) {
-                    self.stale_statuses.insert(unit);
+                if self.units[&unit].is_watched() {
+                    self.units.slot(&unit).is_status_stale = true;
                 }
             }
             Ok(UnitChange::Everything) | Err(_) => {
-                self.stale_statuses.extend(self.managed.keys().chain(self.statuses.keys()).cloned());
-                self.name_checker.invalidate();
+                for (_, slot) in self.units.iter_mut() {
+                    slot.is_status_stale |= slot.is_watched();
+                }
+                self.units.name_checker.invalidate();
             }
         }
     }

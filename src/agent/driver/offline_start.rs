@@ -5,19 +5,19 @@ use std::pin::pin;
 
 use tokio::time::Instant;
 
+use super::UnitDriver;
+use super::interrupted_starts::resolve_interrupted_starts;
 use crate::agent::steps::{UnitAssignment, UnitRequest};
 use crate::agent::units::saved_units::{SavedUnit, SavedUnits};
 use crate::ids::UnitName;
 use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
 use crate::model::{self, unitfile};
 
-use super::UnitDriver;
-
 impl UnitDriver {
     /// Starts the units that were running before the reboot, and leaves all other units alone. Does not contact the
     /// store. Keeps reconciling until `until` resolves, because starts may wait for each other or need a retry.
     pub async fn start_saved_units<T>(&mut self, saved: &SavedUnits, until: impl Future<Output = T>) -> T {
-        self.resolve_interrupted_starts().await;
+        resolve_interrupted_starts(&self.context, &mut self.units).await;
         let to_start = |(unit, saved): (&UnitName, &SavedUnit)| {
             Some((unit.clone(), self.offline_assignment(unit, saved)?))
         };
@@ -29,20 +29,20 @@ impl UnitDriver {
             units = desired.len(),
             "store unreachable; starting the units that were running before this machine rebooted"
         );
-        for unit in self.managed.keys() {
+        for unit in self.units.managed_names() {
             desired.entry(unit.clone()).or_insert(UnitAssignment::Unchanged);
         }
-        self.stale_statuses.extend(desired.keys().cloned());
-        self.offline_units = Some(saved.clone());
+        self.units.mark_stale(desired.keys());
+        self.tasks.offline_units = Some(saved.clone());
         let mut until = pin!(until);
         loop {
-            self.retry_times.retain(|_, due| *due > Instant::now());
+            self.units.expire_retry_delays(Instant::now());
             let retry_at = self.refresh_statuses(None).await;
             self.apply_assignments(&desired).await;
             let wake = self.finish_round(retry_at);
             tokio::select! {
                 output = &mut until => {
-                    self.offline_units = None;
+                    self.tasks.offline_units = None;
                     return output;
                 }
                 () = self.wait_for_changes(wake) => {}
@@ -53,7 +53,7 @@ impl UnitDriver {
     /// Returns the assignment that starts a saved unit. Returns `None` if the agent has handled the unit since the
     /// boot, or if the unit has `OnPartition=stop`.
     fn offline_assignment(&self, unit: &UnitName, saved: &SavedUnit) -> Option<UnitAssignment> {
-        let (assigned, installed) = (&saved.assignment, self.managed.get(unit));
+        let (assigned, installed) = (&saved.assignment, self.units[unit].managed.as_ref());
         if assigned.stop_seconds.is_some()
             || installed.is_some_and(|it| it.completed.is_some() || it.stop_within.is_some())
         {
@@ -85,7 +85,8 @@ impl UnitDriver {
             return;
         };
         let runs = |unit: &UnitName, assigned: &AssignmentRecord| {
-            let written = self.managed.get(unit).is_some_and(|installed| installed.hash == assigned.hash);
+            let written =
+                self.units[unit].managed.as_ref().is_some_and(|installed| installed.hash == assigned.hash);
             written && assigned.desired == DesiredUnitState::Launched && assigned.moved_to.is_none()
         };
         let assigned: BTreeMap<_, _> =

@@ -2,20 +2,20 @@
 
 use tokio::time::Instant;
 
+use super::UnitDriver;
 use crate::agent::presence::UnitStates;
 use crate::agent::report;
+use crate::agent::units::files::CompletedRequest;
 use crate::ids::UnitName;
 use crate::model::ActiveState;
 use crate::model::records::unit::{UNMET_CONDITION_PREFIX, UnitState};
 use crate::systemd::UnitStatus;
 
-use super::UnitDriver;
-
 impl UnitDriver {
     /// Returns `state` with the `refused` flag set if this machine cannot run the unit. The flag makes the scheduler try
     /// another machine.
     fn mark_if_refused(&self, unit: &UnitName, state: UnitState) -> UnitState {
-        if let Some((hash, refused_request)) = self.problems.refused_request(unit, Instant::now()) {
+        if let Some((hash, refused_request)) = self.units.problems.refused_request(unit, Instant::now()) {
             let (generation, request) = (refused_request.generation, refused_request.request);
             return UnitState {
                 refused: true,
@@ -26,7 +26,7 @@ impl UnitDriver {
                 ..state
             };
         }
-        let completed = self.managed.get(unit).and_then(|installed| installed.completed.as_ref());
+        let completed = self.units[unit].completed();
         UnitState { refused: completed.is_some_and(|completed| completed.refused), ..state }
     }
 
@@ -34,45 +34,37 @@ impl UnitDriver {
         let before = self.context.states.borrow().clone();
         let state = |(unit, status): (&UnitName, &UnitStatus)| {
             // Keep the previous state while the status is stale or the failure output is still being read.
-            let output = self.failure_output.get(unit);
+            let output = self.units[unit].exit_output.as_ref();
             let is_pending =
-                self.stale_statuses.contains(unit) || output.is_some_and(|(_, lines)| lines.is_none());
+                self.units[unit].is_status_stale || output.is_some_and(|(_, lines)| lines.is_none());
             // Also keep the old state if the unit is already active or not loaded while its start job runs. Until the
             // job's result is recorded, a new state would carry the generation numbers of the previous request.
-            let starts = self.running_jobs.get(unit).is_some_and(|job| job.is_start);
+            let starts = self.units[unit].is_starting();
             let awaits_job = starts && (status.active == ActiveState::Active || status.load == "not-found");
             match before.get(unit) {
                 Some(before) if is_pending || awaits_job => return Some((unit.clone(), before.clone())),
                 None if is_pending || awaits_job => return None,
                 _ => {}
             }
-            let installed = self.managed.get(unit);
+            let installed = self.units[unit].managed.as_ref();
             // Report a stopped dependent as not yet started, or the scheduler would take it for failed or finished.
-            let waiting = self.stopped_dependent_message(status);
+            let waiting = self.dependents.stopped_dependent_message(&self.units, status);
             let completed =
                 installed.and_then(|installed| installed.completed.as_ref()).filter(|_| waiting.is_none());
-            let problem = self.problems.error_message(unit).filter(|_| !(starts && status.is_running()));
+            let problem =
+                self.units.problems.error_message(unit).filter(|_| !(starts && status.is_running()));
             let problem = problem
                 .or(waiting.as_deref())
                 .or(completed.map(|completed| completed.problem.as_str()))
                 .unwrap_or_default();
-            let hint = match completed {
-                _ if !problem.is_empty() || !status.active.is_inactive() => String::new(),
-                _ if !status.failed_condition.is_empty() => {
-                    format!("{UNMET_CONDITION_PREFIX}{} is not met", status.failed_condition)
-                }
-                Some(completed) if completed.failed && completed.request.launched => {
-                    format!("systemd refused to start the unit; run `muster unit logs {unit}` for details")
-                }
-                _ => String::new(),
-            };
+            let hint = if problem.is_empty() { explain_inactive(status, completed) } else { String::new() };
             let problem = if hint.is_empty() { problem } else { &hint };
             let hash = installed.map(|installed| installed.hash.as_str());
             let state =
                 report::unit_state(status, hash, completed.map(|completed| completed.request), problem);
             let state = if status.is_running() { state } else { self.mark_if_refused(unit, state) };
             let log = output.and_then(|(_, lines)| lines.clone()).unwrap_or_default();
-            let drift = self.drifts.get(unit).cloned().unwrap_or_default();
+            let drift = self.units[unit].drift.clone();
             // If a started oneshot service is no longer loaded, it has succeeded, because systemd keeps failed units
             // loaded.
             let was_done = status.is_unloaded_oneshot
@@ -85,14 +77,19 @@ impl UnitDriver {
                 UnitState { log, drift, finished, heartbeat_lost_at: lost, failed_moves, ..state },
             ))
         };
-        let known = self.statuses.iter().filter(|(unit, _)| {
-            self.managed.contains_key(*unit)
-                || self.problems.error_message(unit).is_some() && !self.may_have_name_conflict(unit)
+        let statuses = self.units.iter().filter_map(|(unit, slot)| Some((unit, slot.status.as_ref()?)));
+        let known = statuses.filter(|(unit, _)| {
+            self.units[*unit].managed.is_some()
+                || self.units.problems.error_message(unit).is_some()
+                    && !self.units.may_have_name_conflict(unit)
         });
-        let blocked = self.problems.iter().filter(|(unit, _)| self.may_have_name_conflict(unit));
+        let blocked = self.units.problems.iter().filter(|(unit, _)| self.units.may_have_name_conflict(unit));
         let blocked = blocked.map(|(unit, problem)| (unit.clone(), report::not_installed_state(problem)));
-        let mut states: UnitStates =
-            known.filter_map(state).chain(blocked).chain(self.name_checker.refused_unit_states()).collect();
+        let mut states: UnitStates = known
+            .filter_map(state)
+            .chain(blocked)
+            .chain(self.units.name_checker.refused_unit_states())
+            .collect();
         self.add_unknown_states(&mut states);
         self.send_states(states);
     }
@@ -100,11 +97,11 @@ impl UnitDriver {
     /// Publishes an "unknown" state rather than none. The scheduler takes a missing state as proof that the unit does
     /// not run here.
     fn add_unknown_states(&self, states: &mut UnitStates) {
-        for (unit, installed) in &self.managed {
-            let needs_state = installed.stop_within.is_some() || !self.statuses.contains_key(unit);
+        for (unit, installed) in self.units.managed() {
+            let needs_state = installed.stop_within.is_some() || self.units[unit].status.is_none();
             if needs_state && !states.contains_key(unit) {
                 let mut state = report::unknown_state(&installed.hash);
-                if self.running_jobs.get(unit).is_some_and(|job| job.is_start) {
+                if self.units[unit].is_starting() {
                     state.active = ActiveState::Activating;
                 }
                 states.insert(unit.clone(), state);
@@ -121,5 +118,20 @@ impl UnitDriver {
             }
             differs
         });
+    }
+}
+
+/// Returns why systemd has left a unit inactive without an error, or an empty string.
+fn explain_inactive(status: &UnitStatus, completed: Option<&CompletedRequest>) -> String {
+    let unit = &status.name;
+    match completed {
+        _ if !status.active.is_inactive() => String::new(),
+        _ if !status.failed_condition.is_empty() => {
+            format!("{UNMET_CONDITION_PREFIX}{} is not met", status.failed_condition)
+        }
+        Some(completed) if completed.failed && completed.request.launched => {
+            format!("systemd refused to start the unit; run `muster unit logs {unit}` for details")
+        }
+        _ => String::new(),
     }
 }

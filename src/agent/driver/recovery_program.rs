@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use super::DriverContext;
+use super::jobs::{DriverTaskResult, DriverTasks, TASK_PANIC_MESSAGE};
+use super::unit_table::UnitTable;
 use crate::agent::steps::UnitRequest;
 use crate::agent::units::files::CompletedRequest;
 use crate::ids::UnitName;
@@ -9,54 +12,55 @@ use crate::model::options::failure::OnHeartbeatLost;
 use crate::systemd::transient::{TransientCommand, TransientUnitOutcome as Ended};
 use crate::util::error_chain::format_error_chain;
 
-use super::UnitDriver;
-use super::jobs::{DriverTaskResult, TASK_PANIC_MESSAGE};
-
 const RECOVERY_PROGRAM_TIMEOUT: Duration = Duration::from_secs(300);
 
-impl UnitDriver {
-    /// Runs the `OnHeartbeatLost=` program in the background. A failure appears in the unit's state.
-    pub(super) fn run_recovery_program(&mut self, unit: UnitName, request: UnitRequest) {
-        // The unit's previous recovery program is still running. A later reconciliation tries again.
-        if self.recovering.contains(&unit) {
-            return;
-        }
-        let on_lost = self.context.lost_heartbeats.borrow().get(&unit).map(|loss| loss.on_lost.clone());
-        let argv = match on_lost {
-            Some(OnHeartbeatLost::Exec(argv)) => argv,
-            Some(OnHeartbeatLost::Reboot) => reboot_request_command(&unit),
-            // The heartbeat has recovered.
-            _ => return,
-        };
-        tracing::warn!(%unit, command = %argv.join(" "), "heartbeat lost; running the recovery program");
-        let environment = [("MUSTER_HEARTBEAT_NAME", unit.as_str()), ("MUSTER_HEARTBEAT_EVENT", "lost")]
-            .map(|(name, value)| (name.to_string(), value.to_string()));
-        let command = TransientCommand {
-            purpose: "lost",
-            argv,
-            environment: environment.into(),
-            user: None,
-            working_dir: None,
-            timeout: RECOVERY_PROGRAM_TIMEOUT,
-        };
-        // Record completion first, so that a restarted agent does not run the program again.
-        self.mark_completed(&unit, CompletedRequest::from(request));
-        self.recovering.insert(unit.clone());
-        let on_panic =
-            move |unit| DriverTaskResult::RecoveryEnded { unit, request, problem: TASK_PANIC_MESSAGE.into() };
-        let systemd = self.context.systemd.clone();
-        self.spawn_task(unit.clone(), on_panic, async move {
-            let problem = match systemd.run_command(&command).await {
-                Ok(Ended::Exited(0)) => String::new(),
-                Ok(ended) => format!("recovery program {ended}: {}", command.argv.join(" ")),
-                Err(error) => format!("cannot run the recovery program: {}", format_error_chain(&error)),
-            };
-            if !problem.is_empty() {
-                tracing::warn!(%unit, error = %problem, "heartbeat recovery program failed");
-            }
-            DriverTaskResult::RecoveryEnded { unit, request, problem }
-        });
+/// Runs the `OnHeartbeatLost=` program in the background. A failure appears in the unit's state.
+pub(super) fn run_recovery_program(
+    context: &DriverContext,
+    units: &mut UnitTable,
+    tasks: &mut DriverTasks,
+    unit: UnitName,
+    request: UnitRequest,
+) {
+    // The unit's previous recovery program is still running. A later reconciliation tries again.
+    if units[&unit].is_recovering {
+        return;
     }
+    let on_lost = context.lost_heartbeats.borrow().get(&unit).map(|loss| loss.on_lost.clone());
+    let argv = match on_lost {
+        Some(OnHeartbeatLost::Exec(argv)) => argv,
+        Some(OnHeartbeatLost::Reboot) => reboot_request_command(&unit),
+        // The heartbeat has recovered.
+        _ => return,
+    };
+    tracing::warn!(%unit, command = %argv.join(" "), "heartbeat lost; running the recovery program");
+    let environment = [("MUSTER_HEARTBEAT_NAME", unit.as_str()), ("MUSTER_HEARTBEAT_EVENT", "lost")]
+        .map(|(name, value)| (name.to_string(), value.to_string()));
+    let command = TransientCommand {
+        purpose: "lost",
+        argv,
+        environment: environment.into(),
+        user: None,
+        working_dir: None,
+        timeout: RECOVERY_PROGRAM_TIMEOUT,
+    };
+    // Record completion first, so that a restarted agent does not run the program again.
+    units.mark_completed(&unit, CompletedRequest::from(request));
+    units.slot(&unit).is_recovering = true;
+    let on_panic =
+        move |unit| DriverTaskResult::RecoveryEnded { unit, request, problem: TASK_PANIC_MESSAGE.into() };
+    let systemd = context.systemd.clone();
+    tasks.spawn_task(unit.clone(), on_panic, async move {
+        let problem = match systemd.run_command(&command).await {
+            Ok(Ended::Exited(0)) => String::new(),
+            Ok(ended) => format!("recovery program {ended}: {}", command.argv.join(" ")),
+            Err(error) => format!("cannot run the recovery program: {}", format_error_chain(&error)),
+        };
+        if !problem.is_empty() {
+            tracing::warn!(%unit, error = %problem, "heartbeat recovery program failed");
+        }
+        DriverTaskResult::RecoveryEnded { unit, request, problem }
+    });
 }
 
 /// Returns the `muster reboot request` command line for a unit that has lost its heartbeat. The requested reboot still

@@ -1,0 +1,118 @@
+//! Checks that enabling a cluster unit through its `[Install]` section does not interfere with local, non-cluster units.
+
+use std::fs::{canonicalize, read_to_string};
+
+use super::DriverContext;
+use super::problems::ProblemKind;
+use super::unit_table::UnitTable;
+use crate::agent::presence::facts;
+use crate::agent::units::host_units;
+use crate::ids::UnitName;
+use crate::model::unitfile;
+use crate::model::unitfile::reserved_units::reserved_name_reason;
+use crate::model::unitfile::specifiers::{HostSpecifiers, install_section_units};
+use crate::systemd::BusError;
+use crate::util::error_chain::format_error_chain;
+
+/// Validates the `[Install]` section and returns whether `unit` must be enabled. The error explains why this machine
+/// cannot enable the unit.
+pub(super) async fn should_enable_unit(
+    context: &DriverContext,
+    units: &UnitTable,
+    unit: &UnitName,
+    text: &str,
+) -> Result<bool, (ProblemKind, String)> {
+    let entries = unitfile::parse(text).unwrap_or_default();
+    if unit.is_template() || !has_install_section(&entries) {
+        return Ok(false);
+    }
+    let refusal = |text: String| (ProblemKind::Refusal, text);
+    let bus_fault = |error: BusError| (ProblemKind::MachineFault, format_error_chain(&error));
+    let (files, systemd, values) = (&context.files, &context.systemd, read_host_specifiers(text));
+    let directories = systemd.unit_search_path().await.map_err(bus_fault)?;
+    // A cluster unit must not become a requirement of a local unit. Stopping the cluster unit would then stop the
+    // local unit too.
+    for key in ["RequiredBy", "UpheldBy"] {
+        let names = install_section_units(&entries, key, unit, &values).map_err(refusal)?;
+        for (name, origin) in names.iter().zip(systemd.look_up_units(&names).await.map_err(bus_fault)?) {
+            let is_managed = origin.id.parse::<UnitName>().is_ok_and(|id| units[&id].managed.is_some());
+            let host_files = files.find_local_unit_files(name, &directories);
+            if !is_managed
+                && host_units::describe_name_conflict(name, &origin, &host_files, &files.fragment_paths(name))
+                    .is_some()
+            {
+                return Err(refusal(format!("{key}={name}: a local unit must not depend on a cluster unit")));
+            }
+        }
+    }
+    let own_file = canonicalize(files.unit_path(unit)).ok();
+    for alias in install_section_units(&entries, "Alias", unit, &values).map_err(refusal)? {
+        // Resolve symlinks fully, to recognize an alias that was created when this same unit was enabled earlier.
+        let is_foreign = |path: &String| own_file.is_none() || canonicalize(path).ok() != own_file;
+        let host_file = files.find_local_unit_files(&alias, &directories).into_iter().find(is_foreign);
+        if let Some(reason) = reserved_name_reason(&alias).or(host_file) {
+            return Err(refusal(format!("Alias={alias}: the name belongs to a local unit ({reason})")));
+        }
+    }
+    Ok(true)
+}
+
+/// Returns whether writing `text` would change an installed unit file that has an `[Install]` section.
+pub(super) fn would_change_enabled_unit(context: &DriverContext, unit: &UnitName, text: &str) -> bool {
+    read_to_string(context.files.unit_path(unit))
+        .is_ok_and(|old| old != text && has_install_section(&unitfile::parse(&old).unwrap_or_default()))
+}
+
+fn has_install_section(entries: &[unitfile::UnitFileEntry]) -> bool {
+    entries.iter().any(|entry| &*entry.section == "Install" && !entry.value.is_empty())
+}
+
+/// Reads this machine's values for systemd's `%` specifiers, if the unit file `text` may use them. Omits values that
+/// cannot be read.
+pub(super) fn read_host_specifiers(text: &str) -> HostSpecifiers {
+    let mut values = HostSpecifiers::new();
+    if !text.contains('%') {
+        return values;
+    }
+    values.extend(facts::machine_id().ok().map(|id| ('m', id.to_string())));
+    let boot_id = read_to_string(crate::systemd::BOOT_ID_PATH).ok();
+    values.extend(boot_id.map(|id| ('b', id.trim().replace('-', ""))));
+    if let Ok(uname) = nix::sys::utsname::uname() {
+        let hostname = uname.nodename().to_string_lossy();
+        let short = hostname.split('.').next().unwrap_or_default();
+        let pretty = read_to_string("/etc/machine-info")
+            .ok()
+            .and_then(|text| os_release_value(&text, "PRETTY_HOSTNAME"));
+        values.insert('H', hostname.to_string());
+        values.insert('l', short.into());
+        values.insert('q', pretty.unwrap_or_else(|| short.into()));
+        values.insert('v', uname.release().to_string_lossy().into());
+        values.insert('a', systemd_architecture(&uname.machine().to_string_lossy()).into());
+    }
+    if let Ok(release) = read_to_string("/etc/os-release").or_else(|_| read_to_string("/usr/lib/os-release"))
+    {
+        let keys = ["ID", "VERSION_ID", "VARIANT_ID", "BUILD_ID", "IMAGE_ID", "IMAGE_VERSION"];
+        values.extend(
+            "owWBMA".chars().zip(keys.map(|key| os_release_value(&release, key).unwrap_or_default())),
+        );
+    }
+    values
+}
+
+/// Returns a value from a file in the format of os-release(5).
+fn os_release_value(text: &str, key: &str) -> Option<String> {
+    let value = text.lines().rev().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))?;
+    Some(value.trim().trim_matches(['"', '\'']).into())
+}
+
+/// Translates `uname -m` to systemd's name of the architecture.
+fn systemd_architecture(machine: &str) -> &str {
+    match machine {
+        "x86_64" => "x86-64",
+        "i386" | "i486" | "i586" | "i686" => "x86",
+        "aarch64" => "arm64",
+        "ppc64le" => "ppc64-le",
+        arm if arm.starts_with("armv") => "arm",
+        same => same,
+    }
+}
