@@ -23,6 +23,8 @@
 //! |---|---|---|
 //! | [`cli`] | argument parsing and output; one module per command group or emulated program | |
 //! | [`dashboard`] | the web dashboard's server: sign-in, the event stream, actions; a client of the store | deltas, sessions |
+//! | [`doctor`] | checks of this machine and its cluster, returned as findings | |
+//! | [`setup`] | installing Muster; creating, joining and leaving a cluster; join tokens | promotion of members |
 //! | [`overview`] | the cluster's state as people see it: rows, reasons, problems and dry runs | |
 //! | [`agent`] | this machine's presence, facts, units and command executions; the agent API | desired state, next steps |
 //! | [`schedule`] | unit placement, updates and scheduled jobs; the engine holds the scheduler lease and writes placements | all planning |
@@ -118,6 +120,7 @@ pub mod cluster;
 pub mod config;
 pub mod daemon;
 pub mod dashboard;
+pub mod doctor;
 pub mod enrollment;
 pub mod format;
 #[cfg(any(test, fuzzing))]
@@ -133,6 +136,7 @@ pub mod proto;
 pub mod raft;
 pub mod reboot;
 pub mod schedule;
+pub mod setup;
 pub mod status;
 pub mod store;
 pub mod systemd;

@@ -130,7 +130,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     (
         "cli",
         "agent client clock cluster config daemon dashboard doctor enrollment heartbeat ids lock model ops \
-         proto reboot schedule status store systemd timeline trust",
+         proto reboot schedule setup status store systemd timeline trust",
     ),
     (
         "dashboard",
@@ -141,13 +141,18 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
         "client clock cluster config daemon enrollment heartbeat ids model ops schedule status systemd trust",
     ),
     ("ops", "client clock cluster ids model reboot schedule status"),
-    ("status", "client clock cluster ids model ops reboot schedule"),
+    ("status", "client clock cluster enrollment heartbeat ids model ops reboot schedule"),
     ("reboot", "client clock cluster config daemon ids model schedule systemd"),
     ("schedule", "client clock cluster ids model"),
     ("heartbeat", "client clock cluster daemon ids model systemd"),
+    ("doctor", "agent client clock cluster config enrollment ids model reboot setup status store systemd"),
+    (
+        "setup",
+        "agent client clock cluster config daemon enrollment ids lock model ops reboot schedule store systemd trust",
+    ),
     ("timeline", "client clock ids model"),
     ("lock", "client ids model"),
-    ("enrollment", "client config ids model trust"),
+    ("enrollment", "client clock config daemon ids model trust"),
     ("cluster", "client config ids model"),
     // The store depends on `client` because a node without data discovers its cluster as a client.
     ("store", "client clock config daemon format ids keyspace model proto raft trust"),
@@ -156,7 +161,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     // Only tests use this module.
     ("fuzzing", "cli client config keyspace model raft schedule store trust"),
     ("client", "clock config ids model proto trust"),
-    ("daemon", "config trust"),
+    ("daemon", "clock config ids trust"),
     ("systemd", "ids model"),
     ("trust", "clock config ids"),
     ("config", "ids model"),
@@ -254,8 +259,12 @@ fn lock_poisoning_is_never_ignored() {
 
 /// Files that open standard output or standard error: the filter, the log (which calls the filter), the binary backup stream and
 /// etcdctl's `--debug` trace of its own requests.
-const OUTPUT_WRITERS: [&str; 4] =
-    ["cli/terminal/say.rs", "cli/logging.rs", "cli/commands/backup/file.rs", "cli/compat/etcdctl/context.rs"];
+const OUTPUT_WRITERS: [&str; 4] = [
+    "cli/terminal/say.rs",
+    "daemon/logging/mod.rs",
+    "cli/commands/backup/file.rs",
+    "cli/compat/etcdctl/context.rs",
+];
 
 /// Files that print unfiltered text other than JSON: values that programs read, and cursor movements.
 const VERBATIM_WRITERS: [&str; 11] = [

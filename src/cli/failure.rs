@@ -2,13 +2,20 @@
 
 use std::any::Any;
 use std::fmt::Display;
+use std::io::ErrorKind;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
 use crate::config::ConfigError;
+use crate::daemon::logging::LogFilterError;
+use crate::setup::SetupError;
+use crate::store::backup::file::BackupFileError;
 
 /// Exit status for invalid usage or configuration (sysexits.h).
 pub const EX_USAGE: u8 = 64;
+
+/// Exit status for a temporary failure (sysexits.h): a timeout, an interruption or the loss of the restart lock.
+const EX_TEMPFAIL: u8 = 75;
 
 /// A command's failure: one line for standard error and the exit status.
 #[derive(Debug)]
@@ -48,9 +55,28 @@ pub(super) fn propagate_exit_status(status: ExitStatus) -> Result<(), Failure> {
     }
 }
 
-/// Lets `?` convert any error. A configuration error gets status 64, and every other error gets status 1.
+/// Lets `?` convert any error. The status is 64 for invalid usage or configuration, 75 for a temporary failure, and else 1.
 impl<E: Display + Any> From<E> for Failure {
     fn from(error: E) -> Self {
-        if (&error as &dyn Any).is::<ConfigError>() { Self::usage(error) } else { Self::new(error) }
+        let any: &dyn Any = &error;
+        let is_usage = any.is::<ConfigError>()
+            || any.is::<LogFilterError>()
+            || matches!(any.downcast_ref(), Some(BackupFileError::NotAFile(_)));
+        match any.downcast_ref() {
+            Some(SetupError::Temporary(_)) => Self::with_code(EX_TEMPFAIL, error),
+            Some(SetupError::Usage(_) | SetupError::Config(_)) => Self::usage(error),
+            _ if is_usage => Self::usage(error),
+            _ => Self::new(error),
+        }
+    }
+}
+
+/// Returns the failure to listen with `message`. If the address is in use, adds that `service` may already be running.
+pub(super) fn listen_failure(service: &str, kind: ErrorKind, message: impl Display) -> Failure {
+    match kind {
+        ErrorKind::AddrInUse => Failure::new(format!(
+            "{message}; {service} or another program is already running there (run `ss -tulpn` to see which)"
+        )),
+        _ => Failure::new(message),
     }
 }

@@ -5,25 +5,17 @@
 //! - `failure` defines the error type and its exit statuses.
 //! - `terminal` provides printing, tables, prompts and signal handling.
 //! - `multicall` dispatches to the emulations of `etcd`, `etcdctl`, `etcdutl`, `fleetctl` and `locksmithctl`.
-//! - `logging` sets up the log of daemons.
 
 #[macro_use]
 mod terminal;
 
-mod audit_format;
 mod braces;
 mod commands;
 pub(crate) mod compat;
 mod context;
 mod daemons;
-mod etcd_snapshot;
 mod failure;
-mod instance;
-mod journal_format;
-mod logging;
-mod machine_id;
 mod manual;
-mod ssh;
 
 pub use context::{Context, GlobalArgs};
 pub use failure::{EX_USAGE, Failure};
@@ -36,7 +28,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind}
 use crate::config::{ClientApi, ClientFragment};
 use commands::{
     backup, budget, cert, cluster, demo, doctor, heartbeat, install, kv, lock, machine, member, reboot,
-    restore, run, status, timeline, token, unit,
+    restore, run, ssh, status, timeline, token, unit,
 };
 use compat::{kv_v3, multicall};
 use daemons::{agent, dns, guard, rebootd, store, ui, watchdog};
@@ -197,8 +189,7 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Init(args) => args.run(context),
         Command::Join(args) => args.run(context),
         Command::Leave(args) => args.run(context),
-        Command::Store(args) => store::run(*args, context)
-            .map_err(|failure| instance::add_port_conflict_hint("muster-store", failure)),
+        Command::Store(args) => store::run(*args, context),
         Command::Kv(args) => kv::run(args, context),
         Command::Member(args) => member::run(args, context),
         Command::User(command) => kv::run(command.into(), context),
@@ -215,9 +206,7 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Rebootd(args) => rebootd::run(args, context),
         Command::Reboot(args) => reboot::run(args, context),
         Command::Heartbeat(args) => heartbeat::run(args, context),
-        Command::Dns(args) => {
-            dns::run(args, context).map_err(|failure| instance::add_port_conflict_hint("muster-dns", failure))
-        }
+        Command::Dns(args) => dns::run(args, context),
         Command::Lock(args) => lock::run(args, context),
         Command::Elect(args) => lock::run_election(args, context),
         Command::Backup(args) => backup::run(args, context),

@@ -46,8 +46,22 @@ impl fmt::Display for EtcdError {
 pub struct FailedAttempt {
     pub endpoint: Url,
     pub message: Box<str>,
-    /// Whether the connection failed, as opposed to a timeout or an error response.
-    pub connection_failed: bool,
+    pub kind: FailureKind,
+}
+
+/// The reason why a request failed at one endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureKind {
+    /// Nothing listens on the port.
+    Refused,
+    /// The connection failed in another way.
+    Disconnected,
+    TimedOut,
+    /// The server answered 404 without an error document. Go's default page suggests an etcd without the v2 API.
+    NoRoute {
+        is_go_server: bool,
+    },
+    Other,
 }
 
 impl fmt::Display for FailedAttempt {
@@ -162,6 +176,10 @@ impl ClientError {
 
     pub fn is_unavailable(&self) -> bool {
         matches!(self, Self::Unavailable { .. })
+    }
+
+    pub fn is_v2_api_missing(&self) -> bool {
+        matches!(self, Self::Malformed { attempt } if attempt.kind == FailureKind::NoRoute { is_go_server: true })
     }
 
     fn has_code(&self, code: u32) -> bool {

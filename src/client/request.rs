@@ -8,7 +8,7 @@ use reqwest::{Method, Response};
 use tokio_util::bytes::Bytes;
 use url::Url;
 
-use super::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError, FailedAttempt};
+use super::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError, FailedAttempt, FailureKind};
 use super::response::{KeyResponse, WatchEvent};
 use crate::trust;
 
@@ -66,7 +66,7 @@ impl EndpointRequest {
             return response.map(super::simulated::to_http_response).map_err(|error| RequestFailure {
                 text: error.to_string(),
                 may_be_applied: error.kind() != io::ErrorKind::NotConnected,
-                connection_failed: true,
+                kind: FailureKind::Disconnected,
             });
         }
         let mut builder = http.request(self.method.clone(), url);
@@ -117,8 +117,7 @@ pub(super) struct RequestFailure {
     pub text: String,
     /// Whether the server may have received and applied the request.
     pub may_be_applied: bool,
-    /// Whether the connection failed, as opposed to a timeout or an error response.
-    pub connection_failed: bool,
+    pub kind: FailureKind,
 }
 
 impl RequestFailure {
@@ -130,7 +129,7 @@ impl RequestFailure {
         Self {
             text: format!("timed out after {}", humantime::format_duration(timeout)),
             may_be_applied: true,
-            connection_failed: false,
+            kind: FailureKind::TimedOut,
         }
     }
 
@@ -139,7 +138,7 @@ impl RequestFailure {
         Self {
             text: "the poll ended without an event".into(),
             may_be_applied: true,
-            connection_failed: false,
+            kind: FailureKind::Other,
         }
     }
 
@@ -151,8 +150,9 @@ impl RequestFailure {
         let error = error.without_url();
         if let Some(text) = trust::describe_tls_error(&error) {
             // A TLS error shows that the server is running, so it does not count as a failed connection.
-            return Self { text, may_be_applied: sent, connection_failed: false };
+            return Self { text, may_be_applied: sent, kind: FailureKind::Other };
         }
+        let mut kind = if disconnected { FailureKind::Disconnected } else { FailureKind::Other };
         let mut text = String::new();
         let mut cause: Option<&dyn std::error::Error> = Some(&error);
         while let Some(next) = cause {
@@ -162,16 +162,19 @@ impl RequestFailure {
                 text = "connection closed unexpectedly".into();
                 break;
             }
+            if io_error_kind == Some(io::ErrorKind::ConnectionRefused) {
+                kind = FailureKind::Refused;
+            }
             cause = next.source();
         }
-        Self { text, may_be_applied: sent, connection_failed: disconnected }
+        Self { text, may_be_applied: sent, kind }
     }
 
     pub fn into_attempt(self, endpoint: &Url) -> FailedAttempt {
         let mut endpoint = endpoint.clone();
         // Strip credentials because the URL is displayed. This fails only for URLs that cannot have any.
         let _ = endpoint.set_username("").and_then(|()| endpoint.set_password(None));
-        FailedAttempt { endpoint, message: self.text.into(), connection_failed: self.connection_failed }
+        FailedAttempt { endpoint, message: self.text.into(), kind: self.kind }
     }
 }
 
@@ -247,12 +250,12 @@ impl HttpReply {
     /// Builds a `Malformed` error from `description` and an excerpt of the response body.
     pub fn malformed_error(&self, endpoint: &Url, description: &str) -> ClientError {
         let problem = format!("{description}: {}", self.body_excerpt());
+        let kind = match self.status {
+            404 => FailureKind::NoRoute { is_go_server: self.body.starts_with(b"404 page not found") },
+            _ => FailureKind::Other,
+        };
         ClientError::Malformed {
-            attempt: FailedAttempt {
-                endpoint: endpoint.clone(),
-                message: problem.into(),
-                connection_failed: false,
-            },
+            attempt: FailedAttempt { endpoint: endpoint.clone(), message: problem.into(), kind },
         }
     }
 
@@ -262,12 +265,12 @@ impl HttpReply {
             Ok(etcd_error) => RequestFailure {
                 text: etcd_error.to_string(),
                 may_be_applied: !etcd_error.guarantees_not_applied(),
-                connection_failed: false,
+                kind: FailureKind::Other,
             },
             Err(_) => RequestFailure {
                 text: format!("status {}: {}", self.status, self.body_excerpt()),
                 may_be_applied: true,
-                connection_failed: false,
+                kind: FailureKind::Other,
             },
         }
     }

@@ -1,3 +1,5 @@
 //! Infrastructure that the daemons share.
 
 pub mod http;
+pub mod instance;
+pub mod logging;

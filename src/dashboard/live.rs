@@ -15,7 +15,7 @@ use super::account::StoreConnection;
 use super::history;
 use super::rows::{self, DashboardProblem, Table};
 use super::tables::{DashboardTables, TableUpdate};
-use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, GetOptions, Mirror};
+use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
 use crate::cluster::EnrolledMachines;
 use crate::model::records::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
 use crate::model::records::heartbeat::parse_heartbeat_key;
@@ -27,6 +27,7 @@ use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
 use crate::schedule::UnitMirrors;
 use crate::status::ClusterView;
+use crate::status::members::has_quorum;
 
 /// Maximum number of updates queued for a dashboard page. A page that falls further behind gets a full snapshot.
 const MAX_QUEUED_DELTAS: usize = 16;
@@ -36,8 +37,6 @@ const MIN_TABLE_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
 /// as "next run in 5m".
 const UNIT_ROW_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time after which a linearizable read counts as failed. It is longer than an election.
-const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which the reboot locks are polled. Only the root user may watch these keys, so other users need polling.
 const REBOOT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Limit on the reboot groups that are shown. Each costs a few reads per refresh.
@@ -264,13 +263,11 @@ async fn poll_members(client: Client, publisher: Arc<TablePublisher>) {
 /// Periodically checks for a quorum with a linearizable read. The mirrored directories cannot reveal an outage, because
 /// they keep their last contents while the store is down.
 async fn poll_quorum(client: Client, publisher: Arc<TablePublisher>) {
-    let (key, options) = (RebootGroup::default().semaphore_key(), GetOptions::linearizable());
     loop {
-        let error = match timeout(QUORUM_CHECK_TIMEOUT, client.get(&key, &options)).await {
-            Ok(Ok(_)) => None,
-            Ok(Err(error)) if error.is_not_found() => None,
-            Ok(Err(error)) => Some(super::error::ApiError::from(error).message),
-            Err(_) => {
+        let error = match has_quorum(&client).await {
+            Ok(true) => None,
+            Err(error) => Some(super::error::ApiError::from(error).message),
+            Ok(false) => {
                 Some("the store has no quorum: too few members are running or can reach each other".into())
             }
         };

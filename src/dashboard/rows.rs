@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::client::{MemberInfo, MemberStatus, MemberStatuses, Reachability, ReportedMemberRole};
+use crate::client::MemberStatuses;
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::machine::effective_metadata;
@@ -12,6 +12,7 @@ use crate::model::records::unit::DesiredUnitState;
 use crate::model::{RecordTime, replicas};
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 use crate::status::machines::{claimed_amounts, machine_needs_attention, machine_note};
+use crate::status::members::{MemberRow, unhealthy_members_problem};
 use crate::status::{self, ClusterView, problems};
 use crate::timeline::{EventKind, Severity, State, TimelineEvent};
 
@@ -23,20 +24,6 @@ pub struct DashboardProblem {
     pub kind: &'static str,
     pub text: String,
     pub advice: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct MemberRow {
-    id: String,
-    name: String,
-    client_urls: Vec<String>,
-    peer_urls: Vec<String>,
-    role: ReportedMemberRole,
-    leader: bool,
-    healthy: bool,
-    lag: Option<u64>,
-    round_trip_ms: Option<u64>,
-    version: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -225,34 +212,9 @@ fn machine_row(
 
 /// Returns a table row for each store member, and the members' health problems to show on the dashboard.
 pub fn member_rows(statuses: &MemberStatuses) -> (Table<MemberRow>, Vec<DashboardProblem>) {
-    let row = |status: &MemberStatus| {
-        let MemberInfo { id, name, client_urls, peer_urls, .. } = status.member.clone();
-        let is_reachable = status.reachability.is_none_or(|it| it == Reachability::Reachable);
-        let row = MemberRow {
-            id: id.clone(),
-            // A member that has never started has no name.
-            name: if name.is_empty() { peer_urls.join(",") } else { name },
-            client_urls,
-            peer_urls,
-            role: status.role,
-            leader: status.leader,
-            healthy: is_reachable && status.running != Some(false),
-            lag: status.lag,
-            round_trip_ms: status.round_trip_ms,
-            version: status.version.clone(),
-        };
-        (id, row)
-    };
-    let members: Table<MemberRow> = statuses.members.iter().map(row).collect();
-    let unhealthy =
-        members.values().filter(|member| !member.healthy).map(|member| member.name.clone()).collect();
-    let unhealthy = problems::format_affected_summary(
-        unhealthy,
-        members.len(),
-        "member",
-        "is unhealthy",
-        "are unhealthy",
-    );
+    let rows = statuses.members.iter().map(|status| (status.member.id.clone(), MemberRow::from(status)));
+    let members: Table<MemberRow> = rows.collect();
+    let unhealthy = unhealthy_members_problem(members.values().map(|row| (row.name.clone(), row.healthy)));
     let advice = "Check `systemctl status muster-store` on that machine, and its network.";
     let warnings = problems::store_warnings(statuses).into_iter().map(|text| DashboardProblem {
         kind: "member",

@@ -5,9 +5,11 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::rows::{
-    ClusterRows, DashboardProblem, EventRow, MachineCondition, MachineRow, MemberRow, RebootGroupRow, Table,
+    ClusterRows, DashboardProblem, EventRow, MachineCondition, MachineRow, RebootGroupRow, Table,
     UnitTableRow,
 };
+
+use crate::status::members::MemberRow;
 
 /// Maximum number of timeline events in one snapshot or delta that is sent to a page.
 pub const MAX_RECENT_EVENTS: usize = 50;

@@ -9,12 +9,10 @@ use std::time::Duration;
 use nix::unistd::{Group, User};
 
 use super::EnrollmentError;
+use crate::daemon::instance::DAEMON_USER;
 use crate::trust::authority::{AuthorityError, PrivateKey, is_cluster_ca};
 
 const CONFIG_DIR: &str = "/etc/muster";
-
-/// User that the store node and heartbeat senders run as.
-pub const DAEMON_USER: &str = "muster";
 
 /// Unix group that may read the daemons' private keys. The `muster` group is not used for this, because its members
 /// should only be able to restart services.

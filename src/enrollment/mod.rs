@@ -5,6 +5,7 @@
 //! operator are never overwritten.
 
 mod access;
+pub mod certificates;
 mod config;
 mod error;
 mod files;
@@ -20,7 +21,7 @@ pub use config::{
     has_unedited_config, is_store_loopback_only,
 };
 pub use error::EnrollmentError;
-pub use files::{DAEMON_USER, EnrollmentDir, EnrollmentFile};
+pub use files::{EnrollmentDir, EnrollmentFile};
 pub use members::update_endpoints;
 pub use renewal::{LocalCertificate, RenewalReason, renew, renew_with_local_ca};
 pub use rotation::{CaRotation, CertificateHolder, RotationProgress, RotationStatus};

@@ -4,6 +4,7 @@ use super::machines::machine_needs_attention;
 use super::unit_rows::UnitRow;
 use super::view::ClusterView;
 use crate::client::{MemberStatus, MemberStatuses};
+use crate::model::records::reboot::RebootGroup;
 use crate::model::records::unit::DesiredUnitState;
 use crate::reboot::overview::RebootGroupStatus;
 
@@ -91,4 +92,14 @@ fn slow_link_warnings(statuses: &MemberStatuses) -> Vec<String> {
         })
     };
     statuses.members.iter().filter_map(describe).collect()
+}
+
+/// The command line that requests a reboot of `machine`.
+pub fn reboot_request_command_line(group: &str, machine: &str) -> String {
+    let group = if group == RebootGroup::default().as_str() {
+        String::new()
+    } else {
+        format!(" --group '{}'", group.replace('\'', r"'\''"))
+    };
+    format!("muster reboot request{group} --machine {machine}")
 }

@@ -9,7 +9,7 @@
 //! - `http` is the client API; `admission` issues certificates.
 
 pub mod access;
-mod backup;
+pub mod backup;
 mod error;
 pub mod http;
 mod journal;
@@ -26,7 +26,6 @@ pub use crate::keyspace::v3::{V3Counts, V3ImportError, V3Importer};
 pub use crate::raft::lower_thread_priority;
 pub use access::passwords::{PasswordHashError, PasswordHasher};
 pub use backup::etcdctl_backup::{CopyDataDirError, copy_data_dir};
-pub use backup::imported::write_import_as_backup;
 pub use error::StoreError;
 pub use node::bootstrap::discovery::DiscoveryError;
 pub use node::bootstrap::offline_backup::{
@@ -36,7 +35,7 @@ pub use node::limits::{ClientLimits, OpenFileLimitTooLow, ResourcePermit};
 pub use node::members::list::{cluster_id, member_id};
 pub use node::run::{StoreNodePhase, run};
 pub use node::run_error::StoreNodeError;
-pub use node::runtimes::RuntimeHandles;
+pub use node::runtimes::{NodeRuntimes, RuntimeHandles};
 pub use read::get::GetResponse;
 pub use read::large_response::{LargeResponse, ResponseContent};
 pub use v3::method_paths as v3_methods;

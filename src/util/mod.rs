@@ -3,3 +3,4 @@
 pub mod error_chain;
 pub mod log_throttle;
 pub mod random;
+pub mod text;

@@ -5,13 +5,13 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use super::journal::parse_time;
 use super::unit::unit_name;
 use crate::cli::terminal::screen::{Colour, ColourMode};
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::cluster::MachineLookup;
+use crate::status::logs::parse_time;
 use crate::timeline::{
     self, Explanation, ExplanationSubject, MAX_EVENTS, Severity, TimelineError, TimelineEvent, TimelineFeed,
     TimelineQuery,

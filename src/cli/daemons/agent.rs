@@ -9,10 +9,12 @@ use crate::agent::fencing::cluster_watchdog;
 use crate::agent::presence::{certificates, facts, members};
 use crate::agent::{self, AgentError, AgentMetrics, finished_updates};
 use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::{Context, EX_USAGE, Failure, block_on, instance, logging, machine_id};
+use crate::cli::{Context, EX_USAGE, Failure, block_on};
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::config::{AgentFragment, AgentSettings, ClientSettings};
+use crate::daemon::{instance, logging};
+use crate::setup::machine_id;
 use crate::systemd::{Bus, sockets, systemd1, watchdog};
 use crate::util::error_chain::format_error_chain;
 

@@ -2,11 +2,13 @@
 
 use std::net::SocketAddr;
 
+use crate::cli::failure::listen_failure;
 use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::{Context, Failure, block_on, logging};
+use crate::cli::{Context, Failure, block_on};
 use crate::client::Client;
 use crate::config::{DnsFragment, DnsSettings};
 use crate::daemon::http::HttpServer;
+use crate::daemon::logging;
 use crate::heartbeat::dns::{self, DnsServerSettings};
 use crate::heartbeat::metrics;
 use crate::systemd::{notify, watchdog};
@@ -51,7 +53,9 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
         };
         let server = match metrics {
             Some(address) => {
-                let to_failure = |error| Failure::new(format!("cannot listen on {address}: {error}"));
+                let to_failure = |error: std::io::Error| {
+                    listen_failure("muster-dns", error.kind(), format!("cannot listen on {address}: {error}"))
+                };
                 Some(HttpServer::bind_plaintext(address).await.map_err(to_failure)?)
             }
             None => None,
@@ -64,7 +68,10 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
         };
         tokio::select! {
             never = serve_metrics => match never {},
-            ended = dns::serve(&client, &settings, ready) => ended.map(|never| match never {}).map_err(Failure::new),
+            ended = dns::serve(&client, &settings, ready) => {
+                let Err(error) = ended;
+                Err(listen_failure("muster-dns", error.kind(), error))
+            }
             _ = signals.recv() => {
                 notify::stopping();
                 Ok(())

@@ -5,9 +5,10 @@ use crate::agent::fencing::{lease_guard, stop_deadline};
 use crate::agent::presence::facts;
 use crate::agent::units::files::AgentFiles;
 use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::{Context, Failure, block_on, instance, logging};
+use crate::cli::{Context, Failure, block_on};
 use crate::client::Client;
 use crate::config::{AgentFragment, AgentSettings};
+use crate::daemon::{instance, logging};
 use crate::ids::UnitName;
 use crate::util::error_chain::format_error_chain;
 

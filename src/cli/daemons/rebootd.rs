@@ -5,13 +5,15 @@ use std::sync::Arc;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cli::terminal::this_machine;
-use crate::cli::{Context, Failure, block_on, instance, logging, machine_id};
+use crate::cli::{Context, Failure, block_on};
 use crate::client::Client;
 use crate::config::{ListenerKind, RebootdFragment, RebootdSettings};
 use crate::daemon::http::{HttpServer, HttpServerError};
+use crate::daemon::{instance, logging};
 use crate::ids::MachineId;
 use crate::model::records::reboot::RebootGroup;
 use crate::reboot::{RebootCoordinator, RebootError, fleetlock, host::SystemdRebootHost};
+use crate::setup::machine_id;
 use crate::systemd::{Bus, notify, watchdog};
 
 /// Run this machine's reboot coordinator.

@@ -3,9 +3,10 @@
 use crate::agent::fencing::cluster_watchdog;
 use crate::cli::terminal::signals::ShutdownSignals;
 use crate::cli::terminal::this_machine;
-use crate::cli::{Context, Failure, block_on, instance, logging};
+use crate::cli::{Context, Failure, block_on};
 use crate::client::Client;
 use crate::config::{AgentFragment, AgentSettings};
+use crate::daemon::{instance, logging};
 
 /// Reboot this machine when it loses contact with the cluster.
 ///

@@ -9,6 +9,7 @@ use std::io::{ErrorKind, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::cli::Failure;
+pub(in crate::cli) use crate::util::text::{strip_controls, strip_controls_per_line};
 
 /// Exit status that shells report for a process killed by SIGPIPE.
 const BROKEN_PIPE_STATUS: u8 = 141;
@@ -34,38 +35,6 @@ pub(in crate::cli) enum MessageStyle {
     Muster,
     /// Uses etcdctl's wording, because existing scripts may depend on it.
     Etcdctl,
-}
-
-/// Strips escape sequences (ECMA-48) and all control characters except tabs from a line.
-pub(in crate::cli) fn strip_controls(line: &str) -> String {
-    let mut plain = String::new();
-    let mut characters = line.chars();
-    while let Some(character) = characters.next() {
-        match character {
-            '\u{1b}' => {
-                let rest = characters.as_str();
-                if rest.starts_with('[') {
-                    characters.next();
-                    // A CSI sequence ends with the first character from `@` to `~`.
-                    let _ = characters.find(|character| ('@'..='~').contains(character));
-                } else if rest.starts_with([']', 'P', '^', '_']) {
-                    // A control string, such as a window title, ends at the next BEL or ESC.
-                    let _ = characters.find(|character| ['\u{7}', '\u{1b}'].contains(character));
-                    characters =
-                        characters.as_str().strip_prefix('\\').unwrap_or(characters.as_str()).chars();
-                }
-            }
-            '\t' => plain.push(character),
-            _ if character.is_control() => {}
-            _ => plain.push(character),
-        }
-    }
-    plain
-}
-
-/// Applies [`strip_controls`] to each line and keeps the line feeds.
-pub(in crate::cli) fn strip_controls_per_line(text: &str) -> String {
-    text.split('\n').map(strip_controls).collect::<Vec<_>>().join("\n")
 }
 
 /// Prints text to standard error, with terminal control sequences removed.
@@ -177,12 +146,11 @@ macro_rules! errln {
     ($($what:tt)+) => { err!("{}\n", format_args!($($what)+)) };
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Prints a progress message to standard error. Standard output is reserved for results.
+pub(in crate::cli) fn print_progress(line: &str) {
+    errln!("{line}");
+}
 
-    #[test]
-    fn an_unterminated_sequence_does_not_hide_later_lines() {
-        assert_eq!(strip_controls_per_line("a\x1b]0;title\n\tb\r\x08\u{9b}\n"), "a\n\tb\n");
-    }
+pub(in crate::cli) fn print_notice(line: &str) {
+    errln!("muster: {line}");
 }

@@ -9,7 +9,7 @@ use tokio_util::bytes::Bytes;
 use url::Url;
 
 use crate::client::Client;
-use crate::client::error::{ClientError, FailedAttempt};
+use crate::client::error::{ClientError, FailedAttempt, FailureKind};
 use crate::client::request::{EndpointRequest, HttpReply, RequestFailure};
 
 /// A download fails after this long without data.
@@ -72,7 +72,7 @@ impl Client {
                         |message| RequestFailure {
                             text: message,
                             may_be_applied: true,
-                            connection_failed: false,
+                            kind: FailureKind::Other,
                         },
                     ),
                     Ok(reply) => return Err(rejection_error(&reply, endpoint)),

@@ -12,6 +12,7 @@ use tokio_util::bytes::{Buf, BytesMut};
 use url::Url;
 
 use super::V3ClientError;
+use crate::client::error::FailureKind;
 use crate::client::request::RequestFailure;
 use crate::proto::{Bytes, Code, Message, V3Error};
 
@@ -46,7 +47,7 @@ pub(super) enum CallFailure {
 
 impl CallFailure {
     fn protocol_error(text: impl Into<String>) -> Self {
-        Self::Transport(RequestFailure { text: text.into(), may_be_applied: true, connection_failed: false })
+        Self::Transport(RequestFailure { text: text.into(), may_be_applied: true, kind: FailureKind::Other })
     }
 
     /// Returns `Ok` with the server's error if that error is final. Returns `Err` if only this endpoint failed, so that
@@ -67,7 +68,7 @@ impl CallFailure {
             (_, Code::Unknown) if text.starts_with("context ") => true,
             _ => return Ok(error),
         };
-        Err(RequestFailure { text, may_be_applied, connection_failed: false })
+        Err(RequestFailure { text, may_be_applied, kind: FailureKind::Other })
     }
 
     /// Converts this failure to a client error, for a stream that was already open when it failed.
@@ -245,7 +246,7 @@ impl RawResponseStream {
 
     pub fn malformed_error(&self, error: &dyn std::fmt::Display) -> V3ClientError {
         let failure =
-            RequestFailure { text: error.to_string(), may_be_applied: true, connection_failed: false };
+            RequestFailure { text: error.to_string(), may_be_applied: true, kind: FailureKind::Other };
         V3ClientError::Malformed { attempt: failure.into_attempt(&self.endpoint) }
     }
 

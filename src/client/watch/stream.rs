@@ -23,7 +23,7 @@ use url::Url;
 
 use crate::client::Client;
 use crate::client::endpoints::backoff::{Backoff, jitter};
-use crate::client::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError};
+use crate::client::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError, FailureKind};
 use crate::client::options::GetOptions;
 use crate::client::request::{EndpointRequest, HttpReply, RequestFailure, parse_numeric_header};
 use crate::client::response::WatchEvent;
@@ -154,7 +154,7 @@ impl From<ClientError> for PollError {
                 Self::Transient(RequestFailure {
                     text: error.to_string(),
                     may_be_applied: false,
-                    connection_failed: false,
+                    kind: FailureKind::Other,
                 })
             }
             ClientError::Api(_)

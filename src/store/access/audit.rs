@@ -14,10 +14,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::config::AuditScope;
+use crate::daemon::logging::AUDIT_LOG_TARGET;
 use crate::model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
-
-/// Tracing target of audit lines, by which the logger identifies them.
-pub const AUDIT_LOG_TARGET: &str = "muster::audit";
 
 /// Maximum number of queued audit lines, counted separately for human users and for all other clients. Each line holds
 /// a key of at most 8 KiB.

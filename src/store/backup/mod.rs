@@ -1,5 +1,7 @@
-//! Backups of running and stopped nodes.
+//! Backups of running and stopped nodes, and readers of etcd's snapshots.
 
+pub mod etcd04_snapshot;
+pub mod etcd_snapshot;
 pub mod etcdctl_backup;
-pub mod imported;
+pub mod file;
 pub mod live;

@@ -4,7 +4,6 @@ pub(super) mod bootstrap;
 pub(super) mod certificates;
 pub(super) mod limits;
 pub(super) mod listeners;
-pub mod log_level;
 pub(super) mod members;
 pub(super) mod metrics;
 pub(super) mod run;

@@ -118,16 +118,6 @@ pub fn display_name(path: &Path) -> String {
     if path == Path::new("-") { "standard output".into() } else { path.display().to_string() }
 }
 
-/// Opens a backup for reading. It must be a regular file.
-pub fn open_backup(path: &Path) -> Result<File, Failure> {
-    let to_failure = |e: io::Error| Failure::new(format!("cannot read {}: {e}", path.display()));
-    let file = File::open(path).map_err(to_failure)?;
-    if !file.metadata().map_err(to_failure)?.is_file() {
-        return Err(Failure::usage(format!("{} is not a file", path.display())));
-    }
-    Ok(file)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,8 +3,8 @@
 mod file;
 mod summary;
 
-pub(in crate::cli) use file::{BackupTarget, display_name, open_backup};
-pub(in crate::cli) use summary::{format_checksum, render_key_count, render_summary, render_v3_counts};
+pub(in crate::cli) use file::{BackupTarget, display_name};
+pub(in crate::cli) use summary::{render_key_count, render_summary, render_v3_counts};
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use crate::cli::terminal::say;
 use crate::cli::{Context, Failure, block_on};
 use crate::client::{BackupDownload, BackupTransferError, Client};
+use crate::store::backup::file::open_backup;
 use crate::store::{
     self, BackupError, BackupReader, BackupSummary, KeyCounts, OfflineBackupError, read_backup,
 };

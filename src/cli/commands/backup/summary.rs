@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::display_name;
 use crate::cli::{Failure, Format};
 use crate::store::{BackupSummary, KeyCounts, V3Counts};
+use crate::util::text::to_hex;
 
 #[derive(Serialize)]
 struct BackupSummaryJson<'a> {
@@ -24,11 +25,6 @@ struct BackupSummaryJson<'a> {
     #[serde(rename = "taken")]
     created_at: String,
     version: &'a str,
-}
-
-/// Formats a checksum in hexadecimal, as `sha256sum` does.
-pub fn format_checksum(checksum: &[u8]) -> String {
-    checksum.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns the lines about the backup's v3 data; none if it has no such data.
@@ -50,7 +46,7 @@ pub fn render_summary(path: &Path, summary: &BackupSummary, format: Format) -> R
     let BackupSummary { info, index, counts, bytes, sha256, .. } = summary;
     let taken = Timestamp::from_nanosecond(info.created_unix_nanos.into())
         .map_or_else(|_| "-".into(), |t| t.to_string());
-    let (checksum, file) = (format_checksum(sha256), display_name(path));
+    let (checksum, file) = (to_hex(sha256), display_name(path));
     let (cluster, member) = (format!("{:x}", info.cluster_id), format!("{:x}", info.member_id));
     match format {
         Format::Json => {

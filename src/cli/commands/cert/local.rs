@@ -2,15 +2,11 @@
 
 use url::Url;
 
-use crate::cli::commands::cluster::{LocalMachine, require_root};
 use crate::cli::{Failure, block_on};
-use crate::client::Client;
 use crate::clock::wall_time;
-use crate::enrollment::{
-    EnrollmentDir, EnrollmentFile, LocalCertificate, fetch_ca_keys, fingerprint_strings, renew,
-    renew_with_local_ca,
-};
-use crate::model::records::certificate::CaFingerprints;
+use crate::enrollment::{EnrollmentDir, EnrollmentFile, LocalCertificate, renew, renew_with_local_ca};
+use crate::setup::host::LocalMachine;
+use crate::setup::require_root;
 
 fn installed_certificates(directory: &EnrollmentDir) -> Result<Vec<LocalCertificate>, Failure> {
     let installed = LocalCertificate::load_all(directory)?;
@@ -89,20 +85,4 @@ pub(super) fn unseal_ca_key() -> Result<(), Failure> {
     } else {
         Ok(())
     }
-}
-
-/// Fetches missing CA private keys from the other store members. Then records in the store which CA keys this member
-/// has.
-pub(super) async fn sync_ca_keys(client: &Client) -> Result<(), Failure> {
-    require_root()?;
-    let directory = EnrollmentDir::system()?;
-    let _key_lock = directory.lock_ca_keys()?;
-    let trusted = client.trusted_certificates().await?;
-    let members = client.members().await?;
-    let (local_keys, missing) = fetch_ca_keys(&directory, &trusted, &members).await?;
-    let report =
-        CaFingerprints { held_ca_keys: Some(fingerprint_strings(&local_keys)), ..CaFingerprints::default() };
-    let node = Client::new(&directory.client_settings(client.endpoints(), Some(EnrollmentFile::Store)))?;
-    node.report_ca_status(&report).await?;
-    missing.map_or(Ok(()), |error| Err(Failure::new(error)))
 }

@@ -3,16 +3,12 @@
 mod list;
 mod local;
 mod rotate;
-mod user;
-
-pub(in crate::cli) use list::{ca_warnings, put_certificate_record, revoke_machine, revoke_user};
-pub(in crate::cli) use user::issue_user_certificate;
 
 use clap::Subcommand;
 
-use super::cluster::progress;
 use crate::cli::{Context, Failure, block_on};
 use crate::client::Client;
+use crate::setup::certificates::sync_ca_keys;
 
 /// List and renew certificates from the cluster's CA, and rotate the CA.
 #[derive(clap::Args, Debug)]
@@ -69,14 +65,14 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
         CertSubcommand::Renew => local::renew_all_certificates(&context.client_settings()?.endpoints),
         CertSubcommand::Recover => {
             local::sign_certificates_locally()?;
-            progress!("run this command on the other store members too; no restart is needed");
+            errln!("run this command on the other store members too; no restart is needed");
             Ok(())
         }
         CertSubcommand::RotateCa(args) => args.run(context),
         CertSubcommand::Key { unseal: true } => local::unseal_ca_key(),
         CertSubcommand::Key { unseal: false } => {
             let client = Client::new(&context.client_settings()?)?;
-            block_on(local::sync_ca_keys(&client))
+            block_on(async { Ok(sync_ca_keys(&client).await?) })
         }
     }
 }

@@ -17,15 +17,17 @@ use super::unit::unit_name;
 use crate::agent::presence::address::track_address;
 use crate::cli::terminal::signals::ShutdownSignals;
 use crate::cli::terminal::this_machine;
-use crate::cli::{Context, Failure, block_on, instance, logging, machine_id};
+use crate::cli::{Context, Failure, block_on};
 use crate::client::Client;
 use crate::config::{AddressSelector, AgentFragment, HeartbeatFragment, HeartbeatSettings, HumanDuration};
+use crate::daemon::{instance, logging};
 use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
 use crate::heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
 use crate::heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, LoggingHeartbeatSender};
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::heartbeat::HealthCheck;
 use crate::model::records::heartbeat::{HeartbeatName, HeartbeatSource, ServiceInfo, validate_tag};
+use crate::setup::machine_id;
 use crate::systemd::{Bus, Systemd, systemd1};
 
 /// Keep a key alive while a service is healthy, and watch these keys.

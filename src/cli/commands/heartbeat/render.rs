@@ -11,8 +11,9 @@ use tokio::time::{Instant, timeout};
 
 use crate::cli::terminal::say;
 use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::{Context, Failure, block_on, logging};
+use crate::cli::{Context, Failure, block_on};
 use crate::client::Client;
+use crate::daemon::logging;
 use crate::heartbeat::mirror::HeartbeatMirror;
 use crate::heartbeat::render::{check_template, render_template};
 

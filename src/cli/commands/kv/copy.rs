@@ -7,7 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use super::output::{KvOutput, KvOutputFormat};
 use crate::cli::compat::kv_v3::copy::copy_keys;
 use crate::cli::{Failure, Format};
-use crate::client::{Client, ClientError, GetOptions, KeyNode, PutOptions, V3Client};
+use crate::client::{Client, ClientError, FailureKind, GetOptions, KeyNode, PutOptions, V3Client};
 use crate::config::{ClientFragment, ClientSettings, ClientTlsFragment};
 
 const MAX_CONCURRENT_WRITES: usize = 16;
@@ -65,7 +65,9 @@ impl CopyKeysArgs {
         let source = Client::new(&source_settings).map_err(|error| output.report_store_error(error))?;
         let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
         let response = match source.get(&self.key, &options).await {
-            Err(ClientError::Malformed { attempt }) if attempt.message.starts_with("status 404") => {
+            Err(ClientError::Malformed { attempt })
+                if matches!(attempt.kind, FailureKind::NoRoute { .. }) =>
+            {
                 errln!(
                     "muster: the source store has no v2 API; copying its v3 keys, which `muster kv --api 3` reads"
                 );

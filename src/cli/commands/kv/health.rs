@@ -7,7 +7,7 @@ use url::Url;
 
 use super::output::{KvOutput, STORE_ERROR_EXIT_STATUS};
 use crate::cli::Failure;
-use crate::client::{Client, ClientError, FailedAttempt, MemberInfo};
+use crate::client::{Client, ClientError, FailedAttempt, FailureKind, MemberInfo};
 
 const UNHEALTHY_EXIT_STATUS: u8 = 5;
 /// Interval between checks with `--forever`.
@@ -160,7 +160,7 @@ fn format_go_http_error(url: &str, attempt: &FailedAttempt) -> String {
     let endpoint = &attempt.endpoint;
     let host = endpoint.host_str().unwrap_or_default().replace("localhost", "127.0.0.1");
     let port = endpoint.port_or_known_default().unwrap_or_default();
-    let problem = if attempt.message.starts_with("Connection refused") {
+    let problem = if attempt.kind == FailureKind::Refused {
         format!("dial tcp {host}:{port}: connect: connection refused")
     } else {
         attempt.message.to_string()

@@ -3,13 +3,13 @@
 use jiff::tz::TimeZone;
 
 use super::output::{KvOutput, KvOutputFormat, STORE_ERROR_EXIT_STATUS};
-use crate::cli::commands::journal::parse_time;
 use crate::cli::commands::timeline::local_time;
 use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
 use crate::client::{Client, ClientError, EtcdError, JournalError, KeyNode, KeyResponse};
 use crate::clock::wall_time;
 use crate::model::journal::{JournalChange, JournalEntry, JournalQuery};
+use crate::status::logs::parse_time;
 use crate::timeline::{PastValue, PointInTime, read_past_value};
 
 const MAX_LISTED_CHANGES: u64 = 100_000;

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::etcd04_snapshot::{Etcd04Snapshot, ImportStep};
 use super::output::{KvOutput, STORE_ERROR_EXIT_STATUS};
 use crate::cli::Failure;
 use crate::client::{Client, PutOptions};
 use crate::clock::wall_time;
+use crate::store::backup::etcd04_snapshot::{Etcd04Snapshot, ImportStep};
 
 /// Minimum TTL of an imported key. Shorter TTLs are raised, so that keys do not expire before clients can use them.
 const MIN_IMPORTED_TTL_SECONDS: i64 = 300;

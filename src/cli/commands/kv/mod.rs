@@ -6,7 +6,6 @@
 pub(in crate::cli) mod backup;
 mod copy;
 pub(in crate::cli) mod directory;
-mod etcd04_snapshot;
 pub(in crate::cli) mod exec_watch;
 pub(in crate::cli) mod health;
 mod history;

@@ -1,17 +1,18 @@
 //! `muster kv user`: users and their roles.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use serde_json::json;
 
 use super::output::KvOutput;
 use crate::cli::Failure;
-use crate::cli::commands::cert;
 use crate::cli::terminal::password;
 use crate::cli::terminal::say::MessageStyle;
 use crate::client::Client;
+use crate::enrollment::certificates::revoke_user;
 use crate::model::builtin_roles;
+use crate::setup::certificates::{UserCertificate, issue_user_certificate};
 
 /// Manage users and their roles
 #[derive(clap::Args, Debug)]
@@ -116,12 +117,12 @@ impl UserCommand {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         match self.verb {
             UserSubcommand::Add { name } => add_user(&name, client, output).await,
-            UserSubcommand::Cert { name, out } => cert::issue_user_certificate(client, &name, &out).await,
+            UserSubcommand::Cert { name, out } => issue_certificate(client, &name, &out).await,
             UserSubcommand::Remove { name } => {
                 client.user(&name).await.map_err(|error| output.report_admin_error(error))?;
                 // Revoke the certificates before removing the user, because an interrupted command can be repeated only
                 // while the user exists.
-                cert::revoke_user(client, &name).await?;
+                revoke_user(client, &name).await?;
                 remove_user(&name, client, output).await
             }
             UserSubcommand::Get { name } => print_user(&name, client, output).await,
@@ -210,4 +211,16 @@ pub(in crate::cli) async fn change_password(
     client.user(name).await.map_err(|error| output.report_admin_error(error))?;
     client.put_user(name, &password).await.map_err(|error| output.report_admin_error(error))?;
     output.print_text_or_json("Password updated\n", &json!({"user": name}))
+}
+
+async fn issue_certificate(client: &Client, name: &str, out: &Path) -> Result<(), Failure> {
+    let UserCertificate { admission, cert_file, key_file, ca_file } =
+        issue_user_certificate(client, name, out).await?;
+    outln!(
+        "wrote {} and {} for {name}, valid for 30 days; to revoke them, run: muster cert revoke {admission}",
+        cert_file.display(),
+        key_file.display()
+    );
+    outln!("wrote the CA certificate to {}", ca_file.display());
+    Ok(())
 }

@@ -5,11 +5,9 @@ mod resources;
 mod set;
 mod show;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Subcommand;
-use serde_json::json;
 
 use crate::cli::commands::unit::{ClusterView, DryRunArgs};
 use crate::cli::terminal::table;
@@ -18,10 +16,9 @@ use crate::client::Client;
 use crate::cluster::MachineLookup;
 use crate::config::ClientSettings;
 use crate::ids::MachineId;
-use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::machine::{self, MachineInfo};
-use crate::status::machines::{claimed_amounts, machine_note, machines_with_duplicate_id};
-
+use crate::status::machines::{claimed_amounts, machine_note};
+use crate::status::report::machines_to_json;
 use resources::{MachineUsage, fetch_usage, format_amounts};
 
 /// Inspect machines and control which units run on them.
@@ -177,18 +174,6 @@ fn render_machine_table(view: &ClusterView) -> String {
     table::render(&COLUMNS, &machine_rows(view, false).into_iter().map(|(_, row)| row).collect::<Vec<_>>())
 }
 
-pub(in crate::cli) fn machines_to_json(view: &ClusterView) -> Vec<serde_json::Value> {
-    let claimed = claimed_amounts(view);
-    let present = view.machines.iter().map(|(id, info)| present_machine_json(view, id, info, &claimed));
-    present.chain(view.absent_machines.keys().map(|id| absent_machine_json(view, id))).collect()
-}
-
-/// Returns the JSON for an offline machine, of which only the ID, host name and settings are known.
-fn absent_machine_json(view: &ClusterView, id: &MachineId) -> serde_json::Value {
-    let hostname = view.absent_machines.get(id).cloned().flatten();
-    json!({ "id": id, "hostname": hostname, "present": false, "settings": view.settings.get(id) })
-}
-
 /// Returns the table rows of `muster machine ls`, one per machine. If `extended` is set, the rows also show resources,
 /// version and boot ID.
 pub(in crate::cli) fn machine_rows(view: &ClusterView, extended: bool) -> Vec<(&MachineId, Vec<String>)> {
@@ -248,26 +233,10 @@ fn active_unit_count(view: &ClusterView, id: &MachineId) -> usize {
     view.active_unit_counts.get(id).copied().unwrap_or(0)
 }
 
-fn present_machine_json(
-    view: &ClusterView,
-    id: &MachineId,
-    info: &MachineInfo,
-    claimed: &BTreeMap<MachineId, ResourceAmounts>,
-) -> serde_json::Value {
-    let settings = view.settings.get(id).cloned().unwrap_or_default();
-    let mut document = json!(info);
-    document["present"] = json!(true);
-    document["metadata"] = json!(machine::effective_metadata(info, &settings));
-    document["settings"] = json!(settings);
-    document["units"] = json!(active_unit_count(view, id));
-    document["claimed"] = json!(claimed.get(id));
-    document["refused"] = json!(machines_with_duplicate_id(view, id));
-    document
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn machine_with_a_duplicate_id_is_listed() {

@@ -5,11 +5,10 @@ use std::time::{Duration, Instant};
 
 use crate::agent::presence::facts;
 use crate::cli::Failure;
-use crate::cli::commands::cert;
 use crate::cli::terminal::tree::read_tree;
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, MemberInfo};
-use crate::cluster::EnrolledMachines;
-use crate::cluster::MachineLookup;
+use crate::cluster::{EnrolledMachines, MachineLookup};
+use crate::enrollment::certificates::revoke_machine;
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::partition;
 use crate::model::records::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodes};
@@ -55,7 +54,7 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
             }
         }
     }
-    if cert::revoke_machine(client, &id).await? {
+    if revoke_machine(client, &id).await? {
         outln!("{name}: certificates revoked");
     }
     if node_entry.is_some() {

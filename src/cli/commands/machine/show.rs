@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
+use super::resolve_machines;
 use super::resources::{MachineUsage, fetch_usage, format_amounts};
-use super::{absent_machine_json, present_machine_json, resolve_machines};
 use crate::cli::commands::unit::{ClusterView, table, unit_rows};
 use crate::cli::terminal::say::strip_controls;
 use crate::cli::{Failure, Format};
@@ -15,6 +15,7 @@ use crate::ids::MachineId;
 use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::machine;
 use crate::status::machines::{MachineNote, claimed_amounts, machines_with_duplicate_id};
+use crate::status::report::{absent_machine_json, present_machine_json};
 
 pub(super) async fn print_machine_status(
     client: &Client,

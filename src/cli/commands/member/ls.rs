@@ -5,7 +5,8 @@ use serde::Serialize;
 use super::MemberDocument;
 use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
-use crate::client::{Client, MemberInfo, MemberStatus, Reachability, ReportedMemberRole};
+use crate::client::{Client, MemberStatus, Reachability, ReportedMemberRole};
+use crate::status::members::etcd_member_statuses;
 
 /// Renders the member list as a table or as JSON.
 pub async fn list_members(client: &Client, format: Format) -> Result<String, Failure> {
@@ -19,28 +20,6 @@ pub async fn list_members(client: &Client, format: Format) -> Result<String, Fai
         Format::Simple | Format::Extended => Ok(render_member_table(&rows)),
         Format::Json => serde_json::to_string(&rows).map(|text| text + "\n").map_err(Failure::new),
     }
-}
-
-/// Builds member statuses from the plain v2 API, which reports only the members and the leader.
-async fn etcd_member_statuses(client: &Client) -> Result<Vec<MemberStatus>, Failure> {
-    let members = client.members().await?;
-    // Without a leader the list is still worth showing.
-    let leader = match client.leader().await {
-        Ok(leader) => Some(leader.id),
-        Err(error) if error.is_unavailable() => None,
-        Err(error) => return Err(Failure::new(error)),
-    };
-    let to_status = |member: MemberInfo| MemberStatus {
-        leader: leader.as_ref() == Some(&member.id),
-        role: if member.is_learner { ReportedMemberRole::Learner } else { ReportedMemberRole::Voter },
-        member,
-        running: None,
-        lag: None,
-        version: None,
-        reachability: None,
-        round_trip_ms: None,
-    };
-    Ok(members.into_iter().map(to_status).collect())
 }
 
 #[derive(Serialize)]
@@ -149,6 +128,7 @@ fn cluster_version_line(rows: &[MemberListRow<'_>]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::MemberInfo;
 
     #[test]
     fn member_table_shows_role_lag_and_version() {

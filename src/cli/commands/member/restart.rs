@@ -1,36 +1,15 @@
 //! `muster member restart`: rolling restart of store nodes, for example after an upgrade.
 
-use std::collections::BTreeSet;
-use std::convert::Infallible;
-use std::net::IpAddr;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::Instant;
 
-use crate::agent::presence::facts;
 use crate::cli::Failure;
 use crate::cli::commands::lock;
+use crate::cli::terminal::say::print_notice;
 use crate::cli::terminal::signals::ShutdownSignals;
 use crate::client::Client;
-use crate::ids::UnitName;
-use crate::lock::LockSession;
-use crate::lock::queue::LockQueueEntry;
-use crate::model::ActiveState;
-use crate::reboot::member_probe::probe_members;
-use crate::reboot::policy::health::StoreMemberHealth;
-use crate::systemd::{Bus, JobResult, systemctl, systemd1};
-use crate::util::error_chain::format_error_chain;
-
-const STORE_UNIT: &str = "muster-store.service";
-/// Name of the cluster lock that serializes node restarts.
-const RESTART_LOCK_NAME: &str = "muster-store-restart";
-/// TTL of the restart lock. It must exceed the time a node takes to start.
-const LOCK_TTL_SECONDS: u64 = 60;
-/// Time without a response from the store after which the command suggests `--force`.
-const FORCE_HINT_DELAY: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Exit status for a temporary failure (sysexits.h): a timeout, an interruption or the loss of the restart lock.
-const EX_TEMPFAIL: u8 = 75;
+use crate::setup::restart::{RollingRestart, require_local_store_node, restart_node, temporary_failure};
 
 /// Restart this machine's store node once all other members are healthy
 ///
@@ -56,10 +35,15 @@ impl RestartMemberArgs {
             return done;
         }
         let mut signals = ShutdownSignals::listen_with_hup_and_quit()?;
-        let waiter = RollingRestart { client, deadline: self.wait.map(|wait| Instant::now() + wait) };
+        let waiter = RollingRestart {
+            client,
+            deadline: self.wait.map(|wait| Instant::now() + wait),
+            progress: print_notice,
+        };
+        let ticket = lock::new_lock_ticket(1, None)?;
         let mut session = tokio::select! {
-            joined = waiter.join_lock_queue() => joined?,
-            _ = signals.recv() => return Err(temporary_failure("interrupted; the node was not restarted")),
+            joined = waiter.join_lock_queue(ticket) => joined?,
+            _ = signals.recv() => return Err(temporary_failure("interrupted; the node was not restarted").into()),
         };
         let outcome = tokio::select! {
             outcome = waiter.acquire_and_restart(&mut session) => outcome,
@@ -67,150 +51,7 @@ impl RestartMemberArgs {
             _ = signals.recv() => Err(temporary_failure("interrupted; the node may or may not have been restarted")),
         };
         lock::release_lock(session).await;
-        outcome.and(done)
-    }
-}
-
-fn temporary_failure(reason: impl std::fmt::Display) -> Failure {
-    Failure::with_code(EX_TEMPFAIL, reason)
-}
-
-/// Fails unless a store node runs on this machine. A restart would otherwise start a node that may be unconfigured, and
-/// such a node would bootstrap a separate cluster.
-async fn require_local_store_node() -> Result<(), Failure> {
-    let properties = systemctl::read_properties(STORE_UNIT, &["ActiveState"]).await;
-    match properties.as_ref().and_then(|properties| properties.get("ActiveState")).map(String::as_str) {
-        Some(state) if ActiveState::from(state).is_running_or_starting() => Ok(()),
-        Some(state) => Err(Failure::new(format!(
-            "{STORE_UNIT} is {state}: this machine has no running store node to restart"
-        ))),
-        None => Err(Failure::new("cannot restart the node: systemd is not responding")),
-    }
-}
-
-/// Restarts the local store node once this machine holds the restart lock and all other members are healthy.
-struct RollingRestart {
-    client: Client,
-    deadline: Option<Instant>,
-}
-
-impl RollingRestart {
-    /// Adds this machine to the queue of the cluster-wide restart lock. Waits while the store is unavailable.
-    async fn join_lock_queue(&self) -> Result<LockSession, Failure> {
-        let mut joining = std::pin::pin!(LockSession::enqueue(
-            self.client.clone(),
-            RESTART_LOCK_NAME,
-            lock::new_lock_ticket(1, None)?,
-            LOCK_TTL_SECONDS
-        ));
-        let timed_out = async {
-            match self.deadline {
-                Some(deadline) => sleep_until(deadline).await,
-                None => std::future::pending().await,
-            }
-        };
-        let print_hint = async {
-            sleep(FORCE_HINT_DELAY).await;
-            errln!("muster: waiting for the store to respond; pass --force to restart the node anyway");
-            std::future::pending::<Infallible>().await
-        };
-        tokio::select! {
-            joined = &mut joining => joined.map_err(Failure::new),
-            () = timed_out => Err(temporary_failure("timed out waiting for the store; the node was not restarted")),
-            never = print_hint => match never {},
-        }
-    }
-
-    /// Acquires the lock and restarts the node while holding it.
-    async fn acquire_and_restart(&self, session: &mut LockSession) -> Result<(), Failure> {
-        let mut last_reported = String::new();
-        let report_holders = |holders: &[LockQueueEntry]| {
-            let names: Vec<&str> = holders.iter().map(|entry| entry.ticket.hostname.as_str()).collect();
-            let names = names.join(", ");
-            if names != last_reported {
-                errln!("muster: waiting for {names} to release the restart lock");
-                last_reported = names;
-            }
-        };
-        session.acquire(self.deadline, report_holders).await.map_err(temporary_failure)?;
-        tokio::select! {
-            outcome = self.restart_when_others_are_healthy() => outcome,
-            // The lock is lost, so another member may be restarting now.
-            _ = session.keep_alive(|| {}) => Err(temporary_failure("lost the restart lock before the restart was confirmed; run this command again")),
-        }
-    }
-
-    /// Restarts the node once all other members are healthy, then waits until it is healthy too.
-    async fn restart_when_others_are_healthy(&self) -> Result<(), Failure> {
-        self.poll_member_health_until("the other members are healthy", |members| {
-            if !members.iter().any(|member| member.is_local) {
-                return Err("this machine is not a store member".into());
-            }
-            require_healthy(members.iter().filter(|member| !member.is_local))
-        })
-        .await?;
-        restart_node().await?;
-        self.poll_member_health_until("the node is healthy", |members| {
-            require_healthy(members.iter().filter(|member| member.is_local))
-        })
-        .await
-    }
-
-    async fn poll_member_health_until(
-        &self,
-        description: &str,
-        condition: impl Fn(&[StoreMemberHealth]) -> Result<(), String>,
-    ) -> Result<(), Failure> {
-        let addresses: BTreeSet<IpAddr> =
-            facts::routable_addresses().iter().filter_map(|text| text.parse().ok()).collect();
-        let mut last_reported = String::new();
-        loop {
-            let members = probe_members(&self.client, &addresses).await;
-            let reason =
-                match members.map_err(|error| error.to_string()).and_then(|members| condition(&members)) {
-                    Ok(()) => return Ok(()),
-                    Err(reason) => reason,
-                };
-            if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-                return Err(Failure::with_code(
-                    EX_TEMPFAIL,
-                    format!("timed out waiting until {description}: {reason}"),
-                ));
-            }
-            if reason != last_reported {
-                errln!("muster: waiting until {description}: {reason}");
-                last_reported = reason;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-}
-
-fn require_healthy<'a>(members: impl Iterator<Item = &'a StoreMemberHealth>) -> Result<(), String> {
-    let unhealthy: Vec<&str> =
-        members.filter(|member| !member.healthy).map(|member| member.name.as_str()).collect();
-    if unhealthy.is_empty() {
-        Ok(())
-    } else {
-        Err(format!("health check failed for {}", unhealthy.join(", ")))
-    }
-}
-
-/// Restarts the node through systemd and waits until it serves. A leader transfers leadership as it stops.
-async fn restart_node() -> Result<(), Failure> {
-    let to_failure = |error: crate::systemd::BusError| {
-        Failure::new(format!("{STORE_UNIT}: {}", format_error_chain(&error)))
-    };
-    let unit: UnitName = STORE_UNIT.parse()?;
-    let systemd = systemd1::connect(Bus::system()).await.map_err(to_failure)?;
-    match systemd.restart(&unit, &|| {}).await.map_err(to_failure)? {
-        JobResult::Done if crate::cli::commands::cluster::wait_until_store_ready().await => Ok(()),
-        JobResult::Done => Err(Failure::new(format!(
-            "{STORE_UNIT} exited after its restart (run `journalctl -u muster-store` for details)"
-        ))),
-        other => Err(Failure::new(format!(
-            "cannot restart {STORE_UNIT}: {} (run `journalctl -u muster-store` for details)",
-            other.as_str()
-        ))),
+        outcome?;
+        done
     }
 }

@@ -10,9 +10,7 @@ mod render;
 mod request;
 mod retry;
 
-pub(in crate::cli) use render::{
-    format_machine_table as table, format_reboot_notices, reboot_request_command_line,
-};
+pub(in crate::cli) use render::{format_machine_table as table, format_reboot_notices};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;

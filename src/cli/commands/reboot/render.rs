@@ -7,8 +7,8 @@ use crate::clock::wall_time;
 use crate::cluster::MachineLookup;
 use crate::ids::MachineId;
 use crate::model::RecordTime;
-use crate::model::records::reboot::RebootGroup;
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
+use crate::status::problems::reboot_request_command_line;
 
 pub(super) fn format_group_status(overview: &RebootGroupStatus, lookup: &MachineLookup) -> String {
     let percentage = overview
@@ -47,16 +47,6 @@ pub(in crate::cli) fn format_reboot_notices(overview: &RebootGroupStatus, known:
         )
     });
     paused.chain(required).collect()
-}
-
-/// The command line that requests a reboot of `machine`.
-pub(in crate::cli) fn reboot_request_command_line(group: &str, machine: &str) -> String {
-    let group = if group == RebootGroup::default().as_str() {
-        String::new()
-    } else {
-        format!(" --group '{}'", group.replace('\'', r"'\''"))
-    };
-    format!("muster reboot request{group} --machine {machine}")
 }
 
 /// Returns ", until TIME" for a pause that has an end time, or an empty string otherwise.

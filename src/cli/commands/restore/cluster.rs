@@ -7,13 +7,14 @@ use serde::Serialize;
 use tokio_util::bytes::Bytes;
 
 use super::super::backup::{
-    ProgressLine, display_name, format_checksum, open_backup, render_key_count, render_summary,
-    render_v3_counts, verify_backup_file,
+    ProgressLine, display_name, render_key_count, render_summary, render_v3_counts, verify_backup_file,
 };
 use super::warnings::warn_of_open_apis;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::{BackupTransferError, Client, RestoreUpload};
+use crate::store::backup::file::open_backup;
 use crate::store::{BackupReader, BackupSummary, V3Counts};
+use crate::util::text::to_hex;
 
 const READ_BUFFER_BYTES: usize = 1 << 20;
 
@@ -42,7 +43,7 @@ pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<
         Ok(index)
     })?;
     let counts = summary.counts;
-    let sha256 = format_checksum(&summary.sha256);
+    let sha256 = to_hex(&summary.sha256);
     match context.output {
         Format::Json => {
             let document = RestoreResultJson {

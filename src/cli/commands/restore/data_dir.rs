@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::super::backup::{
-    display_name, format_checksum, open_backup, render_key_count, render_v3_counts, verify_backup_file,
-};
+use super::super::backup::{display_name, render_key_count, render_v3_counts, verify_backup_file};
 use super::NewMemberArgs;
 use super::warnings::warn_about_new_cluster;
 use crate::cli::{Context, Failure, Format};
 use crate::config::{StoreFragment, StoreSettings};
+use crate::store::backup::file::open_backup;
 use crate::store::{self, OfflineBackupError, V3Counts};
+use crate::util::text::to_hex;
 
 #[derive(Serialize)]
 struct RestoredMemberDocument<'a> {
@@ -47,7 +47,7 @@ pub(super) fn run(path: &Path, args: NewMemberArgs, context: &Context) -> Result
         summary.v3.get_or_insert_default().revision = restored.revision;
     }
     let (member, cluster) = (format!("{:x}", restored.member_id), format!("{:x}", restored.cluster_id));
-    let (index, keys, sha256) = (restored.index, summary.counts.keys, format_checksum(&summary.sha256));
+    let (index, keys, sha256) = (restored.index, summary.counts.keys, to_hex(&summary.sha256));
     let data_dir = settings.data_dir.as_path();
     match context.output {
         Format::Json => {

@@ -6,8 +6,9 @@ pub(in crate::cli) mod warnings;
 
 use std::path::PathBuf;
 
-use crate::cli::etcd_snapshot::RestoreSource;
+use crate::cli::terminal::say::print_notice;
 use crate::cli::{Context, Failure};
+use crate::store::backup::etcd_snapshot::RestoreSource;
 
 /// Replace all keys of the running cluster with a backup, or create a new cluster from it.
 ///
@@ -75,7 +76,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
             "cannot restore from standard input, because the backup is read twice: save it to a file first",
         ));
     }
-    let source = RestoreSource::open(&args.file, args.skip_hash_check)?;
+    let source = RestoreSource::open(&args.file, args.skip_hash_check, print_notice)?;
     if source.is_from_etcd() {
         errln!("muster: {} is a snapshot of etcd; it holds v3 data and no v2 keys", args.file.display());
     }

@@ -6,7 +6,6 @@ use std::io::IsTerminal;
 use serde_json::json;
 
 use super::{control, list};
-use crate::cli::commands::journal::{FollowEvent, JournalEntry, JournalFollowers, LogQuery};
 use crate::cli::commands::unit::ClusterView;
 use crate::cli::terminal::status_lines::StatusLines;
 use crate::cli::terminal::{signals, table, this_machine};
@@ -16,6 +15,7 @@ use crate::config::ClientSettings;
 use crate::ids::MachineId;
 use crate::model::records::run::{ExecutionOutcome, ExecutionRecord, RunId, RunProgress};
 use crate::model::tree::DirectoryTree;
+use crate::status::logs::{FollowEvent, JournalEntry, JournalFollowers, LogQuery};
 
 /// Maximum number of output lines that an agent saves in the store.
 const MAX_TAIL_LINES: usize = 10;

@@ -1,10 +1,6 @@
 //! `muster status`.
 
-mod fetch;
-mod health;
-mod live;
 mod render;
-mod report;
 
 use std::time::Duration;
 
@@ -16,9 +12,9 @@ use crate::client::Client;
 use crate::clock::wall_time;
 use crate::config::{RebootdFragment, RebootdSettings};
 use crate::model::records::reboot::RebootGroup;
-use health::{OverallHealth, assess_health};
+use crate::status::report::health::{OverallHealth, assess_health};
+use crate::status::report::{StatusReport, fetch, live};
 use render::RenderOptions;
-use report::StatusReport;
 
 /// Show the whole cluster's status on one screen.
 #[derive(clap::Args, Debug)]
@@ -70,7 +66,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
             };
         };
         let mut screen = RefreshingScreen::new(context.output);
-        let mut live = live::StatusWatcher::open(&client, &group, context.output).await;
+        let mut live = live::StatusWatcher::open(&client, &group, context.output == Format::Json).await;
         loop {
             let report = live.report().await;
             screen.show(match report.store_unreachable_error() {
@@ -80,13 +76,6 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
             tokio::time::sleep(interval).await;
         }
     })
-}
-
-/// Returns one sentence per cluster problem, or `None` if access is denied.
-pub(in crate::cli) async fn fetch_problems(client: &Client) -> Option<Vec<String>> {
-    let report = fetch::fetch_report(client, &RebootGroup::default()).await;
-    let (health, problems) = assess_health(&report, wall_time());
-    (health != OverallHealth::Refused && !report.is_access_denied).then_some(problems)
 }
 
 /// Returns whether the cluster is healthy, and the rendered status screen.

@@ -5,8 +5,6 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use url::Url;
 
-use super::health::{OverallHealth, assess_health};
-use super::report::{MemberReport, ReportPart, StatusReport};
 use crate::cli::commands::{heartbeat, machine, reboot, unit};
 use crate::cli::terminal::screen::{Colour, ColourMode};
 use crate::cli::terminal::{screen, table};
@@ -14,6 +12,8 @@ use crate::cluster::MachineLookup;
 use crate::config::is_remote_plain_http;
 use crate::reboot::overview::RebootGroupStatus;
 use crate::status::machines::machine_needs_attention;
+use crate::status::report::health::{OverallHealth, assess_health};
+use crate::status::report::{MemberReport, ReportPart, StatusReport};
 
 /// Maximum number of rows for which a table is shown in full. For a longer table, only totals and the rows with a
 /// problem or note are shown.
@@ -288,8 +288,8 @@ fn indent_lines(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::commands::status::report::MachinesAndUnits;
     use crate::cli::commands::unit::ClusterView;
+    use crate::status::report::MachinesAndUnits;
 
     const PLAIN: fn() -> RenderOptions =
         || RenderOptions { colours: ColourMode::from_enabled(false), show_all: false };
@@ -326,6 +326,7 @@ mod tests {
         let report = StatusReport {
             ca_warnings: vec!["It is being changed".into()],
             is_access_denied: false,
+            lacks_v2_api: false,
             store_warnings: Vec::new(),
             removed: false,
             members: ReportPart::Read(vec![member("m1", "http", None)]),
@@ -392,6 +393,7 @@ mod tests {
         StatusReport {
             ca_warnings: vec![],
             is_access_denied: false,
+            lacks_v2_api: false,
             store_warnings: Vec::new(),
             removed: false,
             members: ReportPart::Read(vec![member("m1", "https", Some(86_400))]),

@@ -4,19 +4,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use jiff::tz::TimeZone;
 
-use super::names;
-use super::source;
+use super::{names, source};
 use crate::cli::braces::expand_all_braces;
-use crate::cli::commands::journal::format_entry;
-use crate::cli::commands::journal::{
-    FollowEvent, JournalEntry, JournalFollowers, LogQuery, TimestampStyle, parse_time, read_history,
-};
 use crate::cli::terminal::this_machine;
 use crate::cli::{Failure, Format};
 use crate::client::{AgentClient, Client};
 use crate::clock::wall_time;
 use crate::config::ClientSettings;
 use crate::ids::{MachineId, UnitName};
+use crate::status::logs::{
+    FollowEvent, JournalEntry, JournalFollowers, LogQuery, TimestampStyle, format_entry, parse_time,
+    read_history,
+};
 use crate::status::{ClusterView, LiveClusterView};
 
 const DEFAULT_LINES: u32 = 10;
@@ -144,7 +143,7 @@ async fn require_journal_entries(
     let mut has_entries = false;
     let found = |_| {
         has_entries = true;
-        Ok(())
+        Ok::<_, Failure>(())
     };
     read_history(agents, machines, &query, found).await?;
     if has_entries { Ok(()) } else { Err(source::unknown_unit_error(&unit)) }

@@ -18,11 +18,11 @@ use tracing::level_filters::LevelFilter;
 
 use crate::cli::Failure;
 use crate::cli::daemons::store;
-use crate::cli::logging::{self, LogOutput};
 use crate::config::{
     EtcdVersion, SettingAssignment, StoreFragment, StoreSettings, section_from_assignments,
     setting_key_for_env_var,
 };
+use crate::daemon::logging::{self, LogOutput};
 use args::{FlagSource, ParsedFlag};
 use flags::{EtcdFlag, FlagHandling};
 
@@ -89,11 +89,12 @@ fn run(arguments: &[String]) -> Result<(), EtcdStartError> {
     };
     let options = EtcdStartOptions::from_flags_and_env(flag_settings, &environment)?;
     let to_start_error = |failure: Failure| EtcdStartError::muster_specific_error(failure.message);
-    logging::init_with(options.log_level, options.log_output).map_err(to_start_error)?;
+    logging::init_with(options.log_level, options.log_output)
+        .map_err(|error| to_start_error(error.into()))?;
     for warning in &options.warnings {
         tracing::warn!("{warning}");
     }
-    store::run_node(options.settings).map_err(to_start_error)
+    store::run_node(options.settings, Failure::new).map_err(to_start_error)
 }
 
 /// Store and log settings derived from etcd's flags and variables.

@@ -16,8 +16,7 @@ use crate::cli::commands::kv::output::{KvOutput, KvOutputFormat, STORE_ERROR_EXI
 use crate::cli::terminal::password;
 use crate::cli::terminal::say::MessageStyle;
 use crate::cli::{Failure, Format};
-use crate::client::srv;
-use crate::client::{CURL_LOG_TARGET, Client, ClientError};
+use crate::client::{CURL_LOG_TARGET, Client, ClientError, FailureKind, srv};
 use crate::config::{ClientSettings, ClientTls, Credentials, KeyPairFiles};
 
 /// Exit status if no endpoint accepts a connection while the member list is being fetched.
@@ -97,7 +96,9 @@ async fn fetch_member_endpoints(settings: ClientSettings, global: &EtcdctlArgs) 
             Ok(urls.map_or(configured, shuffle_urls))
         }
         Err(ClientError::Unavailable { attempts })
-            if attempts.iter().all(|attempt| attempt.connection_failed) =>
+            if attempts
+                .iter()
+                .all(|attempt| matches!(attempt.kind, FailureKind::Refused | FailureKind::Disconnected)) =>
         {
             let error = ClientError::Unavailable { attempts };
             errln!("Error:  {}", output_from_flags(global).error_text(&error));

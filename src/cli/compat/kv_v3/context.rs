@@ -11,7 +11,7 @@ use super::output::{
 use crate::cli::Failure;
 use crate::cli::terminal::password;
 use crate::cli::terminal::say::MessageStyle;
-use crate::client::{V3Client, V3ClientError};
+use crate::client::{FailureKind, V3Client, V3ClientError};
 use crate::config::{ClientFragment, ClientSettings, ClientTlsFragment, Credentials};
 use crate::proto::{JsonMessage, ResponseHeader, Rpc, V3Error};
 
@@ -48,9 +48,7 @@ impl V3Context {
             V3ClientError::Unavailable { .. } | V3ClientError::UnknownOutcome { .. } if self.is_etcdctl() => {
                 self.warn(&error.to_string());
                 match error {
-                    V3ClientError::UnknownOutcome { attempt }
-                        if !attempt.message.starts_with("timed out") =>
-                    {
+                    V3ClientError::UnknownOutcome { attempt } if attempt.kind != FailureKind::TimedOut => {
                         attempt.message.to_string()
                     }
                     _ => "context deadline exceeded".into(),

@@ -8,11 +8,12 @@ use super::commands::{ETCDUTL_COMMANDS, OUTPUT_FLAGS};
 use super::output::{OutputFormat, ResponsePrinter, print_json, unsupported_error};
 use super::program::EmulatedProgram;
 use super::snapshot;
-use crate::cli::commands::backup::{open_backup, verify_backup_file, write_backup_from_data_dir};
-use crate::cli::etcd_snapshot::RestoreSource;
-use crate::cli::terminal::say::{self, MessageStyle};
+use crate::cli::commands::backup::{verify_backup_file, write_backup_from_data_dir};
+use crate::cli::terminal::say::{self, MessageStyle, print_notice};
 use crate::cli::{Failure, block_on};
 use crate::config::StoreFragment;
+use crate::store::backup::etcd_snapshot::RestoreSource;
+use crate::store::backup::file::open_backup;
 use crate::store::{self, KeyCounts};
 
 const ETCDUTL: EmulatedProgram = EmulatedProgram {
@@ -66,7 +67,7 @@ fn run(path: &str, args: V3CommandArgs) -> Result<(), Failure> {
 /// Prints what `endpoint hashkv` prints for a Muster cluster that is restored from the snapshot.
 fn print_hash(args: &V3CommandArgs, printer: ResponsePrinter) -> Result<(), Failure> {
     let path = snapshot::file_operand(args, "hashkv requires exactly one argument")?;
-    let source = RestoreSource::open(&path, true)?;
+    let source = RestoreSource::open(&path, true, print_notice)?;
     let keys = store::load_v3_keys(&verify_backup_file(&source.path)?, &mut open_backup(&source.path)?)?;
     let revision = Some(args.integer_flag_value("rev")).filter(|given| *given > 0).unwrap_or(keys.revision());
     let (hash, compacted) = (keys.hash(revision, &Default::default())?, keys.compact_revision());

@@ -13,13 +13,14 @@ use super::output::{
     unsupported_error,
 };
 use crate::cli::Failure;
-use crate::cli::commands::backup::{BackupTarget, open_backup, verify_backup_file};
+use crate::cli::commands::backup::{BackupTarget, verify_backup_file};
 use crate::cli::commands::restore::warnings::warn_about_new_cluster;
-use crate::cli::etcd_snapshot::{EtcdSnapshot, RestoreSource, SnapshotStatus, file_failure};
-use crate::cli::terminal::say::MessageStyle;
+use crate::cli::terminal::say::{MessageStyle, print_notice};
 use crate::config::{StoreFragment, StoreSettings};
 use crate::proto::SnapshotRequest;
 use crate::store;
+use crate::store::backup::etcd_snapshot::{EtcdSnapshot, RestoreSource, SnapshotStatus};
+use crate::store::backup::file::{BackupFileError, open_backup};
 
 /// Time to wait for the next chunk of a snapshot download. The request timeout applies instead if it is longer.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -86,7 +87,7 @@ pub(super) fn print_status(
     std::fs::metadata(&path)
         .map_err(|error| format!("stat {}: {}", path.display(), os_error_text(&error)))?;
     let SnapshotStatus { hash, revision, keys, bytes } = match EtcdSnapshot::open(&path)? {
-        Some(snapshot) => snapshot.status().map_err(|error| file_failure(&path, &error))?,
+        Some(snapshot) => snapshot.status().map_err(|error| BackupFileError::Invalid(path.clone(), error))?,
         None => backup_status(&path, style)?,
     };
     match printer.format {
@@ -159,7 +160,7 @@ pub(super) fn restore(
     if std::fs::read_dir(&settings.data_dir).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Failure::new(format!("data-dir {:?} exists", settings.data_dir)));
     }
-    let source = RestoreSource::open(&path, args.is_flag_enabled("skip-hash-check"))?;
+    let source = RestoreSource::open(&path, args.is_flag_enabled("skip-hash-check"), print_notice)?;
     let summary = verify_backup_file(&source.path)?;
     let restored = store::restore_data_dir(&settings, &summary, bump, &mut open_backup(&source.path)?)?;
     warn_about_new_cluster(&summary, bump);

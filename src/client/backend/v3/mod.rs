@@ -31,7 +31,7 @@ use url::Url;
 
 use super::{Backend, BackendFuture, BackendWatch, TtlRequirement};
 use crate::client::endpoints::Endpoints;
-use crate::client::error::{ClientError, EtcdError, FailedAttempt};
+use crate::client::error::{ClientError, EtcdError, FailedAttempt, FailureKind};
 use crate::client::grpc::{V3Client, V3ClientError};
 use crate::client::options::{DeleteOptions, GetOptions, PutOptions};
 use crate::client::request::RequestFailure;
@@ -92,7 +92,7 @@ impl V3Backend {
     }
 
     fn failed_attempt(&self, text: &str) -> FailedAttempt {
-        let failure = RequestFailure { text: text.into(), may_be_applied: false, connection_failed: false };
+        let failure = RequestFailure { text: text.into(), may_be_applied: false, kind: FailureKind::Other };
         failure.into_attempt(self.endpoints.url(self.endpoints.preferred_index()))
     }
 

@@ -1,0 +1,235 @@
+//! `muster init`, `muster join` and `muster leave`: add this machine to a cluster or remove it.
+
+use std::io::Read;
+use std::time::Duration;
+
+use super::install::offer_install_if_missing;
+use crate::cli::commands::unit::{drain, set_machine_leaving};
+use crate::cli::terminal::say::print_progress;
+use crate::cli::terminal::signals::{SIGINT_STATUS, ShutdownSignals};
+use crate::cli::{Context, Failure, Format, block_on};
+use crate::client::Client;
+use crate::config::AgentFragment;
+use crate::enrollment::EnrollmentDir;
+use crate::ids::MachineId;
+use crate::setup::host::{LocalMachine, require_local_address};
+use crate::setup::leave::{self, Departure, LeaveOptions};
+use crate::setup::{MachineSetup, init, join, machine_id, require_root};
+use crate::trust::token::{ParsedJoinToken, TokenError};
+
+/// Argument that makes the command read the token from standard input.
+const TOKEN_FROM_STDIN_ARG: &str = "-";
+
+/// Create a new cluster with this machine as its first member
+///
+/// Creates the cluster's CA, the first store node, and this machine's certificates and configuration. Then enables
+/// access control, starts the services and prints the join command for the next two machines. From then on, clients need
+/// a certificate.
+///
+/// If the command fails, fix the reported error and run it again to resume.
+#[derive(clap::Args, Debug)]
+pub struct Init {
+    /// Address or host name at which other machines reach this one [default: the source address of the default route]
+    #[arg(long, value_name = "ADDRESS")]
+    listen: Option<String>,
+}
+
+impl Init {
+    pub fn run(self, context: &Context) -> Result<(), Failure> {
+        require_root()?;
+        let setup = prepare_machine(self.listen.as_deref())?;
+        if self.listen.is_some() {
+            init::require_unchanged_address(&setup.directory, &setup.advertised_host)?;
+        }
+        let (new_token, changed) = block_on(async { Ok(init::create_cluster(&setup).await?) })?;
+        match context.output {
+            Format::Json => jsonln!(new_token.to_json()),
+            Format::Simple | Format::Extended => {
+                let summary = match changed {
+                    true => "is the first machine of the cluster. On the next two machines",
+                    false => "is already in a cluster. To add other machines",
+                };
+                errln!("\n{} {summary}, run this within an hour:\n", setup.host.hostname);
+                outln!("{}", new_token.join_command());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Join this machine to a cluster
+///
+/// Obtains certificates from the cluster's CA, writes /etc/muster/muster.toml and starts the services. The token
+/// identifies the CA, and no secret is sent until the server has been verified against it. The first three machines
+/// become store members.
+///
+/// If the command fails, fix the reported error and run it again with the same token to resume.
+#[derive(clap::Args, Debug)]
+pub struct Join {
+    /// Token from `muster init` or `muster token create`; `-` reads standard input, which keeps it out of the process
+    /// list and shell history
+    #[arg(value_name = "TOKEN")]
+    token: String,
+
+    /// Address or host name at which other machines reach this one [default: the source address of the default route]
+    #[arg(long, value_name = "ADDRESS")]
+    listen: Option<String>,
+}
+
+impl Join {
+    pub fn run(self, _context: &Context) -> Result<(), Failure> {
+        require_root()?;
+        let token = read_token(&self.token)?;
+        let setup = prepare_machine(self.listen.as_deref())?;
+        let join::JoinOutcome { is_new, has_store } =
+            block_on(async { Ok(join::join_cluster(&setup, &token).await?) })?;
+        let role = if has_store { "a store member" } else { "a machine without a store node" };
+        let outcome = if is_new {
+            "has joined the cluster as"
+        } else {
+            "is already in the cluster, so the token was not used; it is"
+        };
+        outln!("{} {outcome} {role}", setup.host.hostname);
+        Ok(())
+    }
+}
+
+fn prepare_machine(listen: Option<&str>) -> Result<MachineSetup, Failure> {
+    let host = LocalMachine::detect()?;
+    let advertised_host = host.advertised_host(listen)?;
+    require_local_address(&advertised_host)?;
+    offer_install_if_missing()?;
+    machine_id::require_unchanged_machine_id()?;
+    Ok(MachineSetup { directory: EnrollmentDir::system()?, host, advertised_host, progress: print_progress })
+}
+
+/// Parses the token from the argument, or from standard input for `-`.
+fn read_token(argument: &str) -> Result<ParsedJoinToken, Failure> {
+    let mut text = argument.to_string();
+    if argument == TOKEN_FROM_STDIN_ARG {
+        text.clear();
+        // Read at most 64 KiB, which is more than any token needs.
+        let mut input = std::io::stdin().lock().take(1 << 16);
+        let read = input.read_to_string(&mut text);
+        read.map_err(|error| Failure::new(format!("cannot read the token from standard input: {error}")))?;
+    }
+    // A pasted line may contain other words around the token.
+    let word = text.split_whitespace().find(|word| word.starts_with("muster") && word.contains('_'));
+    let word = word.unwrap_or(&text).parse();
+    word.or_else(|error| text.parse().map_err(|_| error)).map_err(|error: TokenError| Failure::usage(error))
+}
+
+/// Remove this machine from its cluster
+///
+/// Moves the cluster's units to other machines where they fit, and stops them here. Then removes this machine's store
+/// member, stops Muster and revokes the machine's certificates. Finally deletes the files written by `muster init` or
+/// `muster join`, including the node's data. If the command fails, fix the reported error and run it again.
+#[derive(clap::Args, Debug)]
+pub struct Leave {
+    /// Keep the cluster's units running here, although other machines will also run them; units with OnPartition=stop
+    /// still stop
+    #[arg(long)]
+    keep_units: bool,
+
+    /// Time to wait for units to run elsewhere before stopping them anyway
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "90s")]
+    wait: Duration,
+
+    /// Clean up locally even if the cluster is unreachable or would lose its store; finish with `muster machine remove`
+    /// on another machine
+    #[arg(long)]
+    force: bool,
+}
+
+impl Leave {
+    pub fn run(self, context: &Context) -> Result<(), Failure> {
+        require_root()?;
+        if leave::clean_up_if_never_joined()? {
+            outln!(
+                "this machine had not joined a cluster; removed the files of an unfinished `muster join` or `muster init`"
+            );
+            return Ok(());
+        }
+        let options = LeaveOptions {
+            keep_units: self.keep_units,
+            force: self.force,
+            agent: context.section::<AgentFragment>()?.try_into()?,
+            progress: print_progress,
+        };
+        block_on(async {
+            let departure =
+                Departure::prepare(options, context.section()?, &context.client_settings()?.endpoints)
+                    .await?;
+            if let Some(store) = departure.store()
+                && let Err(failure) = self.drain_and_remove_member(&departure, store).await
+            {
+                clear_leaving_flag(store, &departure.host.id).await;
+                return Err(failure);
+            }
+            departure.finish().await?;
+            outln!("{} has left the cluster", departure.host.hostname);
+            Ok(())
+        })
+    }
+
+    /// Moves this machine's units elsewhere, then removes its member from the store.
+    async fn drain_and_remove_member(&self, departure: &Departure, store: &Client) -> Result<(), Failure> {
+        let id = &departure.host.id;
+        let mut signals = ShutdownSignals::listen()?;
+        if departure.should_drain() {
+            let request_drain = async || set_machine_leaving(store, id, true).await;
+            tokio::select! {
+                drained = drain(store, id, self.wait, request_drain) => {
+                    departure.ignore_error_if_forced(drained.map_err(|failure| failure.message))?;
+                }
+                signal = signals.recv() => {
+                    let reason = format!("{signal}: this machine stays in the cluster; units that have already moved may move back");
+                    return Err(Failure::with_code(SIGINT_STATUS, reason));
+                }
+            }
+        }
+        // From here on, a signal exits immediately without a rollback, because the remaining steps cannot be undone.
+        tokio::spawn(async move {
+            signals.recv().await;
+            errln!("muster: interrupted: run `muster leave` again, with --force if it asks for that");
+            std::process::exit(SIGINT_STATUS.into());
+        });
+        Ok(departure.remove_member().await?)
+    }
+}
+
+/// Clears the `leaving` flag in the machine's record, so that units can be placed on the machine again.
+async fn clear_leaving_flag(store: &Client, id: &MachineId) {
+    if let Err(failure) = set_machine_leaving(store, id, false).await {
+        errln!(
+            "cannot cancel the drain: {}; no units are placed on this machine until you run `systemctl restart \
+             muster-agent`",
+            failure.message
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::trust::fingerprint::Fingerprint;
+    use crate::trust::token::{JoinSecret, TokenAddress};
+
+    #[test]
+    fn token_is_extracted_from_a_pasted_command() {
+        let addresses = vec![TokenAddress::new("10.0.0.1", 2379).unwrap()];
+        let token =
+            ParsedJoinToken::new(addresses, Fingerprint([1; 32]), JoinSecret::generate().unwrap()).unwrap();
+        let word = token.reveal();
+        for text in [word.clone(), format!("echo {word} | muster join -"), format!(" {word}\n")] {
+            assert_eq!(read_token(&text).unwrap(), token, "{text}");
+        }
+        let (first, second) = word.split_at(50);
+        assert_eq!(
+            read_token(&format!("{first}\n{second}")).unwrap(),
+            token,
+            "a line break inside the token"
+        );
+        assert_eq!(read_token("muster1_abc").unwrap_err().code, 64);
+    }
+}

@@ -1,0 +1,98 @@
+//! `muster ssh`.
+
+use std::net::IpAddr;
+use std::process::{Command, Stdio};
+
+use url::Url;
+
+use super::unit::{ClusterView, unit_name};
+use crate::cli::failure::propagate_exit_status;
+use crate::cli::{Context, Failure, block_on};
+use crate::client::Client;
+use crate::ids::MachineId;
+
+/// Log in with ssh(1) to a machine, or to the machine that runs a unit
+///
+/// Connects to the machine's address, using your ssh configuration. Exits with the status of ssh.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    /// Machine (host name, machine ID or a prefix of either) or unit
+    #[arg(value_name = "MACHINE|UNIT")]
+    target: String,
+
+    /// User to log in as
+    #[arg(short, long, value_name = "USER")]
+    login: Option<String>,
+
+    /// Port to connect to instead of 22
+    #[arg(short, long)]
+    port: Option<u16>,
+
+    /// Command to run instead of a shell
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
+    command: Vec<String>,
+}
+
+pub(in crate::cli) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+    let client = Client::new(&context.client_settings()?)?;
+    let view = block_on(async { Ok(ClusterView::load(&client).await?) })?;
+    let machine = resolve_target(&view, &args.target)?;
+    let address = ssh_address(&view, &machine)
+        .ok_or_else(|| Failure::new(format!("{} reports no valid address", view.machine_name(&machine))))?;
+    let mut ssh = Command::new("ssh");
+    ssh.args(args.login.iter().flat_map(|user| ["-l", user.as_str()]));
+    ssh.args(args.port.iter().flat_map(|port| ["-p".to_string(), port.to_string()]));
+    // `--` keeps ssh from parsing the address as an option. The address is untrusted, because the remote machine reports
+    // it.
+    ssh.arg("--").arg(address).args((!args.command.is_empty()).then_some("--")).args(&args.command);
+    let status = ssh.stdin(Stdio::inherit()).status();
+    propagate_exit_status(status.map_err(|error| Failure::new(format!("cannot run ssh: {error}")))?)
+}
+
+/// Returns the machine named `target`. If there is none, treats `target` as a unit name and returns that unit's machine.
+fn resolve_target(view: &ClusterView, target: &str) -> Result<MachineId, Failure> {
+    let lookup_error = match view.find_machine(target) {
+        Ok(machine) => return Ok(machine),
+        Err(lookup_error) => Failure::new(lookup_error),
+    };
+    let Ok(unit) = unit_name(target) else { return Err(lookup_error) };
+    if !view.units.contains_key(&unit) {
+        return Err(lookup_error);
+    }
+    let unit_machine = view.machine_running_unit(&unit).or_else(|| view.placed_on(&unit)).cloned();
+    unit_machine.ok_or_else(|| Failure::new(format!("{unit} is not placed on any machine")))
+}
+
+/// Returns the host of the machine's agent API, or else its first address.
+fn ssh_address(view: &ClusterView, machine: &MachineId) -> Option<String> {
+    let info = view.machines.get(machine)?;
+    let api = info.api_url.as_deref().and_then(|text| Url::parse(text).ok());
+    let host = api.and_then(|url| Some(url.host_str()?.trim_matches(['[', ']']).to_string()));
+    host.or_else(|| info.addresses.first().cloned()).filter(|host| is_safe_ssh_host(host))
+}
+
+/// Returns whether `word` is a plain IP address or host name, and so is safe to pass to ssh. Addresses reported by
+/// machines are untrusted, and ssh interprets special characters in a destination.
+pub(in crate::cli) fn is_safe_ssh_host(word: &str) -> bool {
+    let is_name = |word: &str| {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+        !word.is_empty() && !word.starts_with('-') && word.chars().all(is_allowed)
+    };
+    word.parse::<IpAddr>().is_ok() || is_name(word)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_cannot_inject_ssh_options() {
+        for is_allowed in ["10.0.0.1", "fd00::1", "m1", "m1.example.com", "web_1"] {
+            assert!(is_safe_ssh_host(is_allowed), "{is_allowed}");
+        }
+        for bad in ["", "-oProxyCommand=id", "-oProxyCommand=sh -c id", "a b", "root@m1", "m1;id", "ssh://m1"]
+        {
+            assert!(!is_safe_ssh_host(bad), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Sets up logging for daemons: to the journal under systemd, otherwise to standard error. `MUSTER_LOG` sets global and
+//! per-module levels, such as `debug` or `info,muster::raft=trace`.
+
+mod audit_format;
+mod journal_format;
+pub mod log_level;
+
+use std::env::VarError;
+use std::io::IsTerminal;
+
+use tracing::level_filters::LevelFilter;
+use tracing::{Metadata, Subscriber};
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::filter::{Targets, filter_fn};
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::{FormatFields, layer};
+use tracing_subscriber::{Layer, layer::SubscriberExt, reload, util::SubscriberInitExt};
+
+use crate::util::text::strip_controls_per_line;
+use audit_format::JsonAuditFormat;
+use journal_format::JournalLogFormat;
+
+const LOG_LEVEL_ENV_VAR: &str = "MUSTER_LOG";
+
+/// Tracing target of audit lines, by which the logger identifies them.
+pub const AUDIT_LOG_TARGET: &str = "muster::audit";
+
+#[derive(Debug, thiserror::Error)]
+#[error("{LOG_LEVEL_ENV_VAR}: expected levels such as debug or info,muster::raft=trace: {0}")]
+pub struct LogFilterError(String);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogOutput {
+    /// Log to the systemd journal if the process is connected to it, otherwise to standard error.
+    Journal,
+    Stderr,
+    Stdout,
+}
+
+/// Starts logging at level `info`. Call once, and only in daemons: commands print directly.
+pub fn init() -> Result<(), LogFilterError> {
+    init_with(LevelFilter::INFO, LogOutput::Journal)
+}
+
+/// Starts logging with the given level and output. `MUSTER_LOG` overrides the level. Call once.
+///
+/// # Errors
+/// Fails if `MUSTER_LOG` is invalid.
+pub fn init_with(level: LevelFilter, output: LogOutput) -> Result<(), LogFilterError> {
+    let filter = match std::env::var(LOG_LEVEL_ENV_VAR) {
+        Ok(directives) if !directives.is_empty() => parse_log_filter(&directives)?,
+        Ok(_) | Err(VarError::NotPresent) => filter_for_level(level),
+        Err(error @ VarError::NotUnicode(_)) => return Err(invalid_filter(error)),
+    };
+    let (subscriber, set_level) = filtered_subscriber(filter, output);
+    log_level::install_setter(set_level);
+    subscriber.init();
+    Ok(())
+}
+
+/// Returns a subscriber that writes the events that pass `filter`, and a function that changes its level.
+fn filtered_subscriber(
+    filter: Targets,
+    output: LogOutput,
+) -> (impl Subscriber + Send + Sync, impl Fn(LevelFilter) -> Result<(), String> + Send + Sync) {
+    let (filter, handle) = reload::Layer::new(filter);
+    let set_level = move |level| handle.reload(filter_for_level(level)).map_err(|error| error.to_string());
+    // The filter must be the outermost layer, so that `tracing` knows the maximum enabled level. Otherwise every
+    // `trace!` call in a library would query the subscriber.
+    (build_log_subscriber(output).with(filter), set_level)
+}
+
+/// Returns a subscriber that writes all events: audit events in their own format, the others as log lines.
+fn build_log_subscriber(output: LogOutput) -> impl Subscriber + Send + Sync {
+    let to_journal = output == LogOutput::Journal && is_stderr_connected_to_journal();
+    let lines = layer().fmt_fields(SanitizingFieldFormatter);
+    let json = layer().event_format(JsonAuditFormat);
+    let (lines, audit) = match (tracing_journald::layer().ok().filter(|_| to_journal), output) {
+        (Some(journal), _) => (
+            lines.event_format(JournalLogFormat).with_writer(std::io::stderr).with_ansi(false).boxed(),
+            // Audit fields keep their names in the journal, without a prefix.
+            journal.with_syslog_identifier("muster".into()).with_field_prefix(None).boxed(),
+        ),
+        (None, LogOutput::Stdout) => (lines.with_ansi(std::io::stdout().is_terminal()).boxed(), json.boxed()),
+        (None, LogOutput::Journal | LogOutput::Stderr) => (
+            lines.with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal()).boxed(),
+            json.with_writer(std::io::stderr).boxed(),
+        ),
+    };
+    let lines = lines.with_filter(filter_fn(|event| !is_audit_event(event)));
+    tracing_subscriber::registry().with(lines.and_then(audit.with_filter(filter_fn(is_audit_event))))
+}
+
+/// Log field formatter that strips terminal escape sequences. The default formatter of `tracing` does not strip them
+/// from `Display` values.
+struct SanitizingFieldFormatter;
+
+impl<'writer> FormatFields<'writer> for SanitizingFieldFormatter {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&strip_controls_per_line(&text))
+    }
+}
+
+fn is_audit_event(event: &Metadata<'_>) -> bool {
+    event.target() == AUDIT_LOG_TARGET
+}
+
+/// Parses the value of `MUSTER_LOG`. Rejects a bare word that is not a level: `tracing` would treat it as a module name
+/// and silently disable all other logging.
+fn parse_log_filter(directives: &str) -> Result<Targets, LogFilterError> {
+    for part in directives.split(',').filter(|part| !part.trim().is_empty()) {
+        let (module, level) =
+            part.rsplit_once('=').map_or((None, part), |(module, level)| (Some(module), level));
+        if level.trim().is_empty() || level.parse::<LevelFilter>().is_err() {
+            return Err(invalid_filter(format!("invalid level \"{}\"", level.trim())));
+        }
+        if module.is_some_and(|module| module.trim().is_empty()) {
+            return Err(invalid_filter(format!("missing module name in \"{part}\"")));
+        }
+    }
+    // Always let audit events through: a store setting turns them on or off, not `MUSTER_LOG`.
+    directives
+        .parse()
+        .map(|targets: Targets| targets.with_target(AUDIT_LOG_TARGET, LevelFilter::INFO))
+        .map_err(invalid_filter)
+}
+
+fn invalid_filter(error: impl std::fmt::Display) -> LogFilterError {
+    LogFilterError(error.to_string())
+}
+
+/// Returns the filter for `level`, with noisy dependencies turned down. Openraft logs every step at `debug` and every
+/// lost connection at `warn`; the DNS server logs every query at `info`.
+fn filter_for_level(level: LevelFilter) -> Targets {
+    let raft = match level {
+        LevelFilter::TRACE => LevelFilter::TRACE,
+        LevelFilter::DEBUG => LevelFilter::INFO,
+        _ => LevelFilter::ERROR,
+    };
+    let dns_level = if level >= LevelFilter::DEBUG { level } else { level.min(LevelFilter::WARN) };
+    let all = Targets::new().with_default(level).with_target("openraft", raft);
+    all.with_target("hickory_server", dns_level).with_target(AUDIT_LOG_TARGET, LevelFilter::INFO)
+}
+
+/// Returns whether standard error is connected to the systemd journal. Compares the device and inode of standard error
+/// with `$JOURNAL_STREAM` (systemd.exec(5)).
+fn is_stderr_connected_to_journal() -> bool {
+    let Ok(stream) = std::env::var("JOURNAL_STREAM") else { return false };
+    let Ok(stat) = nix::sys::stat::fstat(std::io::stderr()) else { return false };
+    stream == format!("{}:{}", stat.st_dev, stat.st_ino)
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+
+    use super::*;
+
+    #[test]
+    fn log_fields_lose_escape_sequences() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let log = layer()
+            .fmt_fields(SanitizingFieldFormatter)
+            .event_format(JournalLogFormat)
+            .with_writer(file.reopen().unwrap());
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(log), || {
+            tracing::warn!(host = %"a\x1b[2Jb", "refused");
+        });
+        assert_eq!(std::fs::read_to_string(file.path()).unwrap(), "<4>refused host=ab\n");
+    }
+
+    #[test]
+    fn subscriber_reports_the_configured_level_as_its_maximum() {
+        let (subscriber, _) = filtered_subscriber(filter_for_level(LevelFilter::INFO), LogOutput::Stderr);
+        assert_eq!(subscriber.max_level_hint(), Some(LevelFilter::INFO));
+    }
+
+    #[test]
+    fn global_and_per_module_levels_are_parsed() {
+        let chosen = parse_log_filter("warn,muster::raft=trace").unwrap();
+        assert!(chosen.would_enable("muster::raft::node", &Level::TRACE));
+        assert!(chosen.would_enable("muster::store", &Level::WARN));
+        assert!(!chosen.would_enable("muster::store", &Level::INFO));
+    }
+
+    #[test]
+    fn invalid_level_is_rejected() {
+        for wrong in ["muster=loud", "a=b=c", "loud", "muster", "junk=,=", "=debug", "info,=", "muster="] {
+            let failure = parse_log_filter(wrong).unwrap_err();
+            assert!(failure.to_string().starts_with("MUSTER_LOG: expected levels"), "{failure}");
+        }
+    }
+
+    #[test]
+    fn openraft_is_less_verbose_except_at_trace() {
+        let is_enabled =
+            |level: LevelFilter, of: Level| filter_for_level(level).would_enable("openraft::core", &of);
+        assert!(is_enabled(LevelFilter::INFO, Level::ERROR) && !is_enabled(LevelFilter::INFO, Level::WARN));
+        assert!(is_enabled(LevelFilter::DEBUG, Level::INFO) && !is_enabled(LevelFilter::DEBUG, Level::DEBUG));
+        assert!(is_enabled(LevelFilter::TRACE, Level::TRACE));
+        assert!(filter_for_level(LevelFilter::INFO).would_enable("muster::agent", &Level::INFO));
+    }
+}

@@ -1,0 +1,230 @@
+//! Checks the cluster from this machine: reachability, clock skew and versions.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use url::Url;
+
+use super::{Finding, SettingsSource, records};
+use crate::client::{Client, MemberInfo};
+use crate::clock::wall_time;
+use crate::enrollment::certificates::{indicates_machine_removed, is_rejected_by_members};
+use crate::model::REBOOT_DIR;
+use crate::model::records::reboot::{RebootGroup, RebootdInfo, parse_group_from_key, parse_rebootd_info_key};
+use crate::status::ClusterView;
+use crate::status::problems::reboot_request_command_line;
+use crate::status::report::fetch;
+use crate::status::report::health::{OverallHealth, assess_health};
+
+const NETWORK_CHECK_NAME: &str = "network";
+/// Timeout for probing a host. A host that does not respond in time is reported as down or blocked by a firewall.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_PROBED_AGENTS: usize = 64;
+/// Largest accepted difference between this machine's clock and a store member's clock. A larger difference disturbs
+/// certificate validation and makes timestamps misleading.
+const MAX_CLOCK_SKEW_SECONDS: i64 = 5;
+
+pub(super) async fn check_cluster(source: &impl SettingsSource) -> Vec<Finding> {
+    // Connect with the machine's certificate, which grants all reads needed here; the `root` user has a certificate only
+    // on store members. Invalid settings were already reported by the configuration check.
+    let Ok(settings) = source.machine_client_settings() else { return Vec::new() };
+    let client = match Client::new(&settings) {
+        Ok(client) => client,
+        Err(error) => {
+            let message = format!("skipped the cluster, network, clock and version checks: {error}");
+            return vec![Finding::unknown("cluster", message)];
+        }
+    };
+    let listed = client.members().await;
+    let has_no_leader = listed.is_ok() && client.leader().await.is_err();
+    let members = match listed {
+        refused
+            if indicates_machine_removed(&refused)
+                || has_no_leader && is_rejected_by_members(&client).await =>
+        {
+            return vec![Finding::failed(
+                "cluster",
+                "access denied because this machine was removed",
+                "muster leave --force, then muster join with a new token",
+            )];
+        }
+        Ok(members) => members,
+        Err(error) => {
+            let message = error.to_string().lines().next().unwrap_or_default().to_string();
+            return vec![Finding::failed(
+                "store",
+                message,
+                "run `systemctl status muster-store` on the store members, or `muster init` or `muster join` if this \
+                 machine is not in a cluster",
+            )];
+        }
+    };
+    let mut findings = check_member_ports(&members).await;
+    findings.extend(check_clocks(&client, &members).await);
+    if let Ok(view) = ClusterView::load_units(&client).await {
+        findings.extend(check_agent_ports(&view).await);
+        findings.extend(view.machines.values().filter_map(check_agent_stopped));
+        findings.push(check_versions(&view));
+    }
+    findings.extend(records::check_records(&client).await);
+    findings.extend(check_required_reboots(&client).await);
+    let user_client = source.client_settings().ok().and_then(|settings| Client::new(&settings).ok());
+    let problems = match &user_client {
+        Some(user_client) => fetch_problems(user_client).await,
+        None => None,
+    };
+    findings.extend(match problems {
+        None => vec![Finding::unknown(
+            "cluster",
+            "units and reboots not checked: run `muster doctor` as root on a store member",
+        )],
+        Some(problems) if problems.is_empty() => vec![Finding::ok("cluster", "healthy")],
+        Some(problems) => problems
+            .into_iter()
+            .map(|problem| Finding::failed("cluster", problem, "run `muster status` for details"))
+            .collect(),
+    });
+    findings
+}
+
+/// Opens a TCP connection to `url`. The error distinguishes a closed port from dropped packets.
+async fn probe_port(url: &Url) -> Result<(), String> {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_string();
+    let port = url.port_or_known_default().unwrap_or_default();
+    match timeout(PROBE_TIMEOUT, TcpStream::connect((host, port))).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => {
+            Err(format!("refuses connections: nothing listens on port {port}"))
+        }
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => Err(format!("does not respond (the host is down, or a firewall blocks port {port})")),
+    }
+}
+
+/// Probes the URLs concurrently and reports the unreachable ones.
+async fn probe_ports(targets: Vec<(String, Url)>, fix: &str) -> Vec<Finding> {
+    let results = join_all(targets.iter().map(async |(name, url)| (name, url, probe_port(url).await))).await;
+    let failed = results.into_iter().filter_map(|(name, url, outcome)| Some((name, url, outcome.err()?)));
+    failed
+        .map(|(name, url, reason)| {
+            Finding::failed(NETWORK_CHECK_NAME, format!("{name} at {url} {reason}"), fix)
+        })
+        .collect()
+}
+
+/// Probes the client and peer URLs of all store members.
+async fn check_member_ports(members: &[MemberInfo]) -> Vec<Finding> {
+    let urls = |member: &MemberInfo| {
+        let all = member.client_urls.iter().chain(&member.peer_urls);
+        let name = if member.name.is_empty() { member.id.clone() } else { member.name.clone() };
+        all.filter_map(|url| Url::parse(url).ok()).map(move |url| (name.clone(), url)).collect::<Vec<_>>()
+    };
+    let targets: Vec<_> = members.iter().flat_map(urls).collect();
+    let count = targets.len();
+    let unreachable = probe_ports(
+        targets,
+        "on that machine, run `systemctl status muster-store` and check the firewall (`nft list ruleset`)",
+    )
+    .await;
+    match unreachable.is_empty() {
+        true => {
+            vec![Finding::ok(NETWORK_CHECK_NAME, format!("all {count} store member addresses are reachable"))]
+        }
+        false => unreachable,
+    }
+}
+
+/// Checks that this machine can connect to the HTTP API of the cluster's agents.
+async fn check_agent_ports(view: &ClusterView) -> Vec<Finding> {
+    let probe_target = |info: &crate::model::records::machine::MachineInfo| {
+        Some((info.hostname.clone(), Url::parse(info.api_url.as_deref()?).ok()?))
+    };
+    let targets = view.machines.values().filter_map(probe_target).take(MAX_PROBED_AGENTS).collect();
+    probe_ports(targets, "on that machine, run `systemctl status muster-agent` and check the firewall; until then, its logs can only be \
+     read locally").await
+}
+
+/// Returns a failed check if the store marks a machine's agent as stopped.
+///
+/// Muster 0.1 could set this mark while the agent was still running. `systemctl start` would then do nothing, so the
+/// suggested fix is `systemctl restart`.
+fn check_agent_stopped(info: &crate::model::records::machine::MachineInfo) -> Option<Finding> {
+    let name = &info.hostname;
+    info.agent_stopped.then(|| {
+        Finding::failed(
+            "cluster",
+            format!("the agent of {name} is marked as stopped"),
+            format!("run systemctl restart muster-agent on {name}"),
+        )
+    })
+}
+
+/// Reports members whose clocks differ from this machine's.
+async fn check_clocks(client: &Client, members: &[MemberInfo]) -> Vec<Finding> {
+    let measure_skew = async |member: &MemberInfo| {
+        let url = member.client_urls.iter().find_map(|url| Url::parse(url).ok())?;
+        let remote_time = timeout(PROBE_TIMEOUT, client.server_time(&url)).await.ok()??;
+        Some((member.name.clone(), remote_time.as_second() - wall_time().as_second()))
+    };
+    let skews: Vec<_> = join_all(members.iter().map(measure_skew)).await.into_iter().flatten().collect();
+    let findings: Vec<Finding> = skews
+        .iter()
+        .filter(|(_, seconds)| seconds.abs() > MAX_CLOCK_SKEW_SECONDS)
+        .map(|(name, seconds)| {
+            let direction = if *seconds > 0 { "ahead of" } else { "behind" };
+            let message = format!("{name} is {}s {direction} this machine", seconds.abs());
+            Finding::failed("clock", message, "run `timedatectl set-ntp true` on both machines")
+        })
+        .collect();
+    match (skews.is_empty(), findings.is_empty()) {
+        (true, _) => Vec::new(),
+        (false, true) => vec![Finding::ok("clock", "in sync with the store members")],
+        (false, false) => findings,
+    }
+}
+
+/// Reports machines that run a different version than this binary.
+fn check_versions(view: &ClusterView) -> Finding {
+    let own_version = env!("CARGO_PKG_VERSION");
+    let mut others: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for info in view.machines.values().filter(|info| info.version != own_version) {
+        others.entry(&info.version).or_default().push(&info.hostname);
+    }
+    let descriptions: Vec<String> =
+        others.iter().map(|(version, names)| format!("{} on {}", version, names.join(", "))).collect();
+    match descriptions.is_empty() {
+        true => Finding::ok("version", format!("{own_version} on all machines")),
+        false => Finding::failed(
+            "version",
+            format!("{own_version} here, {}", descriptions.join("; ")),
+            "upgrade the machines with older versions (see `muster help upgrade`)",
+        ),
+    }
+}
+
+async fn check_required_reboots(client: &Client) -> Vec<Finding> {
+    let records = match client.read_tree(REBOOT_DIR).await {
+        Ok(tree) => tree.files,
+        Err(error) => return vec![Finding::unknown("reboot", format!("not checked: {error}"))],
+    };
+    let findings = records.iter().filter_map(|(key, file)| {
+        let (id, group) = (parse_rebootd_info_key(key)?, parse_group_from_key(key)?);
+        let member: RebootdInfo = serde_json::from_str(&file.value).ok()?;
+        let required = member.required_reboot.filter(|_| !records.contains_key(&group.request_key(&id)))?;
+        let name = format!("{}/{}", member.hostname, id.short());
+        let message = format!("{name} needs a reboot: {}", required.reason);
+        Some(Finding::failed("reboot", message, reboot_request_command_line(group.as_str(), &name)))
+    });
+    findings.collect()
+}
+
+/// Returns one sentence per cluster problem, or `None` if access is denied.
+pub async fn fetch_problems(client: &Client) -> Option<Vec<String>> {
+    let report = fetch::fetch_report(client, &RebootGroup::default()).await;
+    let (health, problems) = assess_health(&report, wall_time());
+    (health != OverallHealth::Refused && !report.is_access_denied).then_some(problems)
+}

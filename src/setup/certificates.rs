@@ -1,0 +1,191 @@
+//! Procedures that need the CA key of a store member: user certificates, key exchange and CA rotation.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::tokens::revoke_all_tokens;
+use super::{Progress, SetupError, failed, require_root, usage};
+use crate::client::Client;
+use crate::clock::wall_time;
+use crate::enrollment::certificates::put_certificate_record;
+use crate::enrollment::{
+    CaRotation, CertificateHolder, EnrollmentDir, EnrollmentError, EnrollmentFile, RotationProgress,
+    RotationStatus, fetch_ca_keys, fingerprint_strings,
+};
+use crate::ids::AdmissionId;
+use crate::model::lookup::{self, KnownMachine};
+use crate::model::records::certificate::{self, AdmissionRecord, CaFingerprints};
+use crate::model::{RecordTime, builtin_roles};
+use crate::trust::authority::{
+    CERTIFICATE_LIFETIME, CertificateSubject, PrivateKey, SigningRequest, is_cluster_ca, new_admission_id,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Number of consecutive polls without progress after which `muster cert rotate-ca` prints troubleshooting advice.
+const POLLS_BEFORE_STALL_HINT: u32 = 20;
+
+pub struct UserCertificate {
+    pub admission: AdmissionId,
+    pub cert_file: PathBuf,
+    pub key_file: PathBuf,
+    pub ca_file: PathBuf,
+}
+
+/// Signs a user certificate with the local copy of the CA key. Writes the certificate, its private key and the CA
+/// certificate to the directory `out`.
+pub async fn issue_user_certificate(
+    client: &Client,
+    name: &str,
+    out: &Path,
+) -> Result<UserCertificate, SetupError> {
+    let subject = CertificateSubject::user(name).map_err(usage)?;
+    let folder = EnrollmentDir::system()?;
+    let authority = folder.load_signing_ca()?.ok_or_else(|| {
+        failed("CA key not found on this machine: run this command as root on a store member")
+    })?;
+    if out.exists() && !out.is_dir() {
+        return Err(usage(format!("--out: {} is not a directory", out.display())));
+    }
+    let ca_file = out.join("ca.crt");
+    if std::fs::read_to_string(&ca_file).is_ok_and(|text| !is_cluster_ca(&text)) {
+        return Err(failed(format!(
+            "{} belongs to another CA and would be overwritten: choose another directory with --out",
+            ca_file.display()
+        )));
+    }
+    let (now, admission) = (wall_time(), new_admission_id()?);
+    let key = PrivateKey::generate()?;
+    let request = key.signing_request(&[]).and_then(|request| SigningRequest::from_pem(&request))?;
+    let signed = authority.sign(&request, &subject, &admission, now)?;
+    let admitted = AdmissionRecord {
+        common_names: vec![name.into()],
+        keys: None,
+        machine: None,
+        hostname: String::new(),
+        since: RecordTime::new(now),
+        expires_at: RecordTime::new(now + CERTIFICATE_LIFETIME),
+        ca_state: CaFingerprints {
+            signed_by: Some(vec![authority.fingerprint().to_string()]),
+            ..CaFingerprints::default()
+        },
+    };
+    put_certificate_record(client, &certificate::admission_record_key(&admission), &admitted).await?;
+    client.ensure_user(name, &[]).await?;
+    let (cert_file, key_file) = (out.join(format!("{name}.crt")), out.join(format!("{name}.key")));
+    EnrollmentDir::write_outside_enrollment_dir(&key_file, &key.to_pem(), 0o600)?;
+    EnrollmentDir::write_outside_enrollment_dir(&cert_file, &signed, 0o644)?;
+    let trusted = folder.read(EnrollmentFile::Authority)?.unwrap_or_default();
+    EnrollmentDir::write_outside_enrollment_dir(&ca_file, &trusted, 0o644)?;
+    Ok(UserCertificate { admission, cert_file, key_file, ca_file })
+}
+
+/// Fetches missing CA private keys from the other store members. Then records in the store which CA keys this member
+/// has.
+pub async fn sync_ca_keys(client: &Client) -> Result<(), SetupError> {
+    require_root()?;
+    let directory = EnrollmentDir::system()?;
+    let _key_lock = directory.lock_ca_keys()?;
+    let trusted = client.trusted_certificates().await?;
+    let members = client.members().await?;
+    let (local_keys, missing) = fetch_ca_keys(&directory, &trusted, &members).await?;
+    let report =
+        CaFingerprints { held_ca_keys: Some(fingerprint_strings(&local_keys)), ..CaFingerprints::default() };
+    let node = Client::new(&directory.client_settings(client.endpoints(), Some(EnrollmentFile::Store)))?;
+    node.report_ca_status(&report).await?;
+    missing.map_or(Ok(()), |error| Err(failed(error)))
+}
+
+/// Replaces the CA, or resumes its replacement, without waiting for the machines and users in `without`.
+pub async fn rotate_ca(
+    client: &Client,
+    without: &[String],
+    progress: Progress,
+) -> Result<RotationStatus, SetupError> {
+    require_root()?;
+    let directory = EnrollmentDir::system()?;
+    if directory.read(EnrollmentFile::Store)?.is_none() {
+        return Err(failed("run this command on a store member: only members have the CA key"));
+    }
+    let rotation = CaRotation::new(client.clone(), directory);
+
+    let rotation_status = rotation.status(wall_time()).await?;
+    let skipped = resolve_common_names(&rotation_status, without)?;
+    if rotation_status.ca_record.rotation.is_some() {
+        progress("resuming an unfinished CA rotation");
+    }
+    rotation.begin(&skipped, wall_time()).await?;
+    complete_rotation(&rotation, progress).await?;
+    let rotation_status = rotation.status(wall_time()).await?;
+    revoke_all_tokens(client).await?;
+    Ok(rotation_status)
+}
+
+/// Runs the remaining stages of a CA rotation and reports its progress.
+async fn complete_rotation(rotation: &CaRotation, progress: Progress) -> Result<(), SetupError> {
+    let (mut last_line, mut unchanged_polls) = (String::new(), 0);
+    loop {
+        let (line, change) = match rotation.advance_stage(wall_time()).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(change)) => (change.to_string(), Some(change)),
+            Err(EnrollmentError::Store(error)) if error.is_unavailable() => {
+                (format!("waiting for the store: {error}"), None)
+            }
+            Err(error) => return Err(failed(error)),
+        };
+        unchanged_polls = if line == last_line { unchanged_polls + 1 } else { 0 };
+        if unchanged_polls == 0 {
+            progress(&line);
+        }
+        last_line = line;
+        match change {
+            Some(change) if change.pending.is_empty() => continue,
+            Some(change) if unchanged_polls == POLLS_BEFORE_STALL_HINT => {
+                progress(&stalled_rotation_hint(&change))
+            }
+            _ => {}
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Resolves the machine and user names given to `--without` to certificate common names.
+fn resolve_common_names(
+    rotation_status: &RotationStatus,
+    texts: &[String],
+) -> Result<Vec<String>, SetupError> {
+    let to_machine = |holder: &CertificateHolder| {
+        let hostname = holder.display_name.rsplit_once('/').map(|(hostname, _)| hostname.to_string());
+        Some(KnownMachine { id: holder.machine.clone()?, hostname })
+    };
+    let machines: Vec<KnownMachine> = rotation_status.holders.iter().filter_map(to_machine).collect();
+    let find = |text: &String| {
+        let is_user = |holder: &&CertificateHolder| holder.machine.is_none() && holder.name == *text;
+        match rotation_status.holders.iter().find(is_user) {
+            Some(user) => Ok(user.name.clone()),
+            None => lookup::find(&machines, text).map(builtin_roles::machine_user_name).map_err(failed),
+        }
+    };
+    texts.iter().map(find).collect()
+}
+
+/// Returns advice for the operator about the machines and users that a stalled CA rotation is waiting for.
+fn stalled_rotation_hint(change: &RotationProgress) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    if change.pending.iter().any(|holder| holder.machine.is_some()) {
+        lines.push(
+            "start any unavailable machines; on the other listed machines, run `journalctl -u muster-agent` to find \
+             the cause"
+                .into(),
+        );
+    }
+    for user in change.pending.iter().filter(|holder| holder.machine.is_none()) {
+        lines.push(format!("{0} needs a new certificate: run `muster user cert {0}`", user.name));
+    }
+    let names: Vec<&str> = change.pending.iter().map(|holder| holder.display_name.as_str()).collect();
+    lines.push(format!(
+        "to lock them out instead, interrupt this command and run: muster cert rotate-ca --without {}",
+        names.join(",")
+    ));
+    lines.join("\n")
+}

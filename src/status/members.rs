@@ -1,0 +1,90 @@
+//! The health of the store's members, and of their quorum.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::problems::format_affected_summary;
+use crate::client::{
+    Client, ClientError, GetOptions, MemberInfo, MemberStatus, Reachability, ReportedMemberRole,
+};
+use crate::model::records::reboot::RebootGroup;
+
+/// Time after which a linearizable read counts as failed. It is longer than an election.
+const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct MemberRow {
+    pub id: String,
+    pub name: String,
+    pub client_urls: Vec<String>,
+    pub peer_urls: Vec<String>,
+    pub role: ReportedMemberRole,
+    pub leader: bool,
+    pub healthy: bool,
+    pub lag: Option<u64>,
+    pub round_trip_ms: Option<u64>,
+    pub version: Option<String>,
+}
+
+impl From<&MemberStatus> for MemberRow {
+    fn from(status: &MemberStatus) -> Self {
+        let MemberInfo { id, name, client_urls, peer_urls, .. } = status.member.clone();
+        let is_reachable = status.reachability.is_none_or(|it| it == Reachability::Reachable);
+        Self {
+            id,
+            name: member_name(&name, &peer_urls),
+            client_urls,
+            peer_urls,
+            role: status.role,
+            leader: status.leader,
+            healthy: is_reachable && status.running != Some(false),
+            lag: status.lag,
+            round_trip_ms: status.round_trip_ms,
+            version: status.version.clone(),
+        }
+    }
+}
+
+/// Returns the name to display. A member that has never started has only peer URLs.
+pub fn member_name(name: &str, peer_urls: &[String]) -> String {
+    if name.is_empty() { peer_urls.join(",") } else { name.into() }
+}
+
+/// Sums up the unhealthy members, given each member's name and whether it is healthy.
+pub fn unhealthy_members_problem(members: impl ExactSizeIterator<Item = (String, bool)>) -> Option<String> {
+    let total = members.len();
+    let unhealthy = members.filter(|(_, is_healthy)| !is_healthy).map(|(name, _)| name);
+    format_affected_summary(unhealthy.collect(), total, "member", "is unhealthy", "are unhealthy")
+}
+
+/// Returns whether the store answers a linearizable read in time.
+pub async fn has_quorum(client: &Client) -> Result<bool, ClientError> {
+    let (key, options) = (RebootGroup::default().semaphore_key(), GetOptions::linearizable());
+    match tokio::time::timeout(QUORUM_CHECK_TIMEOUT, client.get(&key, &options)).await {
+        Ok(Err(error)) if !error.is_not_found() => Err(error),
+        answer => Ok(answer.is_ok()),
+    }
+}
+
+/// Builds member statuses from the plain v2 API, which reports only the members and the leader.
+pub async fn etcd_member_statuses(client: &Client) -> Result<Vec<MemberStatus>, ClientError> {
+    let members = client.members().await?;
+    // Without a leader the list is still worth showing.
+    let leader = match client.leader().await {
+        Ok(leader) => Some(leader.id),
+        Err(error) if error.is_unavailable() => None,
+        Err(error) => return Err(error),
+    };
+    let to_status = |member: MemberInfo| MemberStatus {
+        leader: leader.as_ref() == Some(&member.id),
+        role: if member.is_learner { ReportedMemberRole::Learner } else { ReportedMemberRole::Voter },
+        member,
+        running: None,
+        lag: None,
+        version: None,
+        reachability: None,
+        round_trip_ms: None,
+    };
+    Ok(members.into_iter().map(to_status).collect())
+}

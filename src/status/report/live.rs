@@ -1,0 +1,234 @@
+//! Keeps the report of `muster status --watch` current without reading the whole cluster for each refresh.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use super::{MachinesAndUnits, StatusReport, fetch};
+use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
+use crate::cluster::EnrolledMachines;
+use crate::enrollment::certificates::ca_warnings;
+use crate::heartbeat::HeartbeatError;
+use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
+use crate::heartbeat::mirror::HeartbeatMirror;
+use crate::ids::MachineId;
+use crate::model::builtin_roles::STORE_USER_PREFIX;
+use crate::model::records::certificate::AdmissionRecord;
+use crate::model::records::reboot::RebootGroup;
+use crate::model::tree::DirectoryTree;
+use crate::model::{CERTIFICATES_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR};
+use crate::reboot::overview::RebootGroupStatus;
+use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
+use crate::schedule::UnitMirrors;
+use crate::status::ClusterView;
+
+/// Maximum time to wait for the local copies of the store's directories to load before the first report is printed.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum age of a cached part of the status report. An older part is recomputed even if the store has not changed,
+/// because warnings about the CA depend on the current time.
+const MAX_CACHE_AGE: Duration = Duration::from_secs(300);
+/// Maximum number of machine and heartbeat keys that `muster status --watch` rereads on every screen update. It rereads
+/// them to show remaining TTLs, because watches do not report TTL refreshes. With more keys, the text output omits the
+/// TTLs.
+const MAX_KEYS_FOR_TTL_POLLING: usize = 1000;
+
+pub struct StatusWatcher<'a> {
+    client: &'a Client,
+    group: &'a RebootGroup,
+    needs_ttls: bool,
+    units: UnitMirrors,
+    machine_settings: Mirror,
+    refused_machines: Mirror,
+    heartbeats: HeartbeatMirror,
+    /// Machines that were online when the previous status report was built.
+    present_machines: BTreeSet<MachineId>,
+    /// Machines whose agents were running when the previous report was built.
+    running_agents: BTreeSet<MachineId>,
+    /// Store index at which the reboot lock was last modified, as of the previous report. The lock is polled instead of
+    /// watched, because read-only users may not watch its directory.
+    reboot_lock_index: Option<u64>,
+    enrolled_machines: CachedReportPart<EnrolledMachines>,
+    ca_warnings: CachedReportPart<Vec<String>>,
+    reboot: CachedReportPart<RebootGroupStatus>,
+}
+
+impl<'a> StatusWatcher<'a> {
+    /// With `needs_ttls`, reports include the heartbeats' remaining TTLs even in a large cluster.
+    pub async fn open(client: &'a Client, group: &'a RebootGroup, needs_ttls: bool) -> Self {
+        let open = |dir| Mirror::open(client, dir);
+        let certificates = open(CERTIFICATES_DIR);
+        let units = UnitMirrors::open(client);
+        let heartbeats = HeartbeatMirror::with_machines_mirror(client, units.machines.clone());
+        let mut live = Self {
+            client,
+            group,
+            needs_ttls,
+            units,
+            machine_settings: open(MACHINE_SETTINGS_DIR),
+            refused_machines: open(REFUSED_MACHINES_DIR),
+            heartbeats,
+            present_machines: BTreeSet::new(),
+            running_agents: BTreeSet::new(),
+            reboot_lock_index: None,
+            enrolled_machines: CachedReportPart::new(certificates.clone()),
+            ca_warnings: CachedReportPart::new(certificates),
+            reboot: CachedReportPart::new(open(REBOOT_DIR)),
+        };
+        // After a timeout, `report` reads the store directly and shows any error.
+        let _ = timeout(LOAD_TIMEOUT, live.wait_until_loaded()).await;
+        live
+    }
+
+    async fn wait_until_loaded(&mut self) {
+        for mirror in self.units.all().into_iter().chain([&self.machine_settings, &self.refused_machines]) {
+            let mut mirror = mirror.clone();
+            while mirror.read(|_| ()).is_none() {
+                mirror.changed().await;
+            }
+        }
+        self.heartbeats.wait_until_loaded().await;
+    }
+
+    pub async fn report(&mut self) -> StatusReport {
+        let (client, group) = (self.client, self.group);
+        // The local mirrors go stale during a store outage, so use them only if this quorum read succeeds.
+        let semaphore = client.read_tree(&group.semaphore_key()).await;
+        let view = self.machine_settings.read(|settings| ClusterView::from_mirrors(&self.units, settings));
+        let (Ok(semaphore), Some(mut view), Some(refused)) =
+            (semaphore, view.flatten(), self.refused_machines.read(Clone::clone))
+        else {
+            return fetch::fetch_report(client, group).await;
+        };
+        let index = semaphore.files.values().next().map(|file| file.modified_index);
+        if std::mem::replace(&mut self.reboot_lock_index, index) != index {
+            self.reboot.value = None;
+        }
+        if !view.machines.keys().eq(&self.present_machines) {
+            self.present_machines = view.machines.keys().cloned().collect();
+            // Discard the cached reboot status, because it depends on which machines are absent.
+            self.reboot.value = None;
+        }
+        self.invalidate_ca_warnings(&view);
+        let cluster = async {
+            view.add_unregistered_machines(
+                &self.enrolled_machines.get(EnrolledMachines::load(client)).await?,
+                &refused,
+            );
+            Ok(MachinesAndUnits::new(view))
+        };
+        let (reboots, machines) = (self.reboot.source.clone(), &self.units.machines);
+        let reboot = self.reboot.get(async move {
+            // Copy the records only here, after `get` has cleared the list of pending changes. A change made after an
+            // earlier copy could be cleared unseen.
+            let tree = reboots.read(|tree| Arc::new(tree.clone()));
+            let snapshot =
+                tree.and_then(|tree| machines.read(|machines| RebootRecordsSnapshot::new(tree, machines)));
+            let records = RebootRecords::new(client.clone(), group.clone()).with_snapshot(snapshot);
+            RebootGroupStatus::read_from(client, &records).await
+        });
+        let authority = self.ca_warnings.get(ca_warnings(client));
+        let heartbeats = current_heartbeats(client, &self.heartbeats, self.needs_ttls);
+        fetch::build_report(client, cluster, reboot, heartbeats, authority).await
+    }
+
+    /// Discards the cached CA warnings if they may be outdated because an agent has started or stopped.
+    ///
+    /// Any start or stop may resolve an existing warning. A new warning can arise only when the agent on a store member
+    /// starts.
+    fn invalidate_ca_warnings(&mut self, view: &ClusterView) {
+        let running = view.machines.iter().filter(|(_, info)| !info.agent_stopped);
+        let online: BTreeSet<MachineId> = running.map(|(id, _)| id.clone()).collect();
+        if online == self.running_agents {
+            return;
+        }
+        let started = &online - &self.running_agents;
+        let has_member_started = self.ca_warnings.source.read(|tree| includes_store_member(tree, &started));
+        self.ca_warnings
+            .value
+            .take_if(|(warnings, _)| !warnings.is_empty() || has_member_started == Some(true));
+        self.running_agents = online;
+    }
+}
+
+fn includes_store_member(certificates: &DirectoryTree, machines: &BTreeSet<MachineId>) -> bool {
+    let files = certificates.files.values();
+    files.filter_map(|file| serde_json::from_str::<AdmissionRecord>(&file.value).ok()).any(|record| {
+        record.machine.as_ref().is_some_and(|id| machines.contains(id))
+            && record.common_names.iter().any(|name| name.starts_with(STORE_USER_PREFIX))
+    })
+}
+
+/// Returns whether to read the heartbeats' remaining TTLs from the store on every update. Text output skips this in
+/// large clusters. JSON output always includes the TTLs, because programs rely on them.
+fn should_poll_ttls(needs_ttls: bool, keys: usize) -> bool {
+    needs_ttls || keys <= MAX_KEYS_FOR_TTL_POLLING
+}
+
+async fn current_heartbeats(
+    client: &Client,
+    mirror: &HeartbeatMirror,
+    needs_ttls: bool,
+) -> Result<Vec<HeartbeatStatus>, HeartbeatError> {
+    let keys = mirror.read(|heartbeats, machines| heartbeats.files.len() + machines.files.len());
+    match mirror.statuses() {
+        Some(statuses) if statuses.is_empty() || !should_poll_ttls(needs_ttls, keys.unwrap_or(0)) => {
+            Ok(statuses)
+        }
+        _ => Ok(list_heartbeats(client, None).await?.heartbeats),
+    }
+}
+
+/// A cached part of the status report. A change in the store directory `source` invalidates the cached value.
+struct CachedReportPart<T> {
+    source: Mirror,
+    changes: ChangeFeed,
+    value: Option<(T, Instant)>,
+}
+
+impl<T: Clone> CachedReportPart<T> {
+    fn new(source: Mirror) -> Self {
+        Self { changes: source.change_feed(), source, value: None }
+    }
+
+    /// Returns the cached value if it is current, and otherwise the result of `read`. Errors are not cached.
+    async fn get<E>(&mut self, read: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+        // Also discard the value while the mirror has not loaded, because the mirror cannot report changes then.
+        if self.changes.take() != ChangedMirrorKeys::Files(BTreeSet::new())
+            || self.source.read(|_| ()).is_none()
+        {
+            self.value = None;
+        }
+        match &self.value {
+            Some((value, read_at)) if read_at.elapsed() < MAX_CACHE_AGE => Ok(value.clone()),
+            _ => Ok(self.value.insert((read.await?, Instant::now())).0.clone()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::records::certificate::ADMISSIONS_DIR;
+    use crate::model::tree::VersionedValue;
+
+    #[test]
+    fn only_json_output_polls_ttls_in_a_large_cluster() {
+        assert!(should_poll_ttls(false, MAX_KEYS_FOR_TTL_POLLING));
+        assert!(!should_poll_ttls(false, MAX_KEYS_FOR_TTL_POLLING + 1));
+        assert!(should_poll_ttls(true, MAX_KEYS_FOR_TTL_POLLING + 1));
+    }
+
+    #[test]
+    fn store_members_are_recognized_by_their_admissions() {
+        let (mut tree, time) = (DirectoryTree::default(), "2026-01-31T12:00:00Z");
+        for (id, name) in [("m1", "store:m1"), ("m2", "machine:m2")] {
+            let record = serde_json::json!({"names": [name], "machine": id, "since": time, "until": time});
+            let file = VersionedValue { value: record.to_string(), modified_index: 1 };
+            tree.files.insert(format!("{ADMISSIONS_DIR}/{id}"), file);
+        }
+        let is_member = |id: &str| includes_store_member(&tree, &BTreeSet::from([id.parse().unwrap()]));
+        assert_eq!(["m1", "m2", "m3"].map(is_member), [true, false, false]);
+    }
+}

@@ -1,0 +1,196 @@
+//! The data that `muster status` shows.
+
+pub mod fetch;
+pub mod health;
+pub mod live;
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use serde_json::json;
+
+use crate::client::MemberInfo;
+use crate::heartbeat::list::HeartbeatStatus as Heartbeat;
+use crate::ids::MachineId;
+use crate::model::options::resources::ResourceAmounts;
+use crate::model::records::machine::{self, MachineInfo};
+use crate::reboot::overview::RebootGroupStatus;
+use crate::reboot::policy::health::StoreMemberHealth;
+use crate::status::machines::{claimed_amounts, machines_with_duplicate_id};
+use crate::status::{ClusterView, UnitRow, unit_rows};
+
+/// One part of the report, or the error from fetching it.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "snake_case", untagged)]
+pub enum ReportPart<T> {
+    Read(T),
+    Missing { error: String },
+}
+
+#[derive(Debug, Serialize)]
+pub struct StatusReport {
+    pub members: ReportPart<Vec<MemberReport>>,
+    pub cluster: ReportPart<MachinesAndUnits>,
+    /// The reboot lock of one group.
+    pub reboot: ReportPart<RebootGroupStatus>,
+    pub heartbeats: ReportPart<Vec<Heartbeat>>,
+    /// Warnings and advice about the cluster CA.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "authority")]
+    pub ca_warnings: Vec<String>,
+    /// Raised v3 alarms, and members whose network round-trip time exceeds the election timeout.
+    #[serde(skip)]
+    pub store_warnings: Vec<String>,
+    /// The store denied access.
+    #[serde(skip)]
+    pub is_access_denied: bool,
+    #[serde(skip)]
+    pub lacks_v2_api: bool,
+    /// This machine has been removed from the cluster.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub removed: bool,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub struct MemberReport {
+    pub id: String,
+    pub name: String,
+    pub client_urls: Vec<String>,
+    pub peer_urls: Vec<String>,
+    pub leader: bool,
+    pub healthy: bool,
+    /// Latest store index that this member has applied.
+    pub index: Option<u64>,
+    /// Expiry of the member's TLS certificate, in seconds since the Unix epoch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "certificate_ends")]
+    pub certificate_expires_at: Option<i64>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct MachinesAndUnits {
+    #[serde(skip)]
+    pub view: ClusterView,
+    /// The machines, in the JSON format of `muster machine ls`.
+    pub machines: Vec<serde_json::Value>,
+    /// The units, as `muster unit ls` lists them.
+    pub units: Vec<UnitRow>,
+}
+
+impl MachinesAndUnits {
+    pub fn new(view: ClusterView) -> Self {
+        Self { machines: machines_to_json(&view), units: unit_rows(&view, false), view }
+    }
+}
+
+impl<T> ReportPart<T> {
+    pub fn error(&self) -> Option<&str> {
+        match self {
+            Self::Read(_) => None,
+            Self::Missing { error } => Some(error),
+        }
+    }
+}
+
+impl<T, E: std::fmt::Display> From<Result<T, E>> for ReportPart<T> {
+    fn from(read: Result<T, E>) -> Self {
+        match read {
+            Ok(value) => Self::Read(value),
+            Err(error) => Self::Missing { error: error.to_string() },
+        }
+    }
+}
+
+impl StatusReport {
+    /// Returns an error message if every request to the store failed: the request for the member list and all key
+    /// reads.
+    pub fn store_unreachable_error(&self) -> Option<&str> {
+        self.members.error().filter(|_| self.key_read_error().is_some())
+    }
+
+    /// Returns an error message if all three key reads failed: the cluster view, the reboot status and the heartbeats.
+    pub fn key_read_error(&self) -> Option<&str> {
+        let errors = [self.cluster.error(), self.reboot.error(), self.heartbeats.error()];
+        errors.into_iter().collect::<Option<Vec<_>>>().map(|errors| errors[0])
+    }
+}
+
+/// Builds a report for each store member from the member list and the health check results. The reports are sorted by
+/// member name.
+pub fn member_reports(
+    members: &[MemberInfo],
+    leader: Option<&str>,
+    health: &[StoreMemberHealth],
+) -> Vec<MemberReport> {
+    let to_report = |member: &MemberInfo| {
+        let probe = health.iter().find(|health| health.id == member.id);
+        MemberReport {
+            id: member.id.clone(),
+            name: member.name.clone(),
+            client_urls: member.client_urls.clone(),
+            peer_urls: member.peer_urls.clone(),
+            leader: leader == Some(member.id.as_str()),
+            healthy: probe.is_some_and(|health| health.healthy),
+            index: probe.and_then(|health| health.index),
+            certificate_expires_at: None,
+        }
+    };
+    let mut reports: Vec<MemberReport> = members.iter().map(to_report).collect();
+    reports.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    reports
+}
+
+pub fn machines_to_json(view: &ClusterView) -> Vec<serde_json::Value> {
+    let claimed = claimed_amounts(view);
+    let present = view.machines.iter().map(|(id, info)| present_machine_json(view, id, info, &claimed));
+    present.chain(view.absent_machines.keys().map(|id| absent_machine_json(view, id))).collect()
+}
+
+/// Returns the JSON for an offline machine, of which only the ID, host name and settings are known.
+pub fn absent_machine_json(view: &ClusterView, id: &MachineId) -> serde_json::Value {
+    let hostname = view.absent_machines.get(id).cloned().flatten();
+    json!({ "id": id, "hostname": hostname, "present": false, "settings": view.settings.get(id) })
+}
+
+pub fn present_machine_json(
+    view: &ClusterView,
+    id: &MachineId,
+    info: &MachineInfo,
+    claimed: &BTreeMap<MachineId, ResourceAmounts>,
+) -> serde_json::Value {
+    let settings = view.settings.get(id).cloned().unwrap_or_default();
+    let mut document = json!(info);
+    document["present"] = json!(true);
+    document["metadata"] = json!(machine::effective_metadata(info, &settings));
+    document["settings"] = json!(settings);
+    document["units"] = json!(view.active_unit_counts.get(id).unwrap_or(&0));
+    document["claimed"] = json!(claimed.get(id));
+    document["refused"] = json!(machines_with_duplicate_id(view, id));
+    document
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_leader_is_marked_and_silent_members_are_not_healthy() {
+        let member =
+            |id: &str, name: &str| MemberInfo { id: id.into(), name: name.into(), ..MemberInfo::default() };
+        let (id, name) = ("1".into(), "b".into());
+        let health = StoreMemberHealth {
+            id,
+            name,
+            is_local: false,
+            is_host_unresolved: false,
+            healthy: true,
+            index: Some(7),
+        };
+        let reports = member_reports(&[member("1", "b"), member("2", "a")], Some("1"), &[health]);
+        let summary: Vec<_> = reports
+            .iter()
+            .map(|to_report| (to_report.name.as_str(), to_report.leader, to_report.healthy, to_report.index))
+            .collect();
+        assert_eq!(summary, [("a", false, false, None), ("b", true, true, Some(7))]);
+    }
+}

@@ -1,0 +1,52 @@
+//! Conversions of text: hexadecimal digits, percent escapes and terminal control sequences.
+
+pub fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Decodes `%XX` escapes. Keeps an invalid escape as it is, and replaces invalid UTF-8.
+pub fn percent_decode(text: &str) -> String {
+    percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
+}
+
+/// Strips escape sequences (ECMA-48) and all control characters except tabs from a line.
+pub fn strip_controls(line: &str) -> String {
+    let mut plain = String::new();
+    let mut characters = line.chars();
+    while let Some(character) = characters.next() {
+        match character {
+            '\u{1b}' => {
+                let rest = characters.as_str();
+                if rest.starts_with('[') {
+                    characters.next();
+                    // A CSI sequence ends with the first character from `@` to `~`.
+                    let _ = characters.find(|character| ('@'..='~').contains(character));
+                } else if rest.starts_with([']', 'P', '^', '_']) {
+                    // A control string, such as a window title, ends at the next BEL or ESC.
+                    let _ = characters.find(|character| ['\u{7}', '\u{1b}'].contains(character));
+                    characters =
+                        characters.as_str().strip_prefix('\\').unwrap_or(characters.as_str()).chars();
+                }
+            }
+            '\t' => plain.push(character),
+            _ if character.is_control() => {}
+            _ => plain.push(character),
+        }
+    }
+    plain
+}
+
+/// Applies [`strip_controls`] to each line and keeps the line feeds.
+pub fn strip_controls_per_line(text: &str) -> String {
+    text.split('\n').map(strip_controls).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unterminated_sequence_does_not_hide_later_lines() {
+        assert_eq!(strip_controls_per_line("a\x1b]0;title\n\tb\r\x08\u{9b}\n"), "a\n\tb\n");
+    }
+}
