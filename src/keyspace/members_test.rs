@@ -164,7 +164,7 @@ proptest! {
             let result = keyspace.apply(&command(op, version), LogEntryTimestamp::default(), &mut Vec::new());
             prop_assert_eq!(keyspace.index(), model.index, "{:?}", op);
             match (expected, result) {
-                (Ok(()), Ok(applied)) => prop_assert!(applied.event.is_none() && applied.index == model.index),
+                (Ok(()), Ok(applied)) => prop_assert!(applied.output.event().is_none() && applied.index == model.index),
                 (Err(expected), Err(refusal)) => {
                     prop_assert_eq!(refusal.error, KeyError::Member(expected), "{:?}", op);
                     prop_assert_eq!(keyspace.member_list(), &before, "a refusal has changed something");

@@ -10,10 +10,12 @@ pub mod auth;
 pub mod backup;
 pub mod batch;
 mod command;
+pub mod deferred_drop;
 mod error;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
 mod members;
+mod output;
 mod record;
 mod snapshot;
 mod v2;
@@ -28,6 +30,7 @@ pub use error::{CommandError, KeyError};
 pub use members::{
     MAX_PEER_URLS_BYTES, MemberAttributeMap, MemberAttributes, MemberEntry, MemberError, MemberList,
 };
+pub use output::{AppliedCommand, CommandOutput};
 pub use record::{HistoryState, KeyspaceRecord};
 pub use snapshot::KeyspaceSnapshot;
 pub use v2::counters::{OperationCount, OperationCounters};
@@ -45,10 +48,11 @@ use crate::clock::LogEntryTimestamp;
 use crate::format::{MIN_VERSION, Version};
 use crate::proto::V3Error;
 use auth::{AuthChange, AuthCommand, AuthError, AuthState};
-use backup::{DeferredDrops, StagedRestore};
+use backup::StagedRestore;
+use deferred_drop::DeferredDrops;
 use v2::overwritten::OverwrittenBytesCounter;
 use v2::tree::Deadlines;
-use v3::{V3Announcement, V3Command, V3Result, V3State};
+use v3::{V3Announcement, V3Command, V3State};
 
 /// Debug builds verify after every command that the expiry index matches the key tree. The check is skipped if the tree
 /// has more nodes than this.
@@ -86,19 +90,6 @@ pub struct Keyspace {
     deferred_drops: DeferredDrops,
     overwritten_bytes: OverwrittenBytesCounter,
     v3: V3State,
-}
-
-/// Result of a successful command.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AppliedCommand {
-    /// The event, if the command changed a key.
-    pub event: Option<Arc<KeyspaceEvent>>,
-    /// Store index after the command.
-    pub index: u64,
-    /// The result, if the command was an auth command.
-    pub auth: Option<Box<Result<AuthChange, AuthError>>>,
-    /// The result, if the command was a v3 command.
-    pub v3: Option<Box<V3Result>>,
 }
 
 impl Keyspace {
@@ -320,11 +311,14 @@ impl Keyspace {
             Command::CompareAndDelete { key, compare } => self.compare_and_delete(key, compare)?,
             Command::V3(command) => {
                 let result = self.check_v3_command(command).and_then(|()| self.v3.apply(command, self.now));
-                return Ok(AppliedCommand { v3: Some(Box::new(result)), ..self.command_result(None) });
+                return Ok(AppliedCommand { output: CommandOutput::V3(Box::new(result)), index: self.index });
             }
             Command::Auth(command) => {
                 let result = self.change_auth(command);
-                return Ok(AppliedCommand { auth: Some(Box::new(result)), ..self.command_result(None) });
+                return Ok(AppliedCommand {
+                    output: CommandOutput::Auth(Box::new(result)),
+                    index: self.index,
+                });
             }
         };
         let event = change.event.clone();
@@ -341,7 +335,7 @@ impl Keyspace {
     }
 
     fn command_result(&self, event: Option<Arc<KeyspaceEvent>>) -> AppliedCommand {
-        AppliedCommand { event, index: self.index, auth: None, v3: None }
+        AppliedCommand { output: event.map_or(CommandOutput::None, CommandOutput::Event), index: self.index }
     }
 
     /// Applies a command that changes users, roles or the auth setting. The cluster's first such command also

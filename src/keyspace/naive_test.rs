@@ -482,7 +482,7 @@ fn step(
             prop_assert_eq!(applied.index, model.index);
             let model_event = if matches!(op, KeyOp::Expire) { None } else { model.events.last() };
             let model_event = model_event.map(|model_event| model.event_json(model_event));
-            prop_assert_eq!(applied.event.as_deref().map(event_line), model_event);
+            prop_assert_eq!(applied.output.event().cloned().as_deref().map(event_line), model_event);
         }
         (Err(expected), Err(refusal)) => {
             prop_assert_eq!(&model_error(&refusal.error), expected);

@@ -49,7 +49,7 @@ impl Fixture {
     }
 
     fn apply_to_json(&mut self, command: Command) -> String {
-        let event = self.apply(command).unwrap().event.unwrap();
+        let event = self.apply(command).unwrap().output.event().cloned().unwrap();
         String::from_utf8(event.to_json_line()).unwrap()
     }
 
@@ -405,7 +405,7 @@ fn refresh_and_compare_do_not_copy_large_values() {
     }
     // A batch holds all results at once, so they must share the value.
     for done in done {
-        let event = done.unwrap().event.unwrap();
+        let event = done.unwrap().output.event().cloned().unwrap();
         for view in [&event.node, event.prev.as_ref().unwrap()] {
             assert!(view.node.blob().unwrap().is_shared_with(&value));
         }

@@ -1,19 +1,26 @@
 //! A store node: serves the replicated keyspace to clients.
 //!
-//! - `run` starts and stops the node; `bootstrap` finds or creates its cluster.
-//! - Writes are batched into Raft log entries (`batcher`) and wait for their results (`pending`).
-//! - Reads (`get`) are local or linearizable (`read_barrier`).
-//! - Watches (`watch`) are served from the local state and never skip an event silently.
-//! - `v3` has the services of etcd's v3 API.
-//! - `journal` keeps past changes on disk, for the timeline and for watches from old indexes (`old_watch`).
-//! - `http` is the client API; `admission` issues certificates.
+//! Each directory uses only those after it in this list, and the facade [`Store`]:
+//!
+//! - `node` starts and stops the node, and finds or creates its cluster.
+//! - `http` is the client API; `v3` has the services of etcd's v3 API.
+//! - `access` hashes passwords, writes the audit log and issues certificates.
+//! - `backup` and `members` save the data and change the membership.
+//! - `write` batches commands into Raft log entries, and passes applied entries on.
+//! - `read` serves local and linearizable reads.
+//! - `journal` keeps past changes on disk, for the timeline and for watches from old indexes.
+//! - `watch` serves watches from the local state and never skips an event silently.
+//! - `metrics` and `limits` serve all of them.
 
-pub mod access;
+mod access;
 pub mod backup;
 mod error;
 pub mod http;
 mod journal;
-pub mod node;
+mod limits;
+mod members;
+mod metrics;
+mod node;
 mod read;
 mod v3;
 mod watch;
@@ -27,12 +34,12 @@ pub use crate::raft::lower_thread_priority;
 pub use access::passwords::{PasswordHashError, PasswordHasher};
 pub use backup::etcdctl_backup::{CopyDataDirError, copy_data_dir};
 pub use error::StoreError;
+pub use limits::{ClientLimits, OpenFileLimitTooLow, ResourcePermit};
+pub use members::list::{cluster_id, member_id};
 pub use node::bootstrap::discovery::DiscoveryError;
 pub use node::bootstrap::offline_backup::{
     OfflineBackupError, RestoredDataDir, backup_data_dir, load_v3_keys, read_backup, restore_data_dir,
 };
-pub use node::limits::{ClientLimits, OpenFileLimitTooLow, ResourcePermit};
-pub use node::members::list::{cluster_id, member_id};
 pub use node::run::{StoreNodePhase, run};
 pub use node::run_error::StoreNodeError;
 pub use node::runtimes::{NodeRuntimes, RuntimeHandles};
@@ -59,11 +66,10 @@ use crate::keyspace::{Command, CommandError, Key, KeyspaceHistory, OperationCoun
 use crate::raft::metrics::GaugeGuard;
 use crate::raft::{RaftNode, ReplicatedState};
 use access::audit::AuditLog;
-use node::members;
-use node::metrics::counters::StoreMetrics;
+use metrics::counters::StoreMetrics;
 use read::read_barrier;
 use v3::compaction;
-use write::pending::PendingBatches;
+use write::applied_feed::AppliedFeed;
 use write::{batcher, empty_dir_cleanup, expire, refresh_pacing};
 
 /// Consistency level of a read.
@@ -85,7 +91,7 @@ const CATCH_UP_ROUND_TRIPS: u32 = 12;
 /// Entry point for reads, writes and watches on one node.
 pub struct Store {
     node: Arc<RaftNode>,
-    pending: Arc<PendingBatches>,
+    feed: Arc<AppliedFeed>,
     commands: batcher::CommandQueue,
     read_queue: mpsc::Sender<read_barrier::ReadWaiter>,
     name: String,
@@ -139,18 +145,18 @@ struct LocalReadCounters {
 }
 
 impl Store {
-    /// Creates the store and starts its background tasks, which run until `stop` is cancelled. `pending` must be the
+    /// Creates the store and starts its background tasks, which run until `stop` is cancelled. `feed` must be the
     /// same object that was passed to [`RaftNode::start`].
     fn start(
         node: Arc<RaftNode>,
-        pending: Arc<PendingBatches>,
+        feed: Arc<AppliedFeed>,
         options: StoreOptions,
         limits: ClientLimits,
         runtimes: RuntimeHandles,
         stop: &CancellationToken,
     ) -> io::Result<Arc<Self>> {
         let StoreOptions { v3_settings, name, authority, audit, max_watchers, tokens, client_api } = options;
-        let commands = batcher::CommandQueue::start(node.clone(), pending.clone());
+        let commands = batcher::CommandQueue::start(node.clone(), feed.pending.clone());
         let (reads, read_queue) = mpsc::channel(read_barrier::MAX_QUEUED_READS);
         node.spawn_supervised("the read batcher", read_barrier::run(node.clone(), read_queue));
         let started_at = (wall_time(), Instant::now());
@@ -160,13 +166,13 @@ impl Store {
         {
             // Publish while holding the state lock, so that a newer auth state cannot be overwritten with this one.
             let replica = node.state().read();
-            pending.auth.send_replace(replica.keyspace.auth().clone());
-            pending.publish_v3_state(replica.keyspace.v3().announcement());
+            feed.auth.send_replace(replica.keyspace.auth().clone());
+            feed.publish_v3_state(replica.keyspace.v3().announcement());
         }
         let backup_permits = backup::live::new_backup_semaphore();
         let store = Arc::new(Self {
             node,
-            pending,
+            feed,
             commands,
             read_queue: reads,
             name,
@@ -280,7 +286,7 @@ impl Store {
             // Boxed, to keep the future of every write small.
             Box::pin(self.wait_for_cluster_version(command.min_version())).await?;
         }
-        let metrics = &self.pending.metrics;
+        let metrics = &self.feed.metrics;
         // The guard also decrements the gauge if the caller is cancelled.
         let waiting = GaugeGuard::new(&metrics.proposals_pending);
         let result = self.commands.submit(command, max_delay).await;
@@ -305,7 +311,7 @@ impl Store {
         match tokio::time::timeout(read_barrier::READ_TIMEOUT, notified).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) | Err(_) => {
-                self.pending.metrics.reads_failed.inc();
+                self.feed.metrics.reads_failed.inc();
                 Err(StoreError::TimedOut)
             }
         }
@@ -338,8 +344,8 @@ impl Store {
     /// # Errors
     /// `Refused` if the requested events have left the history, or `TooManyWatches`.
     pub fn watch(&self, request: WatchRequest) -> Result<Subscription, StoreError> {
-        self.pending.metrics.watch_requests.inc();
-        let (state, hub) = (self.node.state(), &self.pending.hub);
+        self.feed.metrics.watch_requests.inc();
+        let (state, hub) = (self.node.state(), &self.feed.hub);
         hub.subscribe(request, || state.read(), history_and_index)
             .map_err(|error| self.map_subscribe_error(error))
     }
@@ -347,7 +353,7 @@ impl Store {
     /// Queues the next events from the event history for a watch that has fallen behind. Fails if the history no longer
     /// contains those events.
     pub fn advance_watch(&self, subscription: &mut Subscription) -> Result<(), CommandError> {
-        let (state, hub) = (self.node.state(), &self.pending.hub);
+        let (state, hub) = (self.node.state(), &self.feed.hub);
         hub.advance(subscription, || state.read(), history_and_index)
     }
 
@@ -355,7 +361,7 @@ impl Store {
         match error {
             watch::hub::SubscribeError::Cleared(refusal) => StoreError::Refused(refusal),
             watch::hub::SubscribeError::Full(count) => {
-                self.pending.metrics.watches_refused.inc();
+                self.feed.metrics.watches_refused.inc();
                 StoreError::TooManyWatches(count)
             }
         }
@@ -364,7 +370,7 @@ impl Store {
     /// Returns a receiver for this node's current users and roles. The receiver sees a permission change before
     /// watchers see any key change that follows it.
     pub fn auth(&self) -> watched::Receiver<Arc<AuthState>> {
-        self.pending.auth.subscribe()
+        self.feed.auth.subscribe()
     }
 
     pub fn passwords(&self) -> &PasswordHasher {
@@ -387,16 +393,16 @@ impl Store {
     }
 
     pub fn watcher_count(&self) -> u64 {
-        self.pending.hub.watcher_count()
+        self.feed.hub.watcher_count()
     }
 
     /// Returns all metrics in Prometheus's text format. Blocks on disk I/O.
     fn metrics_text(&self) -> Result<Vec<u8>, String> {
-        self.pending.metrics.gauges.scrape(self)
+        self.feed.metrics.gauges.scrape(self)
     }
 
     fn metrics(&self) -> &StoreMetrics {
-        &self.pending.metrics
+        &self.feed.metrics
     }
 
     pub fn limits(&self) -> &ClientLimits {

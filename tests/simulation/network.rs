@@ -178,7 +178,12 @@ impl Connection {
 
     fn write(&self, world: &mut World, request: KeyRequest) -> Result<Vec<u8>, CommandError> {
         let command = build_command(&request.method, request.key, request.params);
-        Ok(world.commit(&command, Some(&self.client))?.event.expect("a write has an event").to_json_line())
+        Ok(world
+            .commit(&command, Some(&self.client))?
+            .output
+            .event()
+            .expect("a write has an event")
+            .to_json_line())
     }
 
     /// Applies the writes in a random order, because the API promises none.

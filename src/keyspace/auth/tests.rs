@@ -50,10 +50,10 @@ impl Fixture {
 
     fn apply(&mut self, command: AuthCommand) -> Result<AuthChange, AuthError> {
         let command = Command::Auth(Box::new(command));
-        let AppliedCommand { event, index, auth, .. } =
+        let AppliedCommand { output, index } =
             self.0.apply(&command, LogEntryTimestamp::default(), &mut Vec::new()).unwrap();
-        assert_eq!((event, index), (None, self.0.index()));
-        *auth.expect("an answer")
+        assert_eq!(index, self.0.index());
+        output.into_auth().expect("an answer")
     }
 
     /// Applies the commands and asserts that each succeeds.

@@ -1,7 +1,6 @@
 //! Keyspace backups: file format, validation, and restore through the Raft log.
 
 mod check;
-mod deferred_drop;
 mod form1;
 mod format;
 pub mod frame;
@@ -12,7 +11,6 @@ mod step;
 #[cfg(any(test, fuzzing))]
 pub use check::RESTORABLE_STORE_INDEX_LIMIT;
 pub use check::{BackupAccessControl, BackupValidator, InvalidRecordError, KeyCounts};
-pub use deferred_drop::DeferredDrops;
 pub use format::{
     BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, MAX_FRAME_BYTES,
     etcdctl_snapshot_suffix, for_each_record,

@@ -166,7 +166,7 @@ fn commands_that_change_no_key_emit_no_event() {
         let (before, mut changes) = (keyspace.index(), Vec::new());
         let applied = keyspace.apply(&command, at(1), &mut changes).unwrap();
         assert_eq!(applied.index, before + steps, "{command:?}");
-        assert!(applied.event.is_none() && changes.is_empty(), "{command:?}");
+        assert!(applied.output.event().is_none() && changes.is_empty(), "{command:?}");
     }
     assert!(keyspace.is_empty() && keyspace.history().is_empty());
     // A publish by a removed member is ignored.
@@ -228,7 +228,7 @@ fn in_order_keys_sort_by_creation() {
         Command::CreateInOrder { dir_key: key("/queue"), dir: false, content: WriteContent::default() };
     let mut names = Vec::new();
     for n in 0..30 {
-        let event = apply(&mut keyspace, &post).unwrap().event.unwrap();
+        let event = apply(&mut keyspace, &post).unwrap().output.event().cloned().unwrap();
         names.push(String::from_utf8(event.key().as_bytes().to_vec()).unwrap());
         for other in 0..n % 3 {
             apply(&mut keyspace, &set(&format!("/other/{other}"), "")).unwrap();

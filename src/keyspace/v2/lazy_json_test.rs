@@ -15,7 +15,7 @@ fn set(keyspace: &mut Keyspace, value: &[u8]) -> Arc<KeyspaceEvent> {
         LogEntryTimestamp::default(),
         &mut Vec::new(),
     );
-    done.expect("a change").event.expect("a change")
+    done.expect("a change").output.event().cloned().expect("a change")
 }
 
 fn collect_chunks(mut lazy: LazyJson, bytes: usize) -> Vec<u8> {

@@ -49,7 +49,7 @@ fn assert_error_codes(what: &str, command: impl Fn(Key) -> Command, expected: &[
         match apply(&mut keyspace, &command(key(path))) {
             Ok(applied) => {
                 assert_eq!(*code, 0, "{what} {path}: unexpected success");
-                let event = applied.event.expect("an event");
+                let event = applied.output.event().cloned().expect("an event");
                 assert_eq!((event.index, keyspace.index()), (index + 1, index + 1), "{what} {path}");
             }
             Err(refusal) => {

@@ -23,7 +23,7 @@ pub(super) fn apply_without_finishing_response(
     let commands = batch::decode(&batch::encode(&[command], VERSION_0_2).unwrap()).unwrap();
     let applied = keyspace.apply(&commands[0], timestamp_at(seconds), &mut Vec::new()).unwrap();
     keyspace.take_v3_announcement();
-    *applied.v3.unwrap()
+    applied.output.into_v3().unwrap()
 }
 
 pub(super) fn apply(keyspace: &mut Keyspace, request: V3Request, seconds: i64) -> V3Result {

@@ -17,6 +17,9 @@ use crate::config::AuditScope;
 use crate::daemon::logging::AUDIT_LOG_TARGET;
 use crate::model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
 
+/// Error message for a write that is rejected because the audit log queue is full.
+pub const QUEUE_FULL_MESSAGE: &str = "the audit log queue is full; nothing was changed";
+
 /// Maximum number of queued audit lines, counted separately for human users and for all other clients. Each line holds
 /// a key of at most 8 KiB.
 const MAX_QUEUED_LINES: usize = 1024;
@@ -149,6 +152,28 @@ impl AuditLog {
         };
         if tokio::time::timeout(FLUSH_TIMEOUT, written).await.is_err() {
             tracing::warn!("audit log not flushed before shutdown; entries may be lost");
+        }
+    }
+}
+
+/// Audit entry of a request in progress. It is logged on drop, so cancelled requests are logged too.
+pub struct PendingAuditEntry<'a> {
+    pub audit: &'a AuditLog,
+    pub line: Option<Box<(AuditEntry, OwnedSemaphorePermit)>>,
+}
+
+impl PendingAuditEntry<'_> {
+    pub fn set_outcome(&mut self, outcome: AuditOutcome, index: u64) {
+        if let Some(line) = &mut self.line {
+            (line.0.outcome, line.0.index) = (outcome, index);
+        }
+    }
+}
+
+impl Drop for PendingAuditEntry<'_> {
+    fn drop(&mut self) {
+        if let Some(line) = self.line.take() {
+            self.audit.write(line.0, line.1);
         }
     }
 }

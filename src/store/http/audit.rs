@@ -1,6 +1,5 @@
 //! Creates audit entries for HTTP requests. Values are never logged.
 
-use tokio::sync::OwnedSemaphorePermit;
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
@@ -8,18 +7,11 @@ use super::head::RequestHead;
 use super::response::{KeysApiError, message_response};
 use super::{HandlerContext, authorization};
 use crate::keyspace::{Command, CompareCondition};
-use crate::store::access::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
+use crate::store::access::audit::{
+    AuditEntry, AuditOutcome, PendingAuditEntry, QUEUE_FULL_MESSAGE, is_human_user,
+};
 use crate::store::write::author::with_author;
 use crate::store::{ProposalResult, StoreError};
-
-/// Error message for a write that is rejected because the audit log queue is full.
-const QUEUE_FULL_MESSAGE: &str = "the audit log queue is full; nothing was changed";
-
-/// Audit entry of a request in progress. It is logged on drop, so cancelled requests are logged too.
-pub struct PendingAuditEntry<'a> {
-    audit: &'a AuditLog,
-    line: Option<Box<(AuditEntry, OwnedSemaphorePermit)>>,
-}
 
 impl<'a> PendingAuditEntry<'a> {
     /// Creates an audit entry and reserves space for it in the audit queue. If the queue is full, a human user's
@@ -53,7 +45,7 @@ impl<'a> PendingAuditEntry<'a> {
     ///
     /// # Errors
     /// etcd error 300 if a human user made the write and the audit queue stays full.
-    pub async fn for_key_write(
+    pub(super) async fn for_key_write(
         api: &'a HandlerContext,
         head: RequestHead<'_>,
         command: &Command,
@@ -73,20 +65,6 @@ impl<'a> PendingAuditEntry<'a> {
             Err(StoreError::Refused(refusal)) => self.set_outcome(AuditOutcome::Refused, refusal.index),
             Err(StoreError::TimedOut) => self.set_outcome(AuditOutcome::Unknown, 0),
             Err(_) => self.set_outcome(AuditOutcome::Refused, 0),
-        }
-    }
-
-    fn set_outcome(&mut self, outcome: AuditOutcome, index: u64) {
-        if let Some(line) = &mut self.line {
-            (line.0.outcome, line.0.index) = (outcome, index);
-        }
-    }
-}
-
-impl Drop for PendingAuditEntry<'_> {
-    fn drop(&mut self) {
-        if let Some(line) = self.line.take() {
-            self.audit.write(line.0, line.1);
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::clock;
 use crate::keyspace::OperationCount;
 use crate::keyspace::auth::{AuthState, KeyAccess, PasswordHash, Principal};
 use crate::model::builtin_roles::ON_BEHALF_OF_HEADER;
-use crate::store::node::limits::ClientClass;
+use crate::store::limits::ClientClass;
 use crate::store::{Consistency, Store};
 
 /// Maximum time that this node spends catching up with the leader before it denies a request. Catching up may reveal a

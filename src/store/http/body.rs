@@ -17,7 +17,7 @@ use warp::http::{HeaderMap, StatusCode};
 use warp::reply::Response;
 
 use super::response::KeysApiError;
-use crate::store::node::limits::{ClientClass, ClientLimits, MAX_SMALL_BODY_BYTES, ResourcePermit};
+use crate::store::limits::{ClientClass, ClientLimits, MAX_SMALL_BODY_BYTES, ResourcePermit};
 use crate::store::read::stall_timeout::StallTimeout;
 
 /// Largest accepted request body. Equals Go's size limit for forms.

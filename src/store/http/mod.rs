@@ -18,7 +18,6 @@ pub mod fuzz_test;
 pub(super) mod go_compat;
 mod handlers;
 mod head;
-mod metrics;
 pub(super) mod origin;
 mod response;
 mod router;
@@ -36,7 +35,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use metrics::HttpMetrics;
 // The simulated store parses requests and words errors as the real one does.
 pub use {
     go_compat::form::RequestForm, handlers::keys::build_command, handlers::params::KeyRequestParams,
@@ -44,7 +42,7 @@ pub use {
 };
 
 use super::Store;
-use super::node::limits::{ClientConnectionPermit, ResourcePermit};
+use super::limits::{ClientConnectionPermit, ResourcePermit};
 use crate::trust;
 use crate::util::log_throttle::LogThrottle;
 use router::Router;

@@ -25,12 +25,13 @@ use super::go_compat::form::has_form_body;
 use super::go_compat::path;
 use super::handlers::keys;
 use super::head::RequestHead;
-use super::origin::{ClientConnectionInfo, is_cross_site};
+use super::origin::ClientConnectionInfo;
 use super::response::{message_response, not_found, plain_text_error_response, with_cors};
 use super::routes::routes;
 use super::scope::{ListenerScope, belongs_to_v2_api};
 use crate::config::MAX_HTTP2_STREAMS;
 use crate::store::Store;
+use crate::store::access::is_cross_site;
 
 const KEYS_PREFIX: &[u8] = b"/v2/keys";
 

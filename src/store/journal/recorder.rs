@@ -8,7 +8,8 @@ use super::segment::is_muster_or_locksmith_key;
 use crate::clock::{LogEntryTimestamp, wall_nanos};
 use crate::keyspace::auth::AuthCommand;
 use crate::keyspace::{
-    AppliedChange, AppliedCommand, Command, CommandError, Key, Keyspace, KeyspaceEvent, RestoreStep,
+    AppliedChange, AppliedCommand, Command, CommandError, CommandOutput, Key, Keyspace, KeyspaceEvent,
+    RestoreStep,
 };
 use crate::model::journal::JournalChange;
 use crate::raft::AppliedBatch;
@@ -174,7 +175,7 @@ impl JournalRecorder {
                 user = name.as_deref().map(Arc::<str>::from);
             }
             let index = result.as_ref().map_or_else(|refusal| refusal.index, |applied| applied.index);
-            let own_event = result.as_ref().ok().and_then(|applied| applied.event.as_ref());
+            let own_event = result.as_ref().ok().and_then(|applied| applied.output.event());
             // Besides the command's own change, this takes the expiries that were applied just before it.
             while let Some(change) = changes.next_if(|change| change.event.index <= index) {
                 queue.input.index = change.event.index;
@@ -293,7 +294,7 @@ fn describe_non_key_command(command: &Command, applied: &AppliedCommand) -> Opti
         Command::RemoveMember { id, .. } => member(format!("store member {id:x} was removed")),
         Command::PromoteMember { id } => member(format!("read replica {id:x} became a voter")),
         Command::KeepOnlyMember { id, .. } => member(format!("store member {id:x} forced a new cluster")),
-        Command::Auth(command) if applied.auth.as_ref().is_some_and(|result| result.is_ok()) => {
+        Command::Auth(command) if matches!(&applied.output, CommandOutput::Auth(result) if result.is_ok()) => {
             JournalChange::Access { text: describe_auth_command(command) }
         }
         _ => return None,

@@ -7,13 +7,9 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::bootstrap::discovery;
-use super::bootstrap::join;
+use super::bootstrap::{discovery, join};
 use super::certificates;
-use super::limits::ClientLimits;
 use super::listeners::{StoreListeners, move_to_runtime};
-use super::metrics::counters::StoreMetrics;
-use super::metrics::gauges::register_info_gauges;
 use super::run_error::{StoreNodeError, rejection_error};
 use super::runtimes::RuntimeHandles;
 use crate::config::{BootstrapMethod, StoreSettings};
@@ -22,11 +18,14 @@ use crate::keyspace::{Command, HistoryLimits, KeyError, MemberError};
 use crate::raft::{
     self, BootstrapConfig, Dialer, RaftBootstrapError, RaftNode, RaftSettings, RejectionReason, Storage,
 };
-use crate::store::http;
 use crate::store::journal::{JOURNAL_DIR, Journal};
+use crate::store::limits::ClientLimits;
+use crate::store::metrics::counters::StoreMetrics;
+use crate::store::metrics::gauges::register_info_gauges;
 use crate::store::v3::TokenProvider;
+use crate::store::write::applied_feed::AppliedFeed;
 use crate::store::write::pending::PendingBatches;
-use crate::store::{Store, StoreError, StoreOptions};
+use crate::store::{Store, StoreError, StoreOptions, http};
 use crate::util::log_throttle::LogThrottle;
 
 /// How long a stopping leader waits for another to take over.
@@ -76,7 +75,7 @@ pub async fn run(
     let tokens = TokenProvider::new(&settings.auth_token)
         .map_err(|cause| StoreNodeError::Trust { table: "auth_token", cause })?;
     let listeners = StoreListeners::open(&settings).await?;
-    let StartedNode { pending, node, start_epoch } = tokio::select! {
+    let StartedNode { feed, node, start_epoch } = tokio::select! {
         started = start_raft_node(&settings, &listeners, report) => started?,
         // Startup can wait indefinitely for other members.
         () = stop.cancelled() => return Ok(()),
@@ -94,7 +93,7 @@ pub async fn run(
         // Spawn the store's tasks on the client runtime.
         let _entered = runtimes.clients.enter();
         let options = StoreOptions::from_settings(&settings, tokens);
-        Store::start(node.clone(), pending, options, limits, runtimes.clone(), &inner_stop)
+        Store::start(node.clone(), feed, options, limits, runtimes.clone(), &inner_stop)
             .map_err(|cause| StoreNodeError::Failed(cause.to_string()))?
     };
     if !listeners.tls_servers.is_empty() {
@@ -141,7 +140,7 @@ async fn shut_down(store: &Store, stop: &CancellationToken, tasks: &TaskTracker)
     store.audit().flush().await;
     stop_peer_listeners(stop, tasks).await;
     store.node().stop().await;
-    if let Some(journal) = &store.pending.journal {
+    if let Some(journal) = &store.feed.journal {
         journal.stop().await;
     }
 }
@@ -208,7 +207,7 @@ fn log_ready(settings: &StoreSettings, cluster: u64) {
 }
 
 struct StartedNode {
-    pending: Arc<PendingBatches>,
+    feed: Arc<AppliedFeed>,
     node: Arc<RaftNode>,
     start_epoch: u64,
 }
@@ -242,12 +241,12 @@ async fn start_raft_node(
         .and_then(|()| StoreMetrics::new(registry))
         .map_err(io::Error::other)
         .map_err(data_dir_error)?;
-    let pending = PendingBatches::new(member, start_epoch, settings.max_watchers, metrics);
-    let mut pending = pending.map_err(data_dir_error)?;
     let start_journal =
         |limits| Journal::start(settings.data_dir.join(JOURNAL_DIR), storage.data_dir_id, limits);
-    pending.journal = settings.journal.map(start_journal).transpose().map_err(data_dir_error)?;
-    let pending = Arc::new(pending);
+    let journal = settings.journal.map(start_journal).transpose().map_err(data_dir_error)?;
+    let feed =
+        AppliedFeed::start(PendingBatches::new(member, start_epoch), settings.max_watchers, journal, metrics);
+    let feed = Arc::new(feed.map_err(data_dir_error)?);
     let raft_settings = RaftSettings {
         heartbeat_interval: settings.heartbeat_interval,
         election_timeout: settings.election_timeout,
@@ -259,14 +258,14 @@ async fn start_raft_node(
         },
         dialer: listeners.dialer.clone(),
     };
-    let node = RaftNode::start(storage, &raft_settings, pending.clone()).await.map_err(data_dir_error)?;
-    node.spawn_supervised("the election recorder", record_elections(pending.clone(), node.clone()));
-    Ok(StartedNode { pending, node, start_epoch })
+    let node = RaftNode::start(storage, &raft_settings, feed.clone()).await.map_err(data_dir_error)?;
+    node.spawn_supervised("the election recorder", record_elections(feed.clone(), node.clone()));
+    Ok(StartedNode { feed, node, start_epoch })
 }
 
 /// Records leader elections in the journal, if that is enabled, until Raft stops.
-async fn record_elections(pending: Arc<PendingBatches>, node: Arc<RaftNode>) {
-    if let Some(journal) = &pending.journal {
+async fn record_elections(feed: Arc<AppliedFeed>, node: Arc<RaftNode>) {
+    if let Some(journal) = &feed.journal {
         journal.record_elections(&node).await;
     }
 }

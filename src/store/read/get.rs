@@ -3,7 +3,7 @@
 use super::large_response::{LargeResponse, ResponseContent, UnsentContent};
 use crate::keyspace::{CommandError, Key, ListingRenderer, OperationCount};
 use crate::raft::drop_in_background;
-use crate::store::node::limits::MAX_SMALL_RESPONSE_BYTES;
+use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
 use crate::store::{Consistency, Store, StoreError};
 
 #[derive(Debug)]
@@ -89,7 +89,7 @@ impl Store {
 
     fn count_get(&self, recursive: bool, succeeded: bool) {
         self.count_gets(OperationCount { success: u64::from(succeeded), fail: u64::from(!succeeded) });
-        let metrics = &self.pending.metrics;
+        let metrics = &self.feed.metrics;
         let kind = if recursive { &metrics.recursive_gets } else { &metrics.gets };
         kind.count(succeeded);
     }

@@ -5,7 +5,7 @@ use std::mem;
 use crate::keyspace::{Key, LazyJson, ListingRenderer};
 use crate::raft::drop_in_background;
 use crate::store::Store;
-use crate::store::node::limits::{
+use crate::store::limits::{
     MAX_RETAINED_OLD_VALUE_BYTES, MAX_SMALL_RESPONSE_BYTES, RESPONSE_CHUNK_BYTES, ResourcePermit,
 };
 

@@ -6,7 +6,7 @@ use super::caller::reject_expired;
 use crate::keyspace::v3::auth::{CombinedAuthState, V3Principal, V3Rights};
 use crate::keyspace::v3::{LeaseTable, V3Command, V3Request, V3Response};
 use crate::proto::V3Error;
-use crate::store::http::origin::is_cross_site;
+use crate::store::access::is_cross_site;
 
 /// Credentials or role that a v3 method requires. They are checked before the request body is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,12 +1,12 @@
 //! Writes v3 changes to the audit log while either API has auth enabled. Values and passwords are never logged.
 
-use tokio::sync::OwnedSemaphorePermit;
-
 use super::call::V3Call;
 use crate::keyspace::v3::auth::V3AuthCommand;
 use crate::keyspace::v3::{V3Request, V3Response};
 use crate::proto::{Code, TxnOperation, TxnRequest, V3Error};
-use crate::store::access::audit::{AuditEntry, AuditLog, AuditOutcome, is_human_user};
+use crate::store::access::audit::{
+    AuditEntry, AuditOutcome, PendingAuditEntry, QUEUE_FULL_MESSAGE, is_human_user,
+};
 
 /// Length at which the description of a request's keys is cut off.
 const MAX_KEY_DESCRIPTION_BYTES: usize = 8 << 10;
@@ -31,12 +31,6 @@ const READ_ONLY_METHODS: [&str; 17] = [
     "RoleGet",
     "RoleList",
 ];
-
-/// Audit entry of a request in progress. It is logged on drop, so cancelled requests are logged too.
-pub struct PendingAuditEntry<'a> {
-    audit: &'a AuditLog,
-    line: Option<Box<(AuditEntry, OwnedSemaphorePermit)>>,
-}
 
 impl PendingAuditEntry<'_> {
     /// Logs the entry with the request's outcome. `Ok` holds the v3 revision after the request, or 0 if none applies.
@@ -70,14 +64,6 @@ impl PendingAuditEntry<'_> {
             Ok(_) => None,
         };
         self.finish(Ok(header.map_or(0, |header| header.revision)));
-    }
-}
-
-impl Drop for PendingAuditEntry<'_> {
-    fn drop(&mut self) {
-        if let Some(line) = self.line.take() {
-            self.audit.write(line.0, line.1);
-        }
     }
 }
 
@@ -147,9 +133,10 @@ impl V3Call {
         let certificate_name = || self.certificate.as_ref()?.common_name.as_deref();
         let user = self.caller().map_or_else(|_| certificate_name(), |caller| caller.user_name());
         let audit = self.store.audit();
-        let permit = audit.reserve_queue_slot(may_wait && is_human_user(user)).await.map_err(|_| {
-            V3Error::Other(Code::Unavailable, "the audit log queue is full; nothing was changed".into())
-        })?;
+        let permit = audit
+            .reserve_queue_slot(may_wait && is_human_user(user))
+            .await
+            .map_err(|_| V3Error::Other(Code::Unavailable, QUEUE_FULL_MESSAGE.into()))?;
         subject.truncate(subject.floor_char_boundary(MAX_KEY_DESCRIPTION_BYTES));
         subject.shrink_to_fit();
         let entry = AuditEntry {

@@ -11,7 +11,7 @@ use super::pools::{MAX_APPLY_PERMITS, PINNED_BUDGET_BYTES, apply_permits};
 use crate::keyspace::v3::{CancelFlag, RequestCost, V3Command, V3Request, V3Response, WriteCost};
 use crate::proto::{Code, V3Error};
 use crate::store::Consistency;
-use crate::store::node::limits::MEMORY_WAIT_TIMEOUT;
+use crate::store::limits::MEMORY_WAIT_TIMEOUT;
 
 const PINNED_BYTES_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::caller::Caller;
-use super::metrics::V3Metrics;
 use crate::keyspace::v3::V3View;
 use crate::proto::{Code, ResponseHeader, V3Error};
+use crate::store::metrics::v3::V3Metrics;
 use crate::store::{Consistency, Store};
 use crate::trust::Certificate;
 

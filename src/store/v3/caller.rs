@@ -45,7 +45,7 @@ pub struct AuthChangeWatcher {
 
 impl AuthChangeWatcher {
     pub fn subscribe(store: &Store) -> Self {
-        let (v2, v3) = (store.pending.auth.subscribe(), store.pending.v3_auth.subscribe());
+        let (v2, v3) = (store.feed.auth.subscribe(), store.feed.v3_auth.subscribe());
         Self { v2, v3, seen: store.auth_states() }
     }
 
@@ -78,7 +78,7 @@ pub fn reject_expired(certificate: Option<&Certificate>) -> Result<(), V3Error> 
 impl Store {
     /// Whether either API has auth enabled. Does not take the state lock.
     pub fn is_any_auth_enabled(&self) -> bool {
-        self.pending.auth.borrow().is_enabled() || self.pending.v3_auth.borrow().is_enabled()
+        self.feed.auth.borrow().is_enabled() || self.feed.v3_auth.borrow().is_enabled()
     }
 
     /// Returns the v2 and v3 users and roles. Reads them under the state machine's lock, so they are at least as new as

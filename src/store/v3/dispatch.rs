@@ -2,11 +2,11 @@
 
 use super::call::V3Call;
 use super::methods::Method;
-use super::metrics::CallLimitCategory;
 use super::reply::Reply;
 use super::requests::RequestReader;
 use crate::format::VERSION_0_2;
 use crate::proto::{Code, V3Error};
+use crate::store::metrics::v3::CallLimitCategory;
 
 /// Maximum number of short v3 calls (not streams, `Lock` or `Campaign`) in progress on one node. Health checks and
 /// logins have a separate limit of the same size.

@@ -3,11 +3,12 @@
 use futures_util::future::BoxFuture;
 
 use super::call::V3Call;
-use super::metrics::CallLimitCategory;
 use super::reply::{Reply, ResponseSender};
 use super::requests::{RequestReader, RequestStream};
-use super::{auth, cluster, concurrency, health, kv, lease, maintenance, pieces, watch};
+use super::services::{auth, cluster, concurrency, health, kv, lease, maintenance};
+use super::{pieces, watch};
 use crate::proto::{self, Rpc, V3Error};
+use crate::store::metrics::v3::CallLimitCategory;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MethodKind {

@@ -5,7 +5,7 @@
 //! - `requests` decodes request messages within the size limits; `reply`, `pieces` and `writer` encode the responses.
 //! - `budget` runs the work whose cost a client chooses, with threads and memory from `pools`.
 //! - `caller` and `tokens` verify credentials, `access` checks rights, and `audit` logs changes.
-//! - `kv`, `lease`, `watch`, `auth`, `cluster`, `maintenance`, `concurrency` and `health` are the handlers.
+//! - `services` and `watch` are the handlers.
 //!
 //! A unary handler is `async fn(&V3Call, Request) -> Result<Response, V3Error>`. A streaming handler writes to
 //! `&ResponseSender<Response>` instead, and reads `RequestStream<Request>` if the client streams too. A handler is dropped when
@@ -13,26 +13,17 @@
 
 mod access;
 mod audit;
-mod auth;
 mod budget;
 mod call;
 mod caller;
-mod cluster;
-pub(super) mod compacted_history;
 pub(super) mod compaction;
-mod concurrency;
 mod dispatch;
-mod health;
-mod key_queue;
-mod kv;
-mod lease;
-mod maintenance;
 mod methods;
-mod metrics;
 mod pieces;
 mod pools;
 mod reply;
 mod requests;
+mod services;
 mod state;
 mod tokens;
 mod watch;
@@ -42,7 +33,6 @@ mod writer;
 pub use call::{DisconnectFlag, Encoding, V3Call};
 pub use dispatch::dispatch;
 pub use methods::{Method, MethodKind, method_paths};
-pub use metrics::{CallMetricsGuard, V3Metrics};
 pub use reply::{Reply, ReplyStream};
 pub use requests::RequestReader;
 pub use state::V3NodeState;

@@ -14,7 +14,7 @@ use crate::proto::{
     DeleteRangeResponse, JsonMessage, KeyValue, Message, RangeResponse, ResponseHeader, TxnResponse,
     TxnResult, V3Error,
 };
-use crate::store::node::limits::{MAX_SMALL_RESPONSE_BYTES, RESPONSE_CHUNK_BYTES};
+use crate::store::limits::{MAX_SMALL_RESPONSE_BYTES, RESPONSE_CHUNK_BYTES};
 
 /// A response with more keys than this is treated as large, without computing its encoded size.
 const MAX_SMALL_RESPONSE_KEYS: usize = 1024;

@@ -31,7 +31,7 @@ impl Store {
     /// Returns a receiver for this node's v3 revision. When the receiver sees a revision, all earlier permission
     /// changes have already been published.
     pub fn watch_v3_revision(&self) -> tokio::sync::watch::Receiver<i64> {
-        self.pending.v3_revision.subscribe()
+        self.feed.v3_revision.subscribe()
     }
 
     /// Validates a client's write and returns its cost on this node's current keys. Fails if it exceeds a limit.
@@ -72,8 +72,8 @@ impl Store {
     }
 
     async fn propose_v3_ignoring_quota(&self, command: V3Command) -> V3Result {
-        let result = self.propose(Command::V3(Box::new(command))).await?.v3;
-        *result.ok_or_else(|| V3Error::Other(Code::Internal, "a v3 command has no result".into()))?
+        let result = self.propose(Command::V3(Box::new(command))).await?.output.into_v3();
+        result.ok_or_else(|| V3Error::Other(Code::Internal, "a v3 command has no result".into()))?
     }
 
     fn exceeds_quota(&self, added_bytes: usize) -> bool {

@@ -9,7 +9,7 @@ use super::call::Encoding;
 use super::pools::StreamChunkMemory;
 use super::reply::{JSON_STREAM_PREFIX, JSON_STREAM_SUFFIX, ResponseChunkSender, append_grpc_prefix};
 use crate::proto::{Bytes, Code, JsonMessage, JsonStyle, Message, V3Error};
-use crate::store::node::limits::RESPONSE_CHUNK_BYTES;
+use crate::store::limits::RESPONSE_CHUNK_BYTES;
 use crate::store::read::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
 
 /// Largest message of a JSON stream that is sent as a single HTTP chunk. Splitting is avoided because some clients

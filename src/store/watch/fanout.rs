@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
 use super::hub::WatcherHub;
 use crate::keyspace::AppliedChange;
-use crate::store::node::metrics::counters::StoreMetrics;
+use crate::store::metrics::counters::StoreMetrics;
 
 /// Approximate limit on the total size of the events waiting for delivery to watchers. An empty queue accepts a batch of
 /// any size.

@@ -19,7 +19,7 @@ impl Store {
         request: WatchRequest,
         refusal: StoreError,
     ) -> Result<Subscription, StoreError> {
-        let Some((journal, start_index)) = self.pending.journal.as_ref().zip(request.start_index) else {
+        let Some((journal, start_index)) = self.feed.journal.as_ref().zip(request.start_index) else {
             return Err(refusal);
         };
         let replay = journal.replay_watch(
@@ -30,7 +30,7 @@ impl Store {
         );
         let replay = replay.await.ok_or(refusal)?;
         let request = WatchRequest { start_index: Some(replay.next_index), ..request };
-        let (state, hub) = (self.node.state(), &self.pending.hub);
+        let (state, hub) = (self.node.state(), &self.feed.hub);
         hub.subscribe_after_replay(request, &replay.events, || state.read(), history_and_index)
             .map_err(|error| self.map_subscribe_error(error))
     }
@@ -39,7 +39,7 @@ impl Store {
     /// continue.
     pub async fn advance_watch_from_journal(&self, subscription: &mut Subscription) -> bool {
         let Some((journal, (recursive, next_index))) =
-            self.pending.journal.as_ref().zip(subscription.journal_cursor())
+            self.feed.journal.as_ref().zip(subscription.journal_cursor())
         else {
             return false;
         };

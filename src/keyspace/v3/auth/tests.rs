@@ -47,7 +47,7 @@ fn ann_principal() -> V3Principal {
 fn apply(keyspace: &mut Keyspace, user: V3Principal, request: V3Request) -> Result<(), V3Error> {
     let command = Command::V3(Box::new(V3Command { request, user }));
     let applied = keyspace.apply(&command, LogEntryTimestamp { clock: 1, wall: 1 }, &mut Vec::new());
-    applied.unwrap().v3.unwrap().map(drop)
+    applied.unwrap().output.into_v3().unwrap().map(drop)
 }
 
 fn put(key: &'static str, lease: i64, prev_kv: bool) -> PutRequest {

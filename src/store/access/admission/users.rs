@@ -45,7 +45,7 @@ impl Store {
     /// Proposes an auth command and treats "already exists" as success.
     async fn create_user_or_role(&self, command: AuthCommand) -> Result<(), AdmissionError> {
         let applied = self.propose(Command::Auth(Box::new(command))).await?;
-        match applied.auth.map(|result| *result) {
+        match applied.output.into_auth() {
             None | Some(Ok(_)) => Ok(()),
             Some(Err(AuthError::RoleExists { .. } | AuthError::UserExists { .. })) => Ok(()),
             Some(Err(error)) => Err(StoreError::FailedPrecondition(error.to_string()).into()),

@@ -24,7 +24,7 @@ use super::origin::ClientConnectionInfo;
 use super::{HandlerContext, body, response};
 use crate::clock::wall_time;
 use crate::daemon::http::HttpBody;
-use crate::store::node::limits::ClientClass;
+use crate::store::limits::ClientClass;
 
 /// Limit on the body of a request to the dashboard.
 const MAX_BODY_BYTES: usize = 2 << 20;

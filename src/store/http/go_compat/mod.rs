@@ -4,4 +4,3 @@ pub mod form;
 pub mod json;
 pub mod media;
 pub mod path;
-pub mod url;

@@ -15,7 +15,7 @@ use crate::store::http::go_compat::form::RequestForm;
 use crate::store::http::head::RequestHead;
 use crate::store::http::response::{KeysApiError, json as page, message_response};
 use crate::store::http::{HandlerContext, audit, authorization, body};
-use crate::store::node::limits::ClientClass;
+use crate::store::limits::ClientClass;
 
 /// Maximum number of writes per request. Equals the number of commands that fit in one log entry.
 const MAX_WRITES_PER_REQUEST: usize = 512;

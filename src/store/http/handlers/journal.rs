@@ -15,7 +15,7 @@ use crate::store::http::authorization::{self, Authorization};
 use crate::store::http::head::RequestHead;
 use crate::store::http::response::{json, message_response, method_not_allowed};
 use crate::store::journal::{Journal, JournalReadError, JournalReadPermissions};
-use crate::store::node::limits::MAX_SMALL_RESPONSE_BYTES;
+use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
 use crate::store::{Consistency, ResourcePermit};
 
 const MAX_TOPICS: usize = 64;
@@ -65,7 +65,7 @@ async fn serve_journal_page(
     let mut query = parse_query(head.query).map_err(JournalRequestError::Invalid)?;
     let mut access = authorization::authenticate(api, head).await.map_err(|_| JournalRequestError::Denied)?;
     let journal =
-        api.store.pending.journal.as_ref().ok_or(JournalRequestError::Journal(JournalReadError::Disabled))?;
+        api.store.feed.journal.as_ref().ok_or(JournalRequestError::Journal(JournalReadError::Disabled))?;
     if query.wait_seconds == 0 {
         let barrier = api.store.wait_for_consistency(Consistency::Linearizable);
         let _ = tokio::time::timeout(

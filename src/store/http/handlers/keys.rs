@@ -10,17 +10,17 @@ use warp::reply::Response;
 use super::params::KeyRequestParams;
 use super::{legacy_machines, watch};
 use crate::keyspace::{
-    Command, CompareCondition, EventAction, IN_ORDER_KEY_DIGITS, Key, KeyspaceEvent, WriteContent,
+    Command, CommandOutput, CompareCondition, EventAction, IN_ORDER_KEY_DIGITS, Key, KeyspaceEvent,
+    WriteContent,
 };
-use crate::store::http::audit::PendingAuditEntry;
+use crate::store::access::audit::PendingAuditEntry;
 use crate::store::http::authorization::Authorization;
 use crate::store::http::body::BodyStream;
 use crate::store::http::deferred_body::{DeferredBody, DeferredBodySlot};
 use crate::store::http::go_compat::form::{RequestForm, has_form_body};
 use crate::store::http::head::RequestHead;
-use crate::store::http::response;
 use crate::store::http::response::{IndexHeaders, KeysApiError, method_not_allowed};
-use crate::store::http::{HandlerContext, audit, authorization, body};
+use crate::store::http::{HandlerContext, audit, authorization, body, response};
 use crate::store::write::author::with_author;
 use crate::store::{Consistency, LargeResponse, ProposalResult, ResponseContent, StoreError};
 
@@ -217,8 +217,8 @@ pub(super) async fn propose_write(
     if let Some(audit_entry) = audit_entry {
         audit_entry.log_result(&result);
     }
-    let ProposalResult { event, index, raft_index, raft_term, .. } = result?;
-    let Some(event) = event else { return Err(StoreError::Stopping.into()) };
+    let ProposalResult { output, index, raft_index, raft_term } = result?;
+    let CommandOutput::Event(event) = output else { return Err(StoreError::Stopping.into()) };
     Ok(KeyWriteResult { event, index, raft_index, raft_term })
 }
 

@@ -12,11 +12,11 @@ use crate::store::http::body;
 use crate::store::http::body::BodyStream;
 use crate::store::http::go_compat::form::{FormField, RequestForm};
 use crate::store::http::go_compat::json::GoJsonValue;
-use crate::store::http::go_compat::url;
 use crate::store::http::head::RequestHead;
 use crate::store::http::response::{
     json, message_response, method_not_allowed, not_found, plain_text_error_response, set_cluster_header,
 };
+use crate::store::members::peer_urls;
 use crate::store::{MemberInfo, Store, StoreError};
 
 /// Go type of the request body, as quoted in etcd's error messages.
@@ -259,7 +259,7 @@ pub(in crate::store::http) fn parse_member_request(bytes: &[u8]) -> Result<Membe
             _ => {}
         }
     }
-    Ok(MemberRequestBody { peer_urls: url::parse_peer_urls(&texts)?, is_read_replica: replica })
+    Ok(MemberRequestBody { peer_urls: peer_urls::parse_peer_urls(&texts)?, is_read_replica: replica })
 }
 
 fn parse_url_list(value: GoJsonValue) -> Result<Vec<String>, String> {

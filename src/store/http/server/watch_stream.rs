@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::framing::BodyFraming;
 use crate::keyspace::KeyspaceEvent;
 use crate::store::http::authorization::Authorization;
-use crate::store::node::limits::RESPONSE_CHUNK_BYTES;
+use crate::store::limits::RESPONSE_CHUNK_BYTES;
 use crate::store::{EventJson, QueuedEvent, Store, Subscription, WatchEndReason};
 use crate::trust::MaybeTlsStream;
 

@@ -10,7 +10,8 @@ use tonic::Status;
 
 use super::call::V3Connection;
 use crate::proto::{Bytes, Code, V3Error};
-use crate::store::v3::{CallMetricsGuard, Encoding, Method, Reply, dispatch};
+use crate::store::metrics::v3::CallMetricsGuard;
+use crate::store::v3::{Encoding, Method, Reply, dispatch};
 
 const GRPC_CONTENT_TYPE: &str = "application/grpc";
 

@@ -9,7 +9,7 @@ use url::Url;
 use crate::client::{Client, ClientError};
 use crate::config::{BootstrapMethod, ClientFragment, ClientSettings, StoreSettings};
 use crate::raft::{BootstrapConfig, ClusterInfo, Dialer, MemberIdentity, Peer};
-use crate::store::node::members::list::{cluster_id, member_id};
+use crate::store::members::list::{cluster_id, member_id};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 

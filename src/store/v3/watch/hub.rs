@@ -11,7 +11,7 @@ use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, event_bytes, event_revision};
 use crate::keyspace::v3::V3View;
 use crate::proto::{Event, V3Error};
 use crate::raft::drop_in_background;
-use crate::store::node::limits::MAX_SMALL_RESPONSE_BYTES;
+use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
 use crate::store::v3::pools::PINNED_BUDGET_BYTES;
 use crate::store::{Store, StoreError};
 
@@ -99,7 +99,7 @@ impl HubState {
         }
         let current = store.node().state().read().keyspace.v3().view();
         // Take these after `current`, so that they include every recorded compaction that `current` reflects.
-        let (before_compactions, recorded_compaction) = store.pending.compacted_history.take();
+        let (before_compactions, recorded_compaction) = store.feed.compacted_history.take();
         for view in &before_compactions {
             self.dispatch(view, store);
         }
@@ -212,7 +212,7 @@ impl Subscription {
     pub fn new(store: &Arc<Store>) -> Self {
         let (mut hub, wake) = (lock_hub(store), Arc::new(Notify::new()));
         if hub.dispatcher.is_none() {
-            store.pending.compacted_history.set_has_watchers(true);
+            store.feed.compacted_history.set_has_watchers(true);
             hub.dispatched = store.node().state().read().keyspace.v3().revision();
             let dispatcher = store.runtimes().watchers.spawn(run_dispatcher(store.clone()));
             hub.dispatcher = Some(AbortOnDropHandle::new(dispatcher));
@@ -291,7 +291,7 @@ impl Drop for Subscription {
         hub.queues.remove(&self.id);
         if hub.queues.is_empty() {
             *hub = HubState::default();
-            let history = &self.store.pending.compacted_history;
+            let history = &self.store.feed.compacted_history;
             history.set_has_watchers(false);
             let (views, _) = history.take();
             if !views.is_empty() {

@@ -15,7 +15,7 @@ use crate::proto::{
     Bytes, Event, EventType, Message, ResponseHeader, V3Error, WatchCreateRequest, WatchFilter,
     WatchOperation, WatchRequest, WatchResponse,
 };
-use crate::store::node::limits::MAX_SMALL_RESPONSE_BYTES;
+use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
 use crate::store::v3::call::V3Call;
 use crate::store::v3::caller::AuthChangeWatcher;
 use crate::store::v3::reply::ResponseSender;

@@ -163,7 +163,7 @@ async fn propose_auth_command(
         tracing::info!(%error, "cannot commit a change to users, roles or auth settings; if the error is a timeout, the change may still take effect");
         AuthRequestError::Server
     })?;
-    Ok((*applied.auth.ok_or(AuthRequestError::Server)?)?)
+    Ok(applied.output.into_auth().ok_or(AuthRequestError::Server)??)
 }
 
 /// Hashes a password; returns `None` if it is empty.

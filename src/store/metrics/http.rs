@@ -4,8 +4,8 @@ use std::array;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use hyper::{Method, StatusCode};
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
-use warp::http::{Method, StatusCode};
 
 use crate::raft::metrics::{duration_histogram_options, new_counter, observe_duration, register_metric};
 

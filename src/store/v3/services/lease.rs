@@ -3,11 +3,6 @@
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 
-use super::budget::ReservedResult;
-use super::call::{V3Call, unexpected_response};
-use super::pieces::UnchunkedMessage;
-use super::reply::ResponseSender;
-use super::requests::RequestStream;
 use crate::keyspace::v3::auth::RangeAccess;
 use crate::keyspace::v3::{LeaseTable, V3Request, V3Response};
 use crate::proto::{
@@ -16,6 +11,11 @@ use crate::proto::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader, V3Error,
 };
 use crate::store::Consistency;
+use crate::store::v3::budget::ReservedResult;
+use crate::store::v3::call::{V3Call, unexpected_response};
+use crate::store::v3::pieces::UnchunkedMessage;
+use crate::store::v3::reply::ResponseSender;
+use crate::store::v3::requests::RequestStream;
 
 /// Maximum number of concurrent lease renewals per keep-alive stream. They run concurrently because a client renews all
 /// its leases on one stream, and each renewal waits for a Raft commit.

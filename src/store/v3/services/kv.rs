@@ -1,8 +1,5 @@
 //! The KV service.
 
-use super::budget::ReservedResult;
-use super::call::{V3Call, unexpected_response};
-use super::pieces::RangeResult;
 use crate::keyspace::v3::auth::RangeAccess;
 use crate::keyspace::v3::{
     LeaseTable, V3Request, V3Response, is_read_only, validate_range, validate_txn, validate_txn_size,
@@ -12,6 +9,9 @@ use crate::proto::{
     RangeRequest, TxnOperation, TxnRequest, TxnResponse, V3Error,
 };
 use crate::store::Consistency;
+use crate::store::v3::budget::ReservedResult;
+use crate::store::v3::call::{V3Call, unexpected_response};
+use crate::store::v3::pieces::RangeResult;
 
 /// Serves `Range`. Call [`RangeResult::to_response`] to convert the result to a `RangeResponse`.
 pub async fn range(call: &V3Call, request: RangeRequest) -> Result<ReservedResult<RangeResult>, V3Error> {

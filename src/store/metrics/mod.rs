@@ -2,4 +2,6 @@
 
 pub mod counters;
 pub mod gauges;
+pub mod http;
 pub mod process;
+pub mod v3;

@@ -2,4 +2,5 @@
 
 pub mod change;
 pub mod list;
+pub mod peer_urls;
 pub mod version;

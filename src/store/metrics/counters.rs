@@ -7,8 +7,8 @@ use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registr
 use super::gauges::StoreGauges;
 use crate::keyspace::{AppliedChange, Command, EventAction};
 use crate::raft::metrics::{new_counter, new_gauge, register_metric};
-use crate::store::http::HttpMetrics;
-use crate::store::v3::V3Metrics;
+use crate::store::metrics::http::HttpMetrics;
+use crate::store::metrics::v3::V3Metrics;
 
 /// The store's metrics. Recording costs a few atomic additions.
 #[derive(Debug)]

@@ -51,19 +51,19 @@ pub struct V3Metrics {
     short_calls: IntGauge,
     long_running_calls: IntGauge,
     anonymous_calls: IntGauge,
-    pub(super) received_bytes: IntCounter,
+    pub(crate) received_bytes: IntCounter,
     sent_bytes: IntCounter,
-    pub(super) ranges: IntCounter,
+    pub(crate) ranges: IntCounter,
     puts: IntCounter,
     deletes: IntCounter,
     txns: IntCounter,
     leases_granted: IntCounter,
     leases_renewed: IntCounter,
     leases_revoked: IntCounter,
-    pub(super) watch_streams: IntGauge,
-    pub(super) watchers: IntGauge,
-    pub(super) events: IntCounter,
-    pub(super) watch_overflows: IntCounter,
+    pub(crate) watch_streams: IntGauge,
+    pub(crate) watchers: IntGauge,
+    pub(crate) events: IntCounter,
+    pub(crate) watch_overflows: IntCounter,
     revision: IntGauge,
     compact_revision: IntGauge,
     keys: IntGauge,
@@ -165,7 +165,7 @@ impl V3Metrics {
         set(&self.quota, quota_bytes);
     }
 
-    pub(super) fn calls_in_progress(&self, class: CallLimitCategory) -> &IntGauge {
+    pub(crate) fn calls_in_progress(&self, class: CallLimitCategory) -> &IntGauge {
         match class {
             CallLimitCategory::Short => &self.short_calls,
             CallLimitCategory::LongRunning => &self.long_running_calls,

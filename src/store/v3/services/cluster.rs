@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use super::call::V3Call;
 use crate::keyspace::{KeyError, MemberError};
 use crate::proto::{self, Member, V3Error};
-use crate::store::http::go_compat::url::parse_peer_urls;
+use crate::store::members::peer_urls::parse_peer_urls;
+use crate::store::v3::call::V3Call;
 use crate::store::{Consistency, MemberInfo, StoreError};
 
 /// Time to wait for the leader to report a learner's replication progress.
@@ -94,7 +94,7 @@ async fn promote_learner_if_caught_up(call: &V3Call, id: u64) -> Result<(), V3Er
     call.store.promote_member(id).await.map_err(to_v3_member_error)
 }
 
-pub(super) fn members(call: &V3Call) -> Vec<Member> {
+pub(in crate::store::v3) fn members(call: &V3Call) -> Vec<Member> {
     call.store.members().into_iter().map(member_to_proto).collect()
 }
 

@@ -1,8 +1,8 @@
 //! gRPC's standard health service. As in etcd, it reports only that the process is up, even if there is no quorum.
 
-use super::call::V3Call;
-use super::reply::ResponseSender;
 use crate::proto::{Code, HealthCheckRequest, HealthCheckResponse, ServingStatus, V3Error};
+use crate::store::v3::call::V3Call;
+use crate::store::v3::reply::ResponseSender;
 
 pub async fn check(_: &V3Call, request: HealthCheckRequest) -> Result<HealthCheckResponse, V3Error> {
     if !request.service.is_empty() {

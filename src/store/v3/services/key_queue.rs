@@ -4,8 +4,6 @@
 //! Each contender writes the key `NAME/LEASE`, with the lease id in hexadecimal. The key with the lowest create
 //! revision holds the lock. Every other contender waits for the deletion of the key just before its own.
 
-use super::call::V3Call;
-use super::watch::KeyWatch;
 use super::{kv, lease};
 use crate::keyspace::v3::V3Request;
 use crate::keyspace::v3::auth::RangeAccess;
@@ -14,6 +12,8 @@ use crate::proto::{
     KeyValue, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, SortOrder, SortTarget,
     TxnOperation, TxnRequest, TxnResult, V3Error, prefix_range_end,
 };
+use crate::store::v3::call::V3Call;
+use crate::store::v3::watch::KeyWatch;
 
 /// TTL of the lease that is granted if a request names none, as in etcd.
 const DEFAULT_LEASE_TTL_SECONDS: i64 = 60;

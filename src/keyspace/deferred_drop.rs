@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::StagedRestore;
+use super::backup::StagedRestore;
 use crate::keyspace::v2::history::EventChunks;
 use crate::keyspace::v2::tree::Deadlines;
 use crate::keyspace::v3::V3State;

@@ -2,7 +2,6 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 
-use super::call::V3Call;
 use crate::keyspace::auth::PasswordHash;
 use crate::keyspace::v3::auth::{
     CombinedAuthState, TokenKey, V3AuthCommand, V3Permission, V3Principal, V3Rights,
@@ -10,6 +9,7 @@ use crate::keyspace::v3::auth::{
 use crate::keyspace::v3::{V3Command, V3Request};
 use crate::proto::{self, Bytes, Code, Permission, PermissionType, ResponseHeader, V3Error};
 use crate::store::Consistency;
+use crate::store::v3::call::V3Call;
 
 /// Highest bcrypt cost of a hash that a client supplies. One check at this cost takes about a second.
 const MAX_BCRYPT_COST: u32 = 14;
