@@ -1,6 +1,6 @@
 //! Hooks through which the services use their process: tasks, blocking calls, jitter and routes.
 //!
-//! In a debug build, a task can belong to a [`SimulatedProcess`], which then also supplies the wall clock, the
+//! With `test-hooks`, a task can belong to a [`SimulatedProcess`], which then also supplies the wall clock, the
 //! connection to the store and sd_notify(3). `tests/simulation` runs whole clusters that way on one thread, and
 //! `tests/layout.rs` keeps the services from bypassing this module.
 
@@ -42,10 +42,10 @@ tokio::task_local! {
     static SIMULATED: Arc<dyn SimulatedProcess>;
 }
 
-/// Returns the simulated process of the current task. A release build never has one.
+/// Returns the simulated process of the current task. There is none without the feature `test-hooks`.
 #[inline]
 pub fn simulated() -> Option<Arc<dyn SimulatedProcess>> {
-    if cfg!(debug_assertions) { SIMULATED.try_with(Arc::clone).ok() } else { None }
+    if cfg!(feature = "test-hooks") { SIMULATED.try_with(Arc::clone).ok() } else { None }
 }
 
 /// Runs `future`, and all tasks that it spawns, as part of `process`.

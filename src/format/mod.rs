@@ -24,7 +24,7 @@ pub use file_header::{FileFormatError, FileHeader};
 pub(crate) use nested::extendable;
 pub use nested::{deserialize_length_prefixed, serialize_length_prefixed};
 pub use next_version::max_supported_version;
-#[cfg(debug_assertions)]
+#[cfg(feature = "test-hooks")]
 pub use next_version::{SIMULATED_NEXT_VERSION, is_encoding_before_next_version, upgrade_test_field_value};
 pub use version::{
     CURRENT_VERSION, MIN_VERSION, VERSION_0_2, Version, is_encoding_older_than, with_encoding_version,

@@ -1,5 +1,5 @@
 //! Simulates the next Muster version, which has one more command and one more field, so that upgrade and downgrade tests
-//! need no second build. Only debug builds contain the simulation.
+//! need no second build. The simulation needs the feature `test-hooks`.
 
 use super::version::{CURRENT_VERSION, Version};
 
@@ -13,28 +13,22 @@ pub fn max_supported_version() -> Version {
 
 /// Returns whether this process simulates the next Muster release for an upgrade test. Setting
 /// `MUSTER_TEST_NEXT_VERSION` enables the simulation.
-#[cfg(debug_assertions)]
 pub fn is_next_version_simulated() -> bool {
     static IS_SIMULATED: std::sync::LazyLock<bool> =
         std::sync::LazyLock::new(|| std::env::var_os("MUSTER_TEST_NEXT_VERSION").is_some());
-    *IS_SIMULATED
+    cfg!(feature = "test-hooks") && *IS_SIMULATED
 }
 
 /// Returns whether this thread is encoding for a version older than the simulated next release. Used as
 /// `skip_serializing_if` for the dummy fields that upgrade tests add.
-#[cfg(debug_assertions)]
+#[cfg(feature = "test-hooks")]
 pub fn is_encoding_before_next_version<T>(_: &T) -> bool {
     super::version::is_encoding_older_than(SIMULATED_NEXT_VERSION)
 }
 
 /// Returns the value for a dummy field that upgrade tests add: `Some(text)` if this process simulates the next Muster
 /// release, and `None` otherwise.
-#[cfg(debug_assertions)]
+#[cfg(feature = "test-hooks")]
 pub fn upgrade_test_field_value(text: &str) -> Option<String> {
     is_next_version_simulated().then(|| text.into())
-}
-
-#[cfg(not(debug_assertions))]
-pub fn is_next_version_simulated() -> bool {
-    false
 }

@@ -133,7 +133,7 @@ mod tests {
         assert!(refused.to_string().contains("needs Muster 9.9"), "{refused}");
     }
 
-    #[cfg(debug_assertions)]
+    #[cfg(feature = "test-hooks")]
     #[test]
     fn next_version_command_requires_the_next_version() {
         use crate::format::SIMULATED_NEXT_VERSION;

@@ -90,7 +90,7 @@ pub enum Command {
         /// Highest version that the member supports.
         version: Version,
         /// Dummy field that upgrade tests use to simulate a newer Muster version.
-        #[cfg(debug_assertions)]
+        #[cfg(feature = "test-hooks")]
         #[serde(default, skip_serializing_if = "crate::format::is_encoding_before_next_version")]
         remark: Option<String>,
     },
@@ -153,7 +153,7 @@ pub enum Command {
         user: Option<String>,
     },
     /// Dummy command that upgrade tests use to simulate a newer Muster version. Must remain the last variant.
-    #[cfg(debug_assertions)]
+    #[cfg(feature = "test-hooks")]
     Remark {
         id: u64,
         text: String,
@@ -175,7 +175,7 @@ impl Command {
     /// Returns the cluster version that is required to propose this command.
     pub fn min_version(&self) -> Version {
         match self {
-            #[cfg(debug_assertions)]
+            #[cfg(feature = "test-hooks")]
             Self::Remark { .. } => crate::format::SIMULATED_NEXT_VERSION,
             Self::V3(_) | Self::Author { .. } => VERSION_0_2,
             _ => MIN_VERSION,

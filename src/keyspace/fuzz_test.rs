@@ -61,7 +61,7 @@ pub fn command(input: &[u8]) {
 
 /// Returns `command` without the dummy `remark` field, which only upgrade tests set.
 fn without_next_version_fields(mut command: Command) -> Command {
-    #[cfg(debug_assertions)]
+    #[cfg(feature = "test-hooks")]
     if let Command::Publish { remark, .. } = &mut command {
         *remark = None;
     }

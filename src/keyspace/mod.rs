@@ -292,7 +292,7 @@ impl Keyspace {
                 self.raise_version(*version);
                 return Ok(self.command_result(None));
             }
-            #[cfg(debug_assertions)]
+            #[cfg(feature = "test-hooks")]
             Command::Remark { id, text } => {
                 self.members.set_upgrade_test_field(*id, text);
                 return Ok(self.command_result(None));
@@ -361,7 +361,7 @@ impl Keyspace {
                 name,
                 client_urls,
                 version,
-                #[cfg(debug_assertions)]
+                #[cfg(feature = "test-hooks")]
                 remark,
             } => {
                 self.counters.count_member_publish(self.members.get(*id).is_none(), self.members.is_empty());
@@ -370,7 +370,7 @@ impl Keyspace {
                     name,
                     client_urls,
                     version: *version,
-                    #[cfg(debug_assertions)]
+                    #[cfg(feature = "test-hooks")]
                     remark: remark.clone(),
                 };
                 self.members.publish(*id, attributes);

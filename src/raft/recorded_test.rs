@@ -119,7 +119,7 @@ fn assert_round_trip<T: Serialize + DeserializeOwned>(name: &str) {
     }
 }
 
-/// Checks that `values` covers every variant. `more` is the number of variants that only debug builds have.
+/// Checks that `values` covers every variant. `more` is the number of variants that only test builds have.
 fn assert_all_variants<T: Serialize + DeserializeOwned>(name: &str, values: &[T], more: u8) {
     let kinds: BTreeSet<u8> = values.iter().map(|value| encode_as(VERSION_0_2, value)[0]).collect();
     let count = u8::try_from(kinds.len()).expect("few kinds");
@@ -155,7 +155,7 @@ fn commands() -> Vec<Command> {
             name: "n1".into(),
             client_urls: urls(),
             version: MIN_VERSION,
-            #[cfg(debug_assertions)]
+            #[cfg(feature = "test-hooks")]
             remark: None,
         },
         Command::AddMember { id: 2, peer_urls: urls(), replica: true },
@@ -388,7 +388,11 @@ fn conversation() -> [(&'static str, Lines); 2] {
 
 #[test]
 fn recorded_commands_decode() {
-    assert_all_variants("commands", &[commands(), v3::commands()].concat(), u8::from(cfg!(debug_assertions)));
+    assert_all_variants(
+        "commands",
+        &[commands(), v3::commands()].concat(),
+        u8::from(cfg!(feature = "test-hooks")),
+    );
     assert_all_variants("commands on users and roles", &auth_commands(), 0);
     assert_all_variants("steps of a restore", &restore_steps(), 0);
     assert_all_variants("v3 requests", &v3::requests(), 0);

@@ -11,7 +11,7 @@ use super::notify;
 /// returns; does nothing if the watchdog is disabled.
 pub async fn keep_alive(other_runtimes: Vec<Handle>) {
     let Some(period) = notify::watchdog_period() else { return std::future::pending().await };
-    #[cfg(debug_assertions)]
+    #[cfg(feature = "test-hooks")]
     faults::simulate_hang_on_signal(&other_runtimes);
     loop {
         for runtime in &other_runtimes {
@@ -23,8 +23,8 @@ pub async fn keep_alive(other_runtimes: Vec<Handle>) {
     }
 }
 
-/// Fault injection for tests; absent from release builds.
-#[cfg(debug_assertions)]
+/// Fault injection for tests.
+#[cfg(feature = "test-hooks")]
 mod faults {
     use std::time::Duration;
 

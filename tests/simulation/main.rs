@@ -2,7 +2,7 @@
 //! several machines, on one thread and in virtual time. See `contrib/doc/simulation.md`.
 
 // A release build lacks the hooks of `muster::process`.
-#![cfg(debug_assertions)]
+#![cfg(feature = "test-hooks")]
 
 /// Ends the run with a finding unless the condition holds.
 macro_rules! require {

@@ -1,8 +1,8 @@
 //! Rolling upgrades and downgrades under writes.
 //!
-//! With `MUSTER_TEST_NEXT_VERSION` set, a debug build simulates version 0.3, which adds a command and a field for member
+//! With `MUSTER_TEST_NEXT_VERSION` set, a test build simulates version 0.3, which adds a command and a field for member
 //! remarks. This avoids building a second binary. Release builds lack the simulation.
-#![cfg(debug_assertions)]
+#![cfg(feature = "test-hooks")]
 
 use crate::common;
 

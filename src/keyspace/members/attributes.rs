@@ -14,7 +14,7 @@ pub struct MemberAttributes {
     /// Highest version that the member supports.
     pub version: Version,
     /// Dummy field that upgrade tests use to simulate a newer Muster version.
-    #[cfg(debug_assertions)]
+    #[cfg(feature = "test-hooks")]
     #[serde(default, skip_serializing_if = "crate::format::is_encoding_before_next_version")]
     pub remark: Option<String>,
 }
@@ -39,7 +39,7 @@ impl MemberAttributeMap {
     }
 
     /// Sets the dummy field that upgrade tests use to simulate a newer Muster version.
-    #[cfg(debug_assertions)]
+    #[cfg(feature = "test-hooks")]
     pub(in crate::keyspace) fn set_upgrade_test_field(&mut self, id: u64, text: &str) {
         if let Some(attributes) = self.0.get_mut(&id) {
             attributes.remark = Some(text.into());

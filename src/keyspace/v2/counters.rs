@@ -88,7 +88,7 @@ impl OperationCounters {
             | Command::V3(_)
             | Command::Author { .. }
             | Command::RaiseVersion { .. } => {}
-            #[cfg(debug_assertions)]
+            #[cfg(feature = "test-hooks")]
             Command::Remark { .. } => {}
         }
     }

@@ -56,7 +56,7 @@ impl Store {
 pub async fn run_version_upgrade_loop(store: Arc<Store>, stop: CancellationToken) {
     let mut cluster = store.node().state().signals().watch_cluster_changes();
     while !stop.is_cancelled() {
-        #[cfg(debug_assertions)]
+        #[cfg(feature = "test-hooks")]
         if !propose_upgrade_test_command(&store).await {
             stop.run_until_cancelled(tokio::time::sleep(RETRY_DELAY)).await;
             continue;
@@ -80,7 +80,7 @@ pub async fn run_version_upgrade_loop(store: Arc<Store>, stop: CancellationToken
 
 /// For upgrade tests only: proposes a dummy command that belongs to a simulated future Muster version. Does nothing
 /// until the cluster has been upgraded to that version. Returns `false` if the proposal failed.
-#[cfg(debug_assertions)]
+#[cfg(feature = "test-hooks")]
 async fn propose_upgrade_test_command(store: &Store) -> bool {
     let id = store.node().identity().member;
     let has_remark = {

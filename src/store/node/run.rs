@@ -342,7 +342,7 @@ async fn publish_member(
         name: settings.name.clone(),
         client_urls: settings.advertise_client_urls.clone(),
         version: max_supported_version(),
-        #[cfg(debug_assertions)]
+        #[cfg(feature = "test-hooks")]
         remark: crate::format::upgrade_test_field_value("published"),
     };
     let commands = [Command::Introduce { id, folder: data_dir_id, run: start_epoch }, published];

@@ -355,7 +355,7 @@ fn approx_bytes(command: &Command) -> usize {
         | Command::Found { .. }
         | Command::Introduce { .. }
         | Command::RaiseVersion { .. } => 64,
-        #[cfg(debug_assertions)]
+        #[cfg(feature = "test-hooks")]
         Command::Remark { text, .. } => 64 + text.len(),
     }
 }

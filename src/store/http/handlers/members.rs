@@ -156,7 +156,7 @@ fn version_response(store: &Store) -> Response {
         lowest: String,
         cluster: String,
         /// Dummy field that upgrade tests use to simulate a newer Muster version.
-        #[cfg(debug_assertions)]
+        #[cfg(feature = "test-hooks")]
         #[serde(skip_serializing_if = "Vec::is_empty")]
         remarks: Vec<String>,
     }
@@ -165,7 +165,7 @@ fn version_response(store: &Store) -> Response {
         version: max_supported_version().to_string(),
         lowest: MIN_VERSION.to_string(),
         cluster: store.node().state().cluster_version().current().to_string(),
-        #[cfg(debug_assertions)]
+        #[cfg(feature = "test-hooks")]
         remarks: {
             let replica = store.node().state().read();
             let said = |id: &u64| {
