@@ -7,10 +7,11 @@ use url::Url;
 
 use super::Client;
 use super::error::ClientError;
-use super::request::{EndpointRequest, HttpReply, percent_decode};
+use super::request::{EndpointRequest, HttpReply};
 use crate::config::ClientSettings;
 use crate::model::journal::JOURNAL_PATH;
 use crate::trust;
+use crate::util::text::percent_decode;
 
 const KEYS_PATH: &str = "/v2/keys";
 const UNAUTHORIZED: u16 = 401;

@@ -123,7 +123,7 @@ pub enum ClientError {
     Setup { problem: String },
 }
 
-fn format_attempts(attempts: &[FailedAttempt]) -> String {
+pub(super) fn format_attempts(attempts: &[FailedAttempt]) -> String {
     attempts.iter().map(FailedAttempt::to_string).collect::<Vec<_>>().join("; ")
 }
 

@@ -319,24 +319,6 @@ pub(super) fn encode_path_segment(name: &str) -> String {
     path
 }
 
-pub(super) fn percent_decode(path: &str) -> String {
-    let (mut bytes, mut rest) = (Vec::new(), path.as_bytes());
-    while let Some((first, tail)) = rest.split_first() {
-        let digits = tail.get(..2).filter(|_| *first == b'%').and_then(|hex| std::str::from_utf8(hex).ok());
-        match digits.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &tail[2..];
-            }
-            None => {
-                bytes.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
 /// Appends `text` to `output`, percent-encoding every byte that is not an unreserved character (RFC 3986).
 fn percent_encode_into(text: &str, output: &mut String) {
     for byte in text.bytes() {
@@ -352,6 +334,7 @@ fn percent_encode_into(text: &str, output: &mut String) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::util::text::percent_decode;
 
     #[test]
     fn key_path_is_percent_encoded() {

@@ -21,6 +21,7 @@ use sha2::{Digest, Sha256};
 
 use crate::config::ClientSettings;
 use crate::ids::MachineId;
+use crate::util::text::to_hex;
 
 /// Maximum number of attempts to take a service's single-instance lock. Another attempt is made if the lock's holder
 /// cannot be identified, which happens while the holder is starting or exiting.
@@ -116,7 +117,7 @@ fn acquire_instance_lock(service: &str, key: &str, scope: &str) -> Result<(), In
 
 fn lock_socket_name(service: &str, key: &str) -> String {
     let digest = Sha256::digest(format!("{service} {key}"));
-    format!("muster/{}", digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+    format!("muster/{}", to_hex(&digest))
 }
 
 /// Holds the single-instance lock by keeping `listener` open on a background thread. The thread accepts connections,

@@ -1,8 +1,8 @@
 //! Paths, permissions and atomic replacement of a machine's enrollment files.
 
-use std::fs::{self, OpenOptions, Permissions, TryLockError};
+use std::fs::{self, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use nix::unistd::{Group, User};
 use super::EnrollmentError;
 use crate::daemon::instance::DAEMON_USER;
 use crate::trust::authority::{AuthorityError, PrivateKey, is_cluster_ca};
+use crate::util::atomic_file;
 
 const CONFIG_DIR: &str = "/etc/muster";
 
@@ -252,21 +253,16 @@ impl EnrollmentDir {
 fn replace_atomically(path: &Path, bytes: &[u8], mode: u32, owner: Option<(u32, u32)>) -> io::Result<()> {
     let directory = path.parent().ok_or(ErrorKind::InvalidInput)?;
     fs::create_dir_all(directory)?;
-    let mut name = path.file_name().unwrap_or_default().to_os_string();
-    name.push(".new");
-    let temporary = directory.join(name);
-    // A temporary file left by a crash may have the wrong permissions.
-    let _ = fs::remove_file(&temporary);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
-    let metadata = file.metadata()?;
-    // Call chown only if the owner differs. The agent also renews certificates, and it is not permitted to call chown.
-    if let Some((user, group)) = owner.filter(|owner| *owner != (metadata.uid(), metadata.gid())) {
-        fchown(&file, Some(user), Some(group))?;
-    }
-    file.set_permissions(Permissions::from_mode(mode))?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
+    atomic_file::replace_with(path, &path.with_added_extension("new"), 0o600, |file| {
+        let metadata = file.metadata()?;
+        // Call chown only if the owner differs. The agent also renews certificates, and it is not permitted to call chown.
+        if let Some((user, group)) = owner.filter(|owner| *owner != (metadata.uid(), metadata.gid())) {
+            fchown(&*file, Some(user), Some(group))?;
+        }
+        file.set_permissions(Permissions::from_mode(mode))?;
+        file.write_all(bytes)?;
+        file.sync_all()
+    })?;
     fs::File::open(directory)?.sync_all()
 }
 

@@ -4,10 +4,11 @@
 //! The file has two lines: a [`FileHeader`] and its CRC-32 in hex.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::format::{FileFormatError, FileHeader, MIN_VERSION, Version};
+use crate::util::atomic_file::{self, DEFAULT_MODE};
 
 const FILE_NAME: &str = "version";
 
@@ -98,11 +99,7 @@ fn write(data_dir: &Path, version: Version) -> io::Result<()> {
     let (path, temp_path): (PathBuf, PathBuf) = (data_dir.join(FILE_NAME), data_dir.join("version.part"));
     let line = FileHeader { kind: FILE_KIND, format_version: FORMAT_VERSION, min_reader_version: version }
         .to_bytes();
-    let mut file = File::create(&temp_path)?;
-    file.write_all(&line)?;
-    file.write_all(checksum(&line).as_bytes())?;
-    file.sync_all()?;
-    std::fs::rename(&temp_path, &path)?;
+    atomic_file::replace(&path, &temp_path, DEFAULT_MODE, &[&line[..], checksum(&line).as_bytes()].concat())?;
     File::open(data_dir)?.sync_all()
 }
 

@@ -20,11 +20,6 @@ pub fn stopping() {
     send("STOPPING=1");
 }
 
-/// Extends the start or stop timeout to `extension` from now.
-pub fn extend_timeout(extension: Duration) {
-    send(&format!("EXTEND_TIMEOUT_USEC={}", u32::try_from(extension.as_micros()).unwrap_or(u32::MAX)));
-}
-
 /// Sends `WATCHDOG=1`. Call it every [`watchdog_period`].
 pub fn ping_watchdog() {
     send("WATCHDOG=1");

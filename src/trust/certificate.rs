@@ -5,6 +5,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{TrustError, pem};
+use crate::util::text::to_hex;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
@@ -30,7 +31,7 @@ pub struct Certificate {
 
 /// Returns the first 16 bytes of the public key's SHA-256, in hex.
 pub(in crate::trust) fn key_id(bits: &[u8]) -> String {
-    Sha256::digest(bits).iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+    to_hex(&Sha256::digest(bits)[..16])
 }
 
 impl Certificate {
@@ -47,7 +48,7 @@ impl Certificate {
             common_name: text(subject.iter_common_name().last()),
             organizational_unit: text(subject.iter_organizational_unit().next()),
             issuer: text(parsed.issuer().iter_common_name().last()),
-            serial: parsed.raw_serial().iter().map(|byte| format!("{byte:02x}")).collect(),
+            serial: to_hex(parsed.raw_serial()),
             key_id: key_id(&parsed.public_key().subject_public_key.data),
             dns_names: Vec::new(),
             addresses: Vec::new(),

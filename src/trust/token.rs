@@ -11,6 +11,8 @@ use sha2::{Digest, Sha256};
 
 use super::fingerprint::Fingerprint;
 
+use crate::util::text::to_hex;
+
 const TOKEN_PREFIX: &str = "muster1_";
 
 /// Prefix shared by all token format versions.
@@ -87,7 +89,7 @@ impl JoinSecret {
     /// Returns the secret's SHA-256 in hex. The cluster stores only this hash. A slow password hash is unnecessary,
     /// because the secret has 128 random bits.
     pub fn hash(&self) -> String {
-        Sha256::digest(self.0).iter().map(|byte| format!("{byte:02x}")).collect()
+        to_hex(&Sha256::digest(self.0))
     }
 
     /// Returns the secret in base32, as sent in a join request.

@@ -1,5 +1,6 @@
 //! Small tools that know nothing of the cluster.
 
+pub mod atomic_file;
 pub mod error_chain;
 pub mod log_throttle;
 pub mod random;

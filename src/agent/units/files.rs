@@ -16,6 +16,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::options::partition;
 use crate::model::unitfile;
 use crate::model::unitfile::{start_check, trigger};
+use crate::util::atomic_file::{self, DEFAULT_MODE};
 
 use crate::agent::steps::UnitRequest;
 
@@ -429,15 +430,8 @@ fn write_atomically(path: &Path, text: &str) -> Result<(), AgentFileError> {
     // could exceed the maximum length of a file name.
     static TEMP_FILE_COUNTER: AtomicU64 = AtomicU64::new(0);
     let temp_path = path.with_file_name(format!(".new{}", TEMP_FILE_COUNTER.fetch_add(1, Ordering::Relaxed)));
-    let fill = |mut file: std::fs::File| file.write_all(text.as_bytes());
-    let written = std::fs::File::create(&temp_path).and_then(fill).map_err(file_error("cannot write", path));
-    let written =
-        written.and_then(|()| std::fs::rename(&temp_path, path).map_err(file_error("cannot write", path)));
-    if written.is_err() {
-        // Free the space, which is scarce on a tmpfs.
-        let _ = std::fs::remove_file(&temp_path);
-    }
-    written
+    atomic_file::replace_with(path, &temp_path, DEFAULT_MODE, |file| file.write_all(text.as_bytes()))
+        .map_err(file_error("cannot write", path))
 }
 
 fn file_error<'a>(what: &'static str, path: &'a Path) -> impl FnOnce(std::io::Error) -> AgentFileError + 'a {

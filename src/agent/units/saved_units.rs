@@ -3,7 +3,6 @@
 //! They are kept in one file that is replaced atomically. If it is lost, the machine waits for the store.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -12,6 +11,7 @@ use tokio::sync::watch;
 use crate::ids::UnitName;
 use crate::model::records::unit::AssignmentRecord;
 use crate::process;
+use crate::util::atomic_file::{self, DEFAULT_MODE};
 
 /// File with the UUID of the hardware or VM. Unlike the machine id, this UUID is not copied with a disk.
 const PRODUCT_UUID_PATH: &str = "/sys/class/dmi/id/product_uuid";
@@ -84,10 +84,7 @@ pub async fn save_changes(state_dir: PathBuf, mut updates: watch::Receiver<Saved
 fn write_saved_units(directory: &Path, saved: &SavedUnits) -> std::io::Result<()> {
     std::fs::create_dir_all(directory)?;
     let temp_path = directory.join(format!(".{FILE_NAME}.new"));
-    let mut file = std::fs::File::create(&temp_path)?;
-    file.write_all(&serde_json::to_vec(saved)?)?;
-    file.sync_all()?;
-    std::fs::rename(&temp_path, directory.join(FILE_NAME))
+    atomic_file::replace(&directory.join(FILE_NAME), &temp_path, DEFAULT_MODE, &serde_json::to_vec(saved)?)
 }
 
 #[cfg(test)]

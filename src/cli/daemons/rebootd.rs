@@ -81,7 +81,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
             }),
             signal = signals.recv() => {
                 // A reboot in progress resumes from its record when the coordinator restarts.
-                tracing::info!(signal, "reboot coordinator is shutting down");
+                tracing::info!(signal = signal.as_str(), "reboot coordinator is shutting down");
                 notify::stopping();
                 Ok(())
             }

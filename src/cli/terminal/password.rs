@@ -7,10 +7,10 @@ use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, Termios, tc
 use crate::cli::Failure;
 use crate::cli::terminal::say::MessageStyle;
 
+use super::signals::SIGINT_STATUS;
+
 /// Byte that Ctrl-C produces while the terminal's `ISIG` flag is off.
 const CTRL_C: u8 = 3;
-/// Exit status that shells report for a process killed by SIGINT.
-const SIGINT_STATUS: u8 = 130;
 
 /// Prints `prompt` and reads a password from standard input. End of input yields an empty password. The prompt goes to
 /// standard error, except when emulating etcdctl, which uses standard output.

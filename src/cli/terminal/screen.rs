@@ -5,6 +5,8 @@ use std::io::{IsTerminal, stdout};
 use super::say::{self, strip_controls_per_line};
 use crate::cli::{Failure, Format};
 
+use rustix::termios::{Winsize, tcgetwinsize};
+
 /// Columns and rows assumed if the terminal reports no size.
 const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
 /// Columns reserved for the indentation of lists.
@@ -17,7 +19,11 @@ pub(in crate::cli) fn usable_width() -> Option<usize> {
 
 /// Returns the columns and rows of the terminal on standard output.
 fn terminal_size() -> (usize, usize) {
-    let size = rustix::termios::tcgetwinsize(stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
+    size_or_default(tcgetwinsize(stdout()).ok())
+}
+
+pub(super) fn size_or_default(size: Option<Winsize>) -> (usize, usize) {
+    let size = size.filter(|size| size.ws_col > 0 && size.ws_row > 0);
     size.map_or(DEFAULT_TERMINAL_SIZE, |size| (size.ws_col.into(), size.ws_row.into()))
 }
 

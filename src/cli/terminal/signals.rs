@@ -1,16 +1,17 @@
 //! Handles the signals that request a shutdown.
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use nix::sys::signal::Signal;
+use tokio::signal::unix::{self, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::Failure;
 
 /// Listens for SIGTERM and SIGINT, and optionally for SIGHUP and SIGQUIT.
 pub(in crate::cli) struct ShutdownSignals {
-    terminate: Signal,
-    interrupt: Signal,
+    terminate: unix::Signal,
+    interrupt: unix::Signal,
     /// Listeners for SIGHUP and SIGQUIT.
-    hangup_and_quit: Option<(Signal, Signal)>,
+    hangup_and_quit: Option<(unix::Signal, unix::Signal)>,
 }
 
 impl ShutdownSignals {
@@ -38,21 +39,21 @@ impl ShutdownSignals {
         Ok(Self { hangup_and_quit: terminal, ..Self::listen()? })
     }
 
-    /// Waits for the next signal and returns its name.
-    pub async fn recv(&mut self) -> &'static str {
+    /// Waits for the next signal.
+    pub async fn recv(&mut self) -> Signal {
         let from_terminal = async {
             match &mut self.hangup_and_quit {
                 Some((hangup, quit)) => tokio::select! {
-                    _ = hangup.recv() => "SIGHUP",
-                    _ = quit.recv() => "SIGQUIT",
+                    _ = hangup.recv() => Signal::SIGHUP,
+                    _ = quit.recv() => Signal::SIGQUIT,
                 },
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
-            name = from_terminal => name,
+            _ = self.terminate.recv() => Signal::SIGTERM,
+            _ = self.interrupt.recv() => Signal::SIGINT,
+            signal = from_terminal => signal,
         }
     }
 }
@@ -83,6 +84,6 @@ pub(in crate::cli) fn exit_on_signal(words: String) -> Result<(), Failure> {
     is_ready.recv().unwrap_or_else(|error| Err(Failure::new(error)))
 }
 
-fn install_handler(kind: SignalKind) -> Result<Signal, Failure> {
+fn install_handler(kind: SignalKind) -> Result<unix::Signal, Failure> {
     signal(kind).map_err(|error| Failure::new(format!("cannot listen for signals: {error}")))
 }

@@ -1,9 +1,9 @@
 //! Status lines that are redrawn in place while a command waits.
 
 use super::say::{self, strip_controls};
+use super::screen;
 
-/// Columns and rows assumed if the terminal reports no size.
-const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
+use rustix::termios::tcgetwinsize;
 
 /// Redrawable lines on standard error, shown only on a terminal.
 pub(in crate::cli) struct StatusLines {
@@ -23,11 +23,7 @@ impl StatusLines {
         if !self.is_enabled {
             return;
         }
-        let size = rustix::termios::tcgetwinsize(std::io::stderr())
-            .ok()
-            .filter(|size| size.ws_col > 0 && size.ws_row > 0);
-        let (width, height) =
-            size.map_or(DEFAULT_TERMINAL_SIZE, |size| (size.ws_col.into(), size.ws_row.into()));
+        let (width, height) = screen::size_or_default(tcgetwinsize(std::io::stderr()).ok());
         let lines = fit_to_terminal(lines.collect(), width, height);
         err!("{}", lines.iter().map(|line| format!("{line}\n")).collect::<String>());
         self.visible_lines = lines.len();

@@ -11,6 +11,7 @@ use url::Url;
 use crate::client::Client;
 use crate::client::error::{ClientError, FailedAttempt, FailureKind};
 use crate::client::request::{EndpointRequest, HttpReply, RequestFailure};
+use crate::util::text::to_hex;
 
 /// A download fails after this long without data.
 const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -144,7 +145,7 @@ impl RestoreUpload {
     /// # Errors
     /// After `Refused` nothing has changed. After any other error the restore may have been applied.
     pub async fn commit(&self, checksum: &[u8; 32]) -> Result<u64, BackupTransferError> {
-        let checksum: String = checksum.iter().map(|byte| format!("{byte:02x}")).collect();
+        let checksum = to_hex(checksum);
         let query = format!("chunks={}&chain={checksum}", self.chunks_sent);
         self.send_with_retries(Method::POST, "/commit", query, None).await
     }

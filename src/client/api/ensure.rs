@@ -6,6 +6,7 @@ use crate::client::request::EndpointRequest;
 use crate::client::{Client, ClientError};
 use crate::ids::{MachineId, UnitName};
 use crate::model::builtin_roles::{self, BuiltinRole, UnitPermissions};
+use crate::util::text::to_hex;
 
 /// Maximum number of attempts to update a user or role while other clients are changing it too.
 const MAX_ATTEMPTS: u32 = 8;
@@ -122,5 +123,5 @@ fn random_password() -> Result<String, ClientError> {
     crate::util::random::fill(&mut bytes).map_err(|error| ClientError::Setup {
         problem: format!("cannot generate a random password: {error}"),
     })?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(to_hex(&bytes))
 }

@@ -1,6 +1,6 @@
 //! Errors of the v3 client.
 
-use crate::client::error::FailedAttempt;
+use crate::client::error::{FailedAttempt, format_attempts};
 use crate::proto::V3Error;
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -26,10 +26,6 @@ pub enum V3ClientError {
 
     #[error("{problem}")]
     Setup { problem: String },
-}
-
-fn format_attempts(attempts: &[FailedAttempt]) -> String {
-    attempts.iter().map(FailedAttempt::to_string).collect::<Vec<_>>().join("; ")
 }
 
 impl V3ClientError {

@@ -1,9 +1,10 @@
 //! The `store.join` setting: URLs and credentials for joining a cluster.
 
-use url::{Url, form_urlencoded};
+use url::Url;
 
 use super::urls::{parse_urls, setting_error};
 use crate::config::{ConfigError, Credentials};
+use crate::util::text::percent_decode;
 
 /// Parses the URLs of the `join` setting. Removes any `user:password@` from them and returns it as the credentials.
 /// Fails if two URLs contain different credentials.
@@ -35,12 +36,6 @@ fn parse_credentials(url: &Url) -> Result<Option<Credentials>, ConfigError> {
         return Err(setting_error("join", "the user name in the URL must not be empty or contain a colon"));
     }
     Ok(Some(Credentials { username, password: percent_decode(url.password().unwrap_or_default()) }))
-}
-
-/// Percent-decodes `text`. Unlike form decoding, this leaves `+` and `&` unchanged.
-fn percent_decode(text: &str) -> String {
-    let form = format!("={}", text.replace('+', "%2B").replace('&', "%26"));
-    form_urlencoded::parse(form.as_bytes()).map(|(_, value)| value.into_owned()).collect()
 }
 
 #[cfg(test)]

@@ -1,24 +1,25 @@
 //! Sets up logging for daemons: to the journal under systemd, otherwise to standard error. `MUSTER_LOG` sets global and
 //! per-module levels, such as `debug` or `info,muster::raft=trace`.
 
-mod audit_format;
-mod journal_format;
 pub mod log_level;
 
 use std::env::VarError;
+use std::fmt;
 use std::io::IsTerminal;
 
+use serde_json::{Map, Value};
+use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
-use tracing::{Metadata, Subscriber};
+use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{Targets, filter_fn};
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
-use tracing_subscriber::fmt::{FormatFields, layer};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, layer};
+use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{Layer, layer::SubscriberExt, reload, util::SubscriberInitExt};
 
+use crate::clock::wall_time;
 use crate::util::text::strip_controls_per_line;
-use audit_format::JsonAuditFormat;
-use journal_format::JournalLogFormat;
 
 const LOG_LEVEL_ENV_VAR: &str = "MUSTER_LOG";
 
@@ -152,6 +153,87 @@ fn is_stderr_connected_to_journal() -> bool {
     stream == format!("{}:{}", stat.st_dev, stat.st_ino)
 }
 
+/// Log formatter that writes each audit event as one line of JSON. The JSON keys match the event's field names in the
+/// systemd journal.
+struct JsonAuditFormat;
+
+impl<S, N> FormatEvent<S, N> for JsonAuditFormat
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(
+        &self,
+        _: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let mut fields = JsonFieldVisitor(Map::new());
+        fields.0.insert("TIME".into(), format!("{:.3}", wall_time()).into());
+        event.record(&mut fields);
+        writeln!(writer, "{}", Value::Object(fields.0))
+    }
+}
+
+struct JsonFieldVisitor(Map<String, Value>);
+
+impl JsonFieldVisitor {
+    fn insert_field(&mut self, field: &Field, value: impl Into<Value>) {
+        let name = if field.name() == "message" { "MESSAGE" } else { field.name() };
+        self.0.insert(name.into(), value.into());
+    }
+}
+
+impl Visit for JsonFieldVisitor {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.insert_field(field, value);
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.insert_field(field, value);
+    }
+
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        self.insert_field(field, value);
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.insert_field(field, format!("{value:?}"));
+    }
+}
+
+/// Writes a priority prefix (sd-daemon(3)), followed by the message and its fields. The fields are part of the line,
+/// because `journalctl` shows only the message by default.
+struct JournalLogFormat;
+
+impl<S, N> FormatEvent<S, N> for JournalLogFormat
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let mut line = String::new();
+        context.format_fields(Writer::new(&mut line), event)?;
+        // A line feed would start another journal entry without a priority.
+        writeln!(writer, "<{}>{}", syslog_priority(*event.metadata().level()), line.replace('\n', " "))
+    }
+}
+
+fn syslog_priority(level: Level) -> u8 {
+    match level {
+        Level::ERROR => 3,
+        Level::WARN => 4,
+        Level::INFO => 5,
+        Level::DEBUG => 6,
+        Level::TRACE => 7,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use tracing::Level;
@@ -201,5 +283,38 @@ mod tests {
         assert!(is_enabled(LevelFilter::DEBUG, Level::INFO) && !is_enabled(LevelFilter::DEBUG, Level::DEBUG));
         assert!(is_enabled(LevelFilter::TRACE, Level::TRACE));
         assert!(filter_for_level(LevelFilter::INFO).would_enable("muster::agent", &Level::INFO));
+    }
+
+    use std::io::Write;
+    use std::sync::{Arc, Mutex};
+
+    use tracing_subscriber::fmt::layer;
+    use tracing_subscriber::layer::SubscriberExt;
+
+    #[derive(Clone, Default)]
+    struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
+
+    impl Write for CapturedOutput {
+        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+            self.0.lock().unwrap().extend_from_slice(bytes);
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn log_line_has_priority_message_and_fields() {
+        let captured = CapturedOutput::default();
+        let writer = captured.clone();
+        let lines =
+            layer().event_format(JournalLogFormat).with_writer(move || writer.clone()).with_ansi(false);
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
+            tracing::warn!(from = %"10.0.0.1", reason = "two\nlines", "client refused");
+        });
+        let output = String::from_utf8(captured.0.lock().unwrap().clone()).unwrap();
+        assert_eq!(output, "<4>client refused from=10.0.0.1 reason=\"two\\nlines\"\n");
     }
 }

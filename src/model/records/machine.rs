@@ -8,6 +8,7 @@ use sha2::{Digest, Sha256};
 use crate::ids::MachineId;
 use crate::model::RecordTime;
 use crate::model::options::resources::ResourceAmounts;
+use crate::util::text::to_hex;
 
 /// Facts about a machine, which its agent publishes at `/muster/machines/ID/info`. The key expires when the machine goes
 /// offline.
@@ -141,7 +142,7 @@ pub fn zincati_id(id: &MachineId) -> Option<MachineId> {
     let mut half = digest[..16].to_vec();
     half[6] = half[6] & 0x0f | 0x40;
     half[8] = half[8] & 0x3f | 0x80;
-    half.iter().map(|byte| format!("{byte:02x}")).collect::<String>().parse().ok()
+    to_hex(&half).parse().ok()
 }
 
 #[cfg(test)]

@@ -72,7 +72,7 @@ fn suggest_section_name(entry: &UnitFileEntry) -> Option<&'static str> {
     let name = normalize(&entry.section);
     [FLEET_SECTION, MUSTER_SECTION]
         .into_iter()
-        .find(|ours| crate::model::nearest::edit_distance(&name, &normalize(ours)) <= limit)
+        .find(|ours| strsim::osa_distance(&name, &normalize(ours)) <= limit)
 }
 
 #[cfg(test)]

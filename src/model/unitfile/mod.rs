@@ -17,6 +17,7 @@ use std::time::Duration;
 use sha1::{Digest, Sha1};
 
 use crate::ids::UnitName;
+use crate::util::text::to_hex;
 
 /// The longest line that systemd reads, in bytes (LONG_LINE_MAX in its src/basic/fileio.h).
 const MAX_LINE_BYTES: usize = 1 << 20;
@@ -248,7 +249,7 @@ fn is_comment(line: &str) -> bool {
 
 /// Returns the hex SHA-1 of a unit file, under which the file is stored.
 pub fn hash(text: &str) -> String {
-    let hash: String = Sha1::digest(text.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash = to_hex(&Sha1::digest(text.as_bytes()));
     debug_assert!(hash.len() == 40, "{hash} is not a SHA-1 hash");
     hash
 }

@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::setup::{SetupError, failed};
+use crate::util::atomic_file;
 
 /// Path of the installed binary, relative to the root directory. The path is fixed because Muster's unit files and
 /// drop-ins refer to it. It must not be in a home directory, which the sandboxed services cannot access.
@@ -119,19 +120,15 @@ pub(super) fn remove(root: &Path) -> Result<(), SetupError> {
 /// Replaces a file by writing a temporary file and renaming it. Overwriting in place would fail for a running binary.
 fn replace_file(path: &Path, content: &[u8], mode: u32) -> Result<(), SetupError> {
     let temporary = path.with_added_extension("muster-new");
-    let write = || {
-        path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        let mut file = fs::File::create(&temporary)?;
+    let write = |file: &mut fs::File| {
         file.write_all(content)?;
         file.set_permissions(Permissions::from_mode(mode))?;
-        file.sync_all()?;
-        drop(file);
-        fs::rename(&temporary, path)
+        file.sync_all()
     };
-    write().map_err(|error| {
-        let _ = fs::remove_file(&temporary);
-        io_failure("write", path, &error)
-    })
+    let created = path.parent().map_or(Ok(()), fs::create_dir_all);
+    created
+        .and_then(|()| atomic_file::replace_with(path, &temporary, mode, write))
+        .map_err(|error| io_failure("write", path, &error))
 }
 
 fn io_failure(verb: &str, path: &Path, error: &io::Error) -> SetupError {

@@ -11,7 +11,7 @@
 //! a part with fewer is damaged.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,6 +19,8 @@ use std::sync::Arc;
 use super::database::JournalDatabase;
 use super::entry::corruption_error;
 use super::segment::{Segment, SegmentSummary};
+
+use crate::util::atomic_file::{self, DEFAULT_MODE};
 
 /// Format identifier at the start of a journal part's `seal` file. Change it whenever the on-disk format changes.
 const FORMAT_ID: &str = "muster-journal-1";
@@ -106,10 +108,8 @@ impl JournalPart {
         self.flush()?;
         File::open(self.directory.join("db"))?.sync_all()?;
         let temporary = self.directory.join("seal.new");
-        let mut file = File::create(&temporary)?;
-        writeln!(file, "{FORMAT_ID} {owner:x} {}", self.segment_count)?;
-        file.sync_all()?;
-        fs::rename(temporary, self.directory.join(SEAL_FILE_NAME))
+        let line = format!("{FORMAT_ID} {owner:x} {}\n", self.segment_count);
+        atomic_file::replace(&self.directory.join(SEAL_FILE_NAME), &temporary, DEFAULT_MODE, line.as_bytes())
     }
 
     /// Deletes the part's files.

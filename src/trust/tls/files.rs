@@ -1,10 +1,9 @@
 //! Loads certificate, key and CRL files, and detects changes to them.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -15,6 +14,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::provider::provider;
 use crate::config::KeyPairFiles;
 use crate::trust::{Certificate, TrustError};
+use crate::util::atomic_file;
 
 /// Maximum size of a certificate, key or CRL file. It is large enough for a CRL with many entries.
 const MAX_FILE_BYTES: u64 = 64 << 20;
@@ -150,16 +150,5 @@ pub fn load_roots(path: Option<&Path>, now: i64) -> Result<TrustedRoots, TrustEr
 
 /// Atomically writes a file with mode 0600.
 pub fn write_secret_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    use std::io::Write;
-    use std::os::unix::fs::OpenOptionsExt;
-    let temp_path = path.with_extension("new");
-    // Remove a leftover temporary file, because mode 0600 is set only when the file is created.
-    match fs::remove_file(&temp_path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temp_path, path)
+    atomic_file::replace(path, &path.with_extension("new"), 0o600, bytes)
 }

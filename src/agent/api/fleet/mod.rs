@@ -21,6 +21,7 @@ use url::form_urlencoded;
 use super::AgentApi;
 use crate::client::Client;
 use crate::daemon::http;
+use crate::util::text::percent_decode;
 use page::FleetListKind;
 
 /// The current and the legacy path prefix of the API.
@@ -69,12 +70,6 @@ async fn route_request(api: &AgentApi, request: &Request<Bytes>) -> Result<Respo
 
 fn is_single_path_segment(name: &str) -> bool {
     !name.is_empty() && !name.contains('/')
-}
-
-fn percent_decode(path: &str) -> String {
-    // Escape the characters that are special in a form but not in a path.
-    let text = path.replace('+', "%2B").replace('&', "%26").replace('=', "%3D");
-    form_urlencoded::parse(text.as_bytes()).next().map(|(name, _)| name.into_owned()).unwrap_or_default()
 }
 
 async fn handle_collection_request(

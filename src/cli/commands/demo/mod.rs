@@ -21,6 +21,8 @@ use crate::config::{ClientFragment, ClientSettings};
 use machines::SimulatedMachines;
 use nodes::DemoNodes;
 
+use nix::sys::signal::Signal;
+
 /// Time allowed for the cluster to become healthy.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
@@ -99,8 +101,8 @@ pub(in crate::cli) fn run(args: Args) -> Result<(), Failure> {
             loop {
                 match signals.recv().await {
                     // Leave Ctrl-C to the user's command.
-                    "SIGINT" if !args.command.is_empty() => {}
-                    "SIGINT" => return Ok(()),
+                    Signal::SIGINT if !args.command.is_empty() => {}
+                    Signal::SIGINT => return Ok(()),
                     _ => return Err(Failure::with_code(SIGTERM_EXIT_STATUS, "")),
                 }
             }

@@ -16,6 +16,7 @@ use crate::client::Client;
 use crate::daemon::logging;
 use crate::heartbeat::mirror::HeartbeatMirror;
 use crate::heartbeat::render::{check_template, render_template};
+use crate::util::atomic_file::{self, DEFAULT_MODE};
 
 /// How long `--once` waits for the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -200,20 +201,16 @@ fn replace_file(path: &Path, text: &[u8]) -> Result<(), Failure> {
     let path = resolved.as_path();
     let temp_path =
         path.with_file_name(format!(".{}.muster", path.file_name().unwrap_or_default().to_string_lossy()));
-    let write = || {
-        let mut file = fs::File::create(&temp_path)?;
+    let write = |file: &mut fs::File| {
         if let Ok(metadata) = fs::metadata(path) {
             file.set_permissions(metadata.permissions())?;
-            fchown(&file, Some(metadata.uid()), Some(metadata.gid()))?;
+            fchown(&*file, Some(metadata.uid()), Some(metadata.gid()))?;
         }
         file.write_all(text)?;
-        file.sync_all()?;
-        fs::rename(&temp_path, path)
+        file.sync_all()
     };
-    write().map_err(|error| {
-        let _ = fs::remove_file(&temp_path);
-        file_write_failure(path, &error)
-    })
+    atomic_file::replace_with(path, &temp_path, DEFAULT_MODE, write)
+        .map_err(|error| file_write_failure(path, &error))
 }
 
 #[cfg(test)]

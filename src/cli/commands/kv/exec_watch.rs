@@ -6,11 +6,11 @@ use std::process::Stdio;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::process::{Child, Command};
-use tokio::signal::unix::{self, SignalKind};
 
 use super::output::{KvOutput, report_invalid_argument};
 use super::watch::WatchScopeArgs;
 use crate::cli::Failure;
+use crate::cli::terminal::signals::ShutdownSignals;
 use crate::client::{Client, KeyWatch, WatchEvent};
 
 /// Run a command on every change of a key
@@ -37,10 +37,10 @@ pub(super) struct ExecWatch {
 
 impl ExecWatch {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
-        let mut signals = TerminationSignals::new()?;
+        let mut signals = ShutdownSignals::listen()?;
         let mut watch = tokio::select! {
             watch = self.target.watch(&self.key, client, output) => watch?,
-            _ = signals.next() => return Ok(()),
+            _ = signals.recv() => return Ok(()),
         };
         run_on_changes(&mut watch, &self.command, &mut signals, output).await.map(drop)
     }
@@ -50,13 +50,13 @@ impl ExecWatch {
 pub(in crate::cli) async fn run_on_changes(
     watch: &mut KeyWatch,
     command: &[OsString],
-    signals: &mut TerminationSignals,
+    signals: &mut ShutdownSignals,
     output: &KvOutput,
 ) -> Result<Signal, Failure> {
     loop {
         let event = tokio::select! {
             event = watch.next() => event.map_err(|error| output.report_store_error(error))?,
-            signal = signals.next() => return Ok(signal),
+            signal = signals.recv() => return Ok(signal),
         };
         if event.node.dir {
             errln!("Ignored dir {} change", event.node.key);
@@ -89,40 +89,19 @@ fn spawn_command(command: &[OsString], event: &WatchEvent) -> Result<Child, Fail
 /// Waits for the command while forwarding signals to it. Returns the first signal received.
 async fn forward_signals_until_exit(
     mut child: Child,
-    signals: &mut TerminationSignals,
+    signals: &mut ShutdownSignals,
 ) -> Result<Option<Signal>, Failure> {
     let mut first = None;
     loop {
         let signal = tokio::select! {
             status = child.wait() => return status.map(|_| first).map_err(Failure::new),
-            signal = signals.next() => signal,
+            signal = signals.recv() => signal,
         };
         first = first.or(Some(signal));
         let group = child.id().and_then(|id| i32::try_from(id).ok());
         if let Some(group) = group {
             killpg(Pid::from_raw(group), signal)
                 .map_err(|error| Failure::new(format!("cannot signal the command: {error}")))?;
-        }
-    }
-}
-
-/// Listens for SIGINT and SIGTERM, which end a watch.
-pub(in crate::cli) struct TerminationSignals {
-    interrupt: unix::Signal,
-    terminate: unix::Signal,
-}
-
-impl TerminationSignals {
-    /// Installs handlers for SIGINT and SIGTERM, which then no longer terminate the process.
-    pub fn new() -> Result<Self, Failure> {
-        let listen = |kind| unix::signal(kind).map_err(Failure::new);
-        Ok(Self { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
-    }
-
-    pub async fn next(&mut self) -> Signal {
-        tokio::select! {
-            _ = self.interrupt.recv() => Signal::SIGINT,
-            _ = self.terminate.recv() => Signal::SIGTERM,
         }
     }
 }

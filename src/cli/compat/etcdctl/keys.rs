@@ -10,11 +10,12 @@ use super::context::EtcdctlContext;
 use super::flags::EtcdctlArgs;
 use crate::cli::Failure;
 use crate::cli::commands::kv::directory::put_directory;
-use crate::cli::commands::kv::exec_watch::{TerminationSignals, run_on_changes};
+use crate::cli::commands::kv::exec_watch::run_on_changes;
 use crate::cli::commands::kv::input::value_or_stdin;
 use crate::cli::commands::kv::output::report_invalid_argument;
 use crate::cli::commands::kv::watch::{PrintChangesError, print_changes};
 use crate::cli::commands::kv::{import, read, remove, write};
+use crate::cli::terminal::signals::ShutdownSignals;
 use crate::client::{DeleteOptions, GetOptions, KeyWatch, PutOptions};
 
 /// Exit status that shells report for a process killed by SIGTERM.
@@ -149,12 +150,12 @@ async fn run_exec_watch(args: &EtcdctlArgs, context: &EtcdctlContext) -> Result<
         (&words[words.len() - 1], &words[..words.len() - 1])
     };
     let command: Vec<_> = command.iter().map(Into::into).collect();
-    let mut signals = TerminationSignals::new()?;
+    let mut signals = ShutdownSignals::listen()?;
     let ended_by = tokio::select! {
         watch = start_watch(key, args, context) => {
             run_on_changes(&mut watch?, &command, &mut signals, &context.output).await?
         }
-        signal = signals.next() => signal,
+        signal = signals.recv() => signal,
     };
     if ended_by == Signal::SIGTERM {
         return Err(raise_sigterm());

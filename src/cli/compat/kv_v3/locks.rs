@@ -160,7 +160,7 @@ async fn run_command(
             status = child.wait() => break status?,
             reason = &mut lost, if failure.is_none() => failure = Some(reason),
             // Do not forward SIGINT, because the terminal already sends it to the child.
-            name = signals.recv() => if name == "SIGINT" { continue },
+            signal = signals.recv() => if signal == Signal::SIGINT { continue },
         }
         if let Some(id) = child.id().and_then(|id| i32::try_from(id).ok()) {
             // An error means that the child has just exited.

@@ -6,6 +6,7 @@ use crate::keyspace::Command;
 use crate::keyspace::auth::{AuthCommand, AuthError, Permissions, StoredRole};
 use crate::model::builtin_roles;
 use crate::store::{Store, StoreError};
+use crate::util::text::to_hex;
 
 /// Number of random bytes in the password of a machine's user account. The password is hashed and then discarded,
 /// because machines authenticate by certificate.
@@ -37,7 +38,7 @@ impl Store {
         }
         let mut bytes = [0; RANDOM_PASSWORD_BYTES];
         crate::util::random::fill(&mut bytes).map_err(|error| AdmissionError::User(error.to_string()))?;
-        let password = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let password = to_hex(&bytes);
         let hash = Some(self.passwords().hash(password).await?);
         self.create_user_or_role(AuthCommand::CreateUser { name, hash, roles }).await
     }

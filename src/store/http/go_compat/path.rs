@@ -86,21 +86,12 @@ pub fn percent_decode(raw: &[u8]) -> Option<Vec<u8>> {
     if !raw.contains(&b'%') {
         return Some(raw.to_vec());
     }
-    let mut out = Vec::with_capacity(raw.len());
-    let mut rest = raw;
-    while let Some((first, after)) = rest.split_first() {
-        if *first == b'%' {
-            let (digits, after) = after.split_at_checked(2)?;
-            let text =
-                std::str::from_utf8(digits).ok().filter(|t| t.bytes().all(|b| b.is_ascii_hexdigit()))?;
-            out.push(u8::from_str_radix(text, 16).ok()?);
-            rest = after;
-        } else {
-            out.push(*first);
-            rest = after;
-        }
-    }
-    Some(out)
+    let is_escape =
+        |rest: &[u8]| rest.get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
+    raw.split(|byte| *byte == b'%')
+        .skip(1)
+        .all(is_escape)
+        .then(|| percent_encoding::percent_decode(raw).collect())
 }
 
 /// Escapes the same bytes as Go's `URL.EscapedPath`.

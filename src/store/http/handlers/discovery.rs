@@ -15,6 +15,7 @@ use crate::store::http::body::BodyStream;
 use crate::store::http::go_compat::form::{FormField, RequestForm};
 use crate::store::http::head::RequestHead;
 use crate::store::http::response::{method_not_allowed, with_content_type};
+use crate::util::text::to_hex;
 
 /// Key under which the discovery service creates one directory per new cluster. etcd's documentation uses the same path.
 const DISCOVERY_REGISTRY_DIR: &str = "/_etcd/registry";
@@ -87,7 +88,7 @@ fn parse_cluster_size(query: &str) -> Result<u64, String> {
 fn random_token() -> Option<String> {
     let mut bytes = [0; 16];
     crate::util::random::fill(&mut bytes).ok()?;
-    Some(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Some(to_hex(&bytes))
 }
 
 #[cfg(test)]

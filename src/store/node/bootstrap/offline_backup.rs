@@ -13,6 +13,7 @@ use crate::keyspace::v3::V3View;
 use crate::raft;
 use crate::raft::{MemberIdentity, Peer};
 use crate::store::{cluster_id, member_id};
+use crate::util::text::to_hex;
 
 const READ_BUFFER_BYTES: usize = 1 << 20;
 
@@ -103,7 +104,7 @@ pub fn restore_data_dir(
     revision_bump: u64,
     input: &mut impl Read,
 ) -> Result<RestoredDataDir, OfflineBackupError> {
-    let checksum: String = summary.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
+    let checksum = to_hex(&summary.sha256);
     let suffix = if revision_bump == 0 { String::new() } else { format!("+{revision_bump}") };
     let token = format!("{}/{checksum}{suffix}", settings.cluster_token);
     let mut members = BTreeMap::new();
