@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::client::{Client, Mirror};
 use crate::model::records::update::{self, UPDATES_DIR, UpdatePhase};
-use crate::ops::{self, RegistryError};
+use crate::ops::{self, OpsError};
 use crate::util::log_throttle::LogThrottle;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -30,7 +30,7 @@ pub async fn retire_replaced_files(machine: Client, operator: Client) {
                 if error_log.should_log_now() {
                     tracing::warn!(%unit, %error, "cannot retire the unit file that an update replaced; machines still accept it");
                 }
-                if !matches!(error, RegistryError::Store(error) if error.is_denied()) {
+                if !matches!(error, OpsError::Store(error) if error.is_denied()) {
                     continue;
                 }
             }

@@ -8,6 +8,7 @@ use std::process::ExitStatus;
 
 use crate::config::ConfigError;
 use crate::daemon::logging::LogFilterError;
+use crate::ops::OpsError;
 use crate::setup::SetupError;
 use crate::store::backup::file::BackupFileError;
 
@@ -61,10 +62,14 @@ impl<E: Display + Any> From<E> for Failure {
         let any: &dyn Any = &error;
         let is_usage = any.is::<ConfigError>()
             || any.is::<LogFilterError>()
+            || any.downcast_ref().is_some_and(OpsError::is_usage)
             || matches!(any.downcast_ref(), Some(BackupFileError::NotAFile(_)));
         match any.downcast_ref() {
             Some(SetupError::Temporary(_)) => Self::with_code(EX_TEMPFAIL, error),
             Some(SetupError::Usage(_) | SetupError::Config(_)) => Self::usage(error),
+            _ if matches!(any.downcast_ref(), Some(OpsError::OverBudget(_))) => {
+                Self::new(format!("{error}; use --force to override"))
+            }
             _ if is_usage => Self::usage(error),
             _ => Self::new(error),
         }

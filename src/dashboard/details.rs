@@ -95,21 +95,10 @@ fn revisions_json(record: &UnitRecord) -> Vec<Value> {
         .collect()
 }
 
-pub async fn read_revision(
-    client: &Client,
-    unit: &UnitName,
-    record: &UnitRecord,
-    number: u64,
-) -> Result<String, ApiError> {
-    let revision = ops::revisions(record).into_iter().find(|it| it.revision == number);
-    let revision = revision.ok_or_else(|| ApiError::not_found(format!("{unit} has no revision {number}")))?;
-    Ok(ops::read_revision(client, unit, &revision).await?)
-}
-
 pub async fn show_unit_text(call: &ApiCall, client: &Client) -> ApiResult {
     let (name, number) = (call.required_param::<UnitName>("name")?, call.required_param("revision")?);
     let record = ops::require_record(client, &name).await?;
-    json_response(json!({ "text": read_revision(client, &name, &record, number).await? }))
+    json_response(json!({ "text": ops::read_revision(client, &name, &record, number).await? }))
 }
 
 async fn read_machine(client: &Client, id: &MachineId) -> Result<Option<MachineInfo>, ApiError> {

@@ -7,9 +7,8 @@ use serde::Serialize;
 
 use crate::client::ClientError;
 use crate::daemon::http::{self, HttpBody};
-use crate::ops::RegistryError;
+use crate::ops::OpsError;
 use crate::reboot::RebootError;
-use crate::schedule::budget::BudgetError;
 use crate::timeline::TimelineError;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -78,11 +77,14 @@ impl From<ClientError> for ApiError {
     }
 }
 
-impl From<RegistryError> for ApiError {
-    fn from(error: RegistryError) -> Self {
+impl From<OpsError> for ApiError {
+    fn from(error: OpsError) -> Self {
         match error {
-            RegistryError::Store(cause) => cause.into(),
-            RegistryError::UnknownUnit(unit) => Self::not_found(format!("unit {unit} not found")),
+            OpsError::Store(cause) => cause.into(),
+            OpsError::Usage(_) | OpsError::InvalidFile { .. } => Self::bad_request(error),
+            OpsError::Stale(_) => Self::conflict(format!("{error}; copy your edit and reload the page")),
+            OpsError::UnknownRevision(_) => Self::not_found(error),
+            OpsError::UnknownUnit(unit) => Self::not_found(format!("unit {unit} not found")),
             error => Self::conflict(error),
         }
     }
@@ -94,15 +96,6 @@ impl From<RebootError> for ApiError {
             RebootError::Store { cause, .. } => (*cause).into(),
             RebootError::NoGroup(_) => Self::not_found(error),
             error => Self::conflict(error),
-        }
-    }
-}
-
-impl From<BudgetError> for ApiError {
-    fn from(error: BudgetError) -> Self {
-        match error {
-            BudgetError::Store(cause) => cause.into(),
-            error => Self::conflict(format!("nothing was changed: {error}")),
         }
     }
 }

@@ -81,15 +81,6 @@ async fn require_access(
     Ok(())
 }
 
-async fn has_unit_or_template_record(client: &Client, unit: &UnitName) -> Result<bool, ApiError> {
-    for name in [Some(unit.clone()), unit.template()].into_iter().flatten() {
-        if ops::read_raw_record(client, &name).await?.is_some() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
 pub async fn open_log_stream(call: &ApiCall, client: &Client, session: Session) -> ApiResult {
     let (unit, id) = (call.optional_param::<UnitName>("unit")?, call.required_param::<MachineId>("machine")?);
     let lines = call.optional_param("lines")?.unwrap_or(DEFAULT_LINE_COUNT);
@@ -97,7 +88,7 @@ pub async fn open_log_stream(call: &ApiCall, client: &Client, session: Session) 
         return Err(ApiError::bad_request(format!("at most {MAX_LINES} earlier lines can be shown")));
     }
     let (is_cluster_unit, units) = match unit {
-        Some(unit) => (has_unit_or_template_record(client, &unit).await?, vec![unit]),
+        Some(unit) => (ops::is_cluster_unit(client, &unit).await?, vec![unit]),
         None => (false, MUSTER_SERVICES.iter().filter_map(|name| name.parse().ok()).collect()),
     };
     require_access(&session, &units, is_cluster_unit).await?;

@@ -33,6 +33,19 @@ pub fn expand_templates(units: &mut BTreeMap<UnitName, UnitRecord>) {
     }
 }
 
+/// Returns the units that run for a record: a template's replicas, or else the unit itself. An instance for which
+/// `has_own_record` is true is no replica.
+pub fn copies(
+    unit: &UnitName,
+    record: Option<&UnitRecord>,
+    has_own_record: impl Fn(&UnitName) -> bool,
+) -> Vec<UnitName> {
+    match record.and_then(|record| count(unit, record)) {
+        Some(count) => instance_names(unit, count).filter(|it| !has_own_record(it)).collect(),
+        None => vec![unit.clone()],
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

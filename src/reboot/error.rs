@@ -2,8 +2,9 @@
 
 use super::policy::lifecycle::InvalidTransition;
 use super::policy::semaphore::SemaphoreError;
-use crate::client::ClientError;
+use crate::client::{ClientError, RecordError};
 use crate::cluster::id_claim::DuplicateMachineId;
+use crate::model::ParseRecordError;
 use crate::model::records::reboot::RebootGroup;
 use crate::systemd::BusError;
 use crate::util::error_chain::format_error_chain;
@@ -20,8 +21,8 @@ pub enum RebootError {
     #[error(transparent)]
     Semaphore(#[from] SemaphoreError),
     /// Every compare-and-swap attempt on the lock lost a race.
-    #[error("cannot update the reboot lock: {0} attempts in a row conflicted with concurrent changes")]
-    Contended(u32),
+    #[error("cannot update the reboot lock: too many concurrent changes")]
+    Contended,
     #[error(
         "reboot group \"{0}\" does not exist; set `group` in a machine's [rebootd] settings, or create the group with \
          `muster reboot set-max`"
@@ -53,5 +54,15 @@ impl RebootError {
     /// lock`.
     pub fn store(operation: &'static str) -> impl FnOnce(ClientError) -> Self {
         move |cause| Self::Store { doing: operation, cause: Box::new(cause) }
+    }
+}
+
+impl From<RecordError> for RebootError {
+    fn from(error: RecordError) -> Self {
+        match error {
+            RecordError::Store(cause) => Self::store("change the reboot lock")(cause),
+            RecordError::Invalid(ParseRecordError { key, cause }) => Self::Record { key, cause },
+            RecordError::Contended(_) => Self::Contended,
+        }
     }
 }

@@ -3,11 +3,10 @@
 use super::RebootError;
 use super::policy::semaphore::{RebootSemaphore, SemaphoreChange};
 use super::records::RebootRecords;
-use crate::client::{Client, ClientError, GetOptions, PutOptions};
+use crate::client::{Client, GetOptions, PutOptions, Swap};
 use crate::ids::MachineId;
 use crate::model::records::reboot::RebootGroup;
-
-const MAX_CAS_ATTEMPTS: u32 = 32;
+use crate::model::tree::VersionedValue;
 
 /// A group's reboot lock; cheap to clone.
 #[derive(Clone, Debug)]
@@ -118,31 +117,16 @@ impl RebootLock {
         &self,
         operation: impl Fn(&mut RebootSemaphore) -> Result<SemaphoreChange, RebootError>,
     ) -> Result<LockChange, RebootError> {
-        let mut before_unknown_write = None;
-        for _ in 0..MAX_CAS_ATTEMPTS {
-            let snapshot = self.read().await?;
-            let before = snapshot.semaphore.clone();
-            let mut after = snapshot.semaphore;
+        let decide = |file: Option<VersionedValue>| {
+            let before =
+                file.map(|file| RebootSemaphore::parse(&file.value)).transpose()?.unwrap_or_default();
+            let mut after = before.clone();
             let outcome = operation(&mut after)?;
-            if outcome == SemaphoreChange::Unchanged {
-                let (outcome, before) =
-                    before_unknown_write.map_or((outcome, before), |first| (SemaphoreChange::Changed, first));
-                return Ok(LockChange { outcome, before, after });
-            }
-            let options = PutOptions {
-                value: Some(after.to_json()),
-                prev_index: snapshot.modified_index,
-                prev_exist: snapshot.modified_index.is_none().then_some(false),
-                ..PutOptions::default()
-            };
-            match self.client.put(&self.key, &options).await {
-                Ok(_) => return Ok(LockChange { outcome, before, after }),
-                Err(error)
-                    if error.is_compare_failed() || error.is_already_exists() || error.is_not_found() => {}
-                Err(ClientError::UnknownOutcome { .. }) => before_unknown_write = Some(before),
-                Err(cause) => return Err(RebootError::store("change the reboot lock")(cause)),
-            }
-        }
-        Err(RebootError::Contended(MAX_CAS_ATTEMPTS))
+            let is_unchanged = outcome == SemaphoreChange::Unchanged;
+            let swap =
+                if is_unchanged { Swap::Keep } else { Swap::Put { value: after.to_json(), ttl: None } };
+            Ok((swap, LockChange { outcome, before, after }))
+        };
+        self.client.compare_and_swap(&self.key, |file| std::future::ready(decide(file))).await
     }
 }

@@ -2,19 +2,21 @@
 //!
 //! - [`ClusterView`] holds the parsed records of units and machines.
 //! - [`unit_rows`], [`job_status`], [`update_status`] and [`machines`] explain each state; [`problems`] sums them up.
-//! - [`preview`] computes dry runs.
+//! - [`progress`], [`drain`] and [`run_now`] tell how far a request has come.
 //! - [`log_entry`] parses the logs that agents serve; [`logs`] merges those of many machines.
 //! - [`report`] gathers everything that `muster status` shows, including the health of the store's [`members`].
 
+pub mod drain;
 mod duration;
 pub mod job_status;
 pub mod log_entry;
 pub mod logs;
 pub mod machines;
 pub mod members;
-pub mod preview;
 pub mod problems;
+pub mod progress;
 pub mod report;
+pub mod run_now;
 mod unit_rows;
 pub mod update_status;
 mod view;

@@ -15,7 +15,6 @@ use crate::model::{
     self, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey, PLACEMENTS_DIR,
     REFUSED_MACHINES_DIR, UNITS_DIR, replicas, timer_services,
 };
-use crate::ops::StoredUnit;
 use crate::schedule::UnitMirrors;
 use crate::schedule::cluster::parse_records;
 
@@ -156,14 +155,6 @@ impl ClusterView {
             view.assigned_machines.entry(unit).or_default().insert(id);
         }
         view
-    }
-
-    /// Returns a unit's record together with the store index of its last modification, for use in compare-and-swap.
-    pub fn stored_unit(&self, unit: &UnitName) -> Option<StoredUnit> {
-        Some(StoredUnit {
-            record: self.unlinked_records.get(unit).or(self.units.get(unit))?.clone(),
-            index: *self.unit_modified_indexes.get(unit)?,
-        })
     }
 
     /// Returns a machine's display name: `hostname/short-id`.

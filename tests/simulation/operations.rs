@@ -5,13 +5,12 @@ use std::error::Error;
 
 use muster::client::{Client, DeleteOptions, PutOptions};
 use muster::ids::UnitName;
-use muster::model::records::machine::MachineSettings;
 use muster::model::records::reboot::{RebootGroup, RebootRequest};
 use muster::model::records::run::RunId;
-use muster::model::records::unit::{DesiredUnitState, UnitJobType, UnitRecord};
 use muster::model::records::{adoption, budget};
 use muster::model::{self, RecordTime};
 use muster::ops;
+use muster::ops::{ChangeOrigin, ChangeRequest, MachineChange, Plan, Replaces, UnitCommand};
 use muster::reboot::lock::RebootLock;
 use muster::reboot::records::RebootRecords;
 use serde_json::{Value, json};
@@ -91,22 +90,16 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
     let put = async |key: &str, value: Value| {
         client.put(key, &PutOptions { value: Some(value.to_string()), ..Default::default() }).await.map(drop)
     };
-    let set = async |number: usize, change: &dyn Fn(&mut MachineSettings)| {
-        let update = |settings: &mut MachineSettings| {
-            change(settings);
-            true
-        };
-        ops::update_machine_settings(client, &id(number), update).await.map(drop)
-    };
+    let set = async |number: usize, change: MachineChange| change.apply(client, &id(number)).await.map(drop);
     let reboots = RebootRecords::new(client.clone(), RebootGroup::default());
     let adoption_key = |number| adoption::record_key(&id(number), &name(LOCAL_UNIT));
     match *operation {
         Operation::Unit(ref unit, operation) => change_unit(client, unit, operation, serial).await?,
-        Operation::Drain(number, is_on) => set(number, &|it| it.drain = is_on).await?,
-        Operation::Cordon(number, is_on) => set(number, &|it| it.cordon = is_on).await?,
+        Operation::Drain(number, is_on) => set(number, MachineChange::Drain(is_on)).await?,
+        Operation::Cordon(number, is_on) => set(number, MachineChange::Cordon(is_on)).await?,
         Operation::SetEdge(number, is_on) => {
-            set(number, &|it| it.metadata = [("role".into(), if is_on { "edge" } else { "" }.into())].into())
-                .await?
+            let role = ("role".into(), Some(if is_on { "edge" } else { "" }.into()));
+            set(number, MachineChange::Metadata([role].into())).await?
         }
         Operation::Adopt(number, true) => put(&adoption_key(number), json!({ "since": since })).await?,
         Operation::Adopt(number, false) => {
@@ -151,40 +144,34 @@ async fn change_unit(
     unit: &UnitName,
     operation: UnitOperation,
     serial: u32,
-) -> Result<(), ops::RegistryError> {
+) -> Result<(), ops::OpsError> {
     use UnitOperation::*;
-    let units = std::slice::from_ref(unit);
-    let records = client.read_tree(model::UNITS_DIR).await?;
     let file = |extra: &str| {
         let text = with(|world| {
             format!("{}[Service]\nEnvironment=VERSION={serial}\n{extra}", world.operator.files[unit])
         });
         ops::parse_unit(unit, text).expect("a valid unit file")
     };
-    let request = |record: &mut UnitRecord| match operation {
-        Stop => record.desired = DesiredUnitState::Loaded,
-        Restart => (record.desired, record.job_type) = (DesiredUnitState::Launched, UnitJobType::Restart),
-        RunNow => record.run_now = Some(record.generation + 1),
-        _ => record.desired = DesiredUnitState::Launched,
+    let (request, file) = match operation {
+        Start => (UnitCommand::Start, Some(file(""))),
+        Stop if ops::read_record(client, unit).await?.is_none() => (UnitCommand::Load, Some(file(""))),
+        Stop => (UnitCommand::Stop, None),
+        Restart => (UnitCommand::Restart, None),
+        RunNow => (UnitCommand::RunNow, None),
+        Destroy => (UnitCommand::Destroy, None),
+        Scale(count) => (UnitCommand::Scale(count), None),
+        Update => (UnitCommand::Submit, Some(file(""))),
+        BrokenUpdate => (UnitCommand::Submit, Some(file("Environment=WARM_UP=never\n"))),
     };
-    match operation {
-        Start | Stop if ops::find_record(&records, unit).is_none() => {
-            let mut parsed = file("");
-            request(&mut parsed.record);
-            ops::create_unit(client, unit, parsed).await.map(drop)
-        }
-        // Commands change one unit or a list of them, by separate paths.
-        Start | Stop | Restart | RunNow if serial.is_multiple_of(2) => {
-            ops::update_unit_record(client, unit, request).await.map(drop)
-        }
-        Start | Stop | Restart | RunNow => {
-            ops::update_unit_records(client, units, &records, request).await.remove(0).1.map(drop)
-        }
-        Destroy => ops::delete_unit_records(client, units, &records).await.remove(0).1.map(drop),
-        Scale(count) => ops::set_replica_count(client, unit, count).await.map(drop),
-        Update | BrokenUpdate => {
-            let parsed = file(if operation == Update { "" } else { "Environment=WARM_UP=never\n" });
-            ops::replace_unit_file_with_author(client, unit, &parsed, "operator", |_| {}).await.map(drop)
-        }
-    }
+    let replaces = match request {
+        UnitCommand::Submit => Replaces::Seen(Some(ops::require_record(client, unit).await?.hash)),
+        _ => Replaces::Nothing,
+    };
+    let caller = ChangeOrigin {
+        name: Some("operator".into()),
+        ignores_budgets: true,
+        may_name_unknown_machines: true,
+    };
+    let change = ChangeRequest { unit: unit.clone(), request, file, replaces };
+    Plan::all_or_nothing(client, vec![change], caller).await?.apply_one(client).await.map(drop)
 }

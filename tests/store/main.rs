@@ -20,6 +20,7 @@ mod durability;
 mod etcdctl;
 mod finished_updates;
 mod formats;
+mod front_ends;
 mod hardening;
 mod heartbeats;
 mod idle;

@@ -344,19 +344,20 @@ export interface TimelineEvent {
 
 // POST /ui/api/action  ActionRequest -> ActionResult
 // Send it with `dry_run: true`, show the lines, then send it with `if_plan`. It returns once the change is stored; the
-// stream shows the effect. 409 if the plan has changed meanwhile.
+// stream shows the effect. 409 if the plan has changed meanwhile, or if the unit file or key is no longer the one that
+// the page showed: `seen_hash`, or `seen_index` with 0 for no key.
 
 export type Action =
   | { action: "start" | "stop" | "restart"; unit: string }
   | { action: "scale"; unit: string; replicas: number }
-  | { action: "update"; unit: string; text: string }
-  | { action: "rollback"; unit: string; revision?: number }
+  | { action: "update"; unit: string; text: string; seen_hash: string | undefined }
+  | { action: "rollback"; unit: string; revision?: number; seen_hash: string | undefined }
   | { action: "drain" | "undrain" | "cordon" | "uncordon"; machine: MachineId }
   | { action: "pause_reboots"; group: string; reason: string }
   | { action: "resume_reboots"; group: string }
   | { action: "free_lock"; group: string; machine: MachineId }
-  | { action: "set_key"; key: string; value: string }
-  | { action: "delete_key"; key: string };
+  | { action: "set_key"; key: string; value: string; seen_index: number }
+  | { action: "delete_key"; key: string; seen_index: number };
 
 export type ActionRequest = Action & ({ dry_run: true } | { if_plan: string });
 

@@ -180,15 +180,7 @@ pub(super) fn client_certificate(request: &Request<Bytes>) -> Option<&Arc<Certif
 /// Checks that `unit` is a cluster unit, by reading its record from the store. Fails if there is no record or if
 /// `client` may not read it.
 async fn require_cluster_unit(client: &Client, unit: &UnitName) -> Result<(), AgentApiError> {
-    let is_known = match ops::read_raw_record(client, unit).await? {
-        Some(_) => true,
-        // A replica has no record of its own, so read its template's record.
-        None => match unit.template() {
-            Some(template) => ops::read_raw_record(client, &template).await?.is_some(),
-            None => false,
-        },
-    };
-    if is_known {
+    if ops::is_cluster_unit(client, unit).await? {
         return Ok(());
     }
     let reason = format!(

@@ -1,18 +1,18 @@
 //! `muster budget`.
 
-use std::collections::BTreeMap;
-
 use clap::Subcommand;
 use serde_json::json;
 
 use crate::cli::braces::expand_all_braces;
 use crate::cli::terminal::table;
 use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
+use crate::client::Client;
 use crate::clock::wall_time;
 use crate::cluster::MachineLookup;
 use crate::model::options::UnitPatterns;
-use crate::model::records::budget::{self, BUDGETS_DIR, Budget, BudgetSlot, DisruptionCause, MaxUnavailable};
+use crate::model::records::budget::{BudgetSlot, DisruptionCause, MaxUnavailable};
+use crate::ops;
+use crate::ops::machine::parse_metadata_pair;
 use crate::schedule::budget as budget_store;
 
 /// Limit how many units or machines may be unavailable at once.
@@ -73,79 +73,16 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
 
 async fn set_budget(client: &Client, args: SetBudgetArgs) -> Result<(), Failure> {
     let SetBudgetArgs { name, units, machines, max_unavailable } = args;
-    if !budget::is_name(&name) {
-        return Err(Failure::usage(format!(
-            "invalid budget name \"{name}\": expected letters, digits, - and _"
-        )));
-    }
-    let metadata = parse_metadata_filter(&machines)?;
+    let metadata = machines.iter().map(|text| parse_metadata_pair(text)).collect::<Result<_, _>>()?;
     let units = parse_unit_patterns(&units)?;
-    let key = budget::record_key(&name);
-    loop {
-        let found = match client.get(&key, &GetOptions::linearizable()).await {
-            Ok(response) => Some(response.node),
-            Err(error) if error.is_not_found() => None,
-            Err(error) => return Err(Failure::new(error)),
-        };
-        let before =
-            found.as_ref().and_then(|node| serde_json::from_str::<Budget>(node.value.as_deref()?).ok());
-        let (units, machines) = (units.clone(), metadata.clone());
-        let (only, known, holders) = Default::default();
-        let mut after = Budget {
-            units,
-            machine_metadata: machines,
-            machine_ids: only,
-            max_unavailable,
-            known_machines: known,
-            reserved_slots: holders,
-        };
-        if let Some(before) = before {
-            if after.units.is_empty() && after.machine_metadata.is_empty() {
-                (after.units, after.machine_metadata) = (before.units, before.machine_metadata.clone());
-            }
-            // The machine filter is unchanged, so keep the machines that it matched earlier. An absent machine publishes
-            // no metadata and would not match again.
-            if after.machine_metadata == before.machine_metadata {
-                after.known_machines = before.known_machines;
-            }
-            after.reserved_slots = before.reserved_slots;
-        }
-        let cluster = budget_store::read_cluster(client).await?;
-        after.known_machines.extend(budget_store::newly_covered_machines(&cluster, &after));
-        let index = found.map(|node| node.modified_index);
-        let put = PutOptions {
-            value: Some(serde_json::to_string(&after)?),
-            prev_index: index,
-            prev_exist: index.is_none().then_some(false),
-            ..PutOptions::default()
-        };
-        match client.put(&key, &put).await {
-            Ok(_) => {
-                let count = budget_store::budget_members(&cluster, &name, &after).members.len();
-                outln!("{name}: at most {max_unavailable} of {count} may be unavailable");
-                if count == 0 {
-                    errln!(
-                        "muster: the budget matches no units or machines yet; run `muster unit ls` or `muster machine ls`"
-                    );
-                }
-                return Ok(());
-            }
-            Err(error) if error.is_compare_failed() || error.is_already_exists() || error.is_not_found() => {}
-            Err(ClientError::UnknownOutcome { .. }) => {}
-            Err(error) => return Err(Failure::new(error)),
-        }
+    let count = ops::budget::set_budget(client, &name, &units, &metadata, max_unavailable).await?;
+    outln!("{name}: at most {max_unavailable} of {count} may be unavailable");
+    if count == 0 {
+        errln!(
+            "muster: the budget matches no units or machines yet; run `muster unit ls` or `muster machine ls`"
+        );
     }
-}
-
-fn parse_metadata_filter(pairs: &[String]) -> Result<BTreeMap<String, String>, Failure> {
-    let mut metadata = BTreeMap::new();
-    for text in pairs {
-        let pair = text.split_once('=').filter(|(key, value)| !key.is_empty() && !value.is_empty());
-        let (key, value) =
-            pair.ok_or_else(|| Failure::usage(format!("invalid metadata \"{text}\": expected KEY=VALUE")))?;
-        metadata.insert(key.to_string(), value.to_string());
-    }
-    Ok(metadata)
+    Ok(())
 }
 
 fn parse_unit_patterns(units: &[String]) -> Result<Vec<String>, Failure> {
@@ -164,15 +101,11 @@ fn parse_unit_patterns(units: &[String]) -> Result<Vec<String>, Failure> {
 }
 
 async fn list_budgets(client: &Client, output: Format) -> Result<(), Failure> {
-    let all = client.read_tree(BUDGETS_DIR).await?;
+    let all = budget_store::read_budgets(client).await?;
     let cluster = budget_store::read_cluster(client).await?;
     let machines = MachineLookup::load(client, []).await?;
     let (mut rows, mut documents) = (Vec::new(), Vec::new());
-    for name in budget_store::budget_names(&all) {
-        let text = all.files.get(&budget::record_key(&name)).map_or("", |file| &file.value);
-        let budget: Budget = serde_json::from_str(text).map_err(|cause| {
-            Failure::new(budget_store::BudgetError::Unreadable { name: name.clone(), cause })
-        })?;
+    for (name, budget) in all {
         let membership = budget_store::budget_members(&cluster, &name, &budget);
         let unavailable = budget.unavailable_members(&membership);
         documents.push(json!({
@@ -236,16 +169,9 @@ fn reserved_slot_row(slot: &BudgetSlot, machines: &MachineLookup) -> Vec<String>
 async fn remove_budgets(client: &Client, names: &[String]) -> Result<(), Failure> {
     let mut unknown = Vec::new();
     for name in names {
-        if !budget::is_name(name) {
-            unknown.push(name.as_str());
-            continue;
-        }
-        // Delete recursively, in case the budget's key was replaced with a directory.
-        let options = DeleteOptions { recursive: true, ..DeleteOptions::default() };
-        match client.delete(&budget::record_key(name), &options).await {
-            Ok(_) => outln!("{name}: removed"),
-            Err(error) if error.is_not_found() => unknown.push(name.as_str()),
-            Err(error) => return Err(Failure::new(error)),
+        match ops::budget::remove_budget(client, name).await? {
+            true => outln!("{name}: removed"),
+            false => unknown.push(name.as_str()),
         }
     }
     if unknown.is_empty() {
@@ -256,27 +182,4 @@ async fn remove_budgets(client: &Client, names: &[String]) -> Result<(), Failure
 
 fn join_quoted(names: &[&str]) -> String {
     names.iter().map(|name| format!("\"{name}\"")).collect::<Vec<_>>().join(", ")
-}
-
-/// Reserves a slot in the disruption budgets for each unit that is about to be stopped. Does nothing if `force` is set.
-///
-/// # Errors
-/// Fails if more units would be unavailable than a budget allows.
-pub(in crate::cli) async fn reserve_slots<'a>(
-    client: &Client,
-    units: impl IntoIterator<Item = &'a crate::ids::UnitName>,
-    reason: &str,
-    force: bool,
-) -> Result<(), Failure> {
-    if force {
-        return Ok(());
-    }
-    budget_store::reserve_slots(client, &budget_store::budget_slots_for_stop(units, reason)).await.map_err(
-        |error| match error {
-            budget_store::BudgetError::Exhausted { .. } => {
-                Failure::new(format!("nothing was changed: {error}; use --force to override"))
-            }
-            error => Failure::new(error),
-        },
-    )
 }

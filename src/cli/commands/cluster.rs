@@ -4,7 +4,7 @@ use std::io::Read;
 use std::time::Duration;
 
 use super::install::offer_install_if_missing;
-use crate::cli::commands::unit::{drain, set_machine_leaving};
+use crate::cli::commands::unit::drain;
 use crate::cli::terminal::say::print_progress;
 use crate::cli::terminal::signals::{SIGINT_STATUS, ShutdownSignals};
 use crate::cli::{Context, Failure, Format, block_on};
@@ -12,6 +12,7 @@ use crate::client::Client;
 use crate::config::AgentFragment;
 use crate::enrollment::EnrollmentDir;
 use crate::ids::MachineId;
+use crate::ops::machine::set_machine_leaving;
 use crate::setup::host::{LocalMachine, require_local_address};
 use crate::setup::leave::{self, Departure, LeaveOptions};
 use crate::setup::{MachineSetup, init, join, machine_id, require_root};
@@ -177,7 +178,7 @@ impl Leave {
         let id = &departure.host.id;
         let mut signals = ShutdownSignals::listen()?;
         if departure.should_drain() {
-            let request_drain = async || set_machine_leaving(store, id, true).await;
+            let request_drain = async || Ok(set_machine_leaving(store, id, true).await?);
             tokio::select! {
                 drained = drain(store, id, self.wait, request_drain) => {
                     departure.ignore_error_if_forced(drained.map_err(|failure| failure.message))?;
@@ -200,11 +201,11 @@ impl Leave {
 
 /// Clears the `leaving` flag in the machine's record, so that units can be placed on the machine again.
 async fn clear_leaving_flag(store: &Client, id: &MachineId) {
-    if let Err(failure) = set_machine_leaving(store, id, false).await {
+    if let Err(error) = set_machine_leaving(store, id, false).await {
         errln!(
             "cannot cancel the drain: {}; no units are placed on this machine until you run `systemctl restart \
              muster-agent`",
-            failure.message
+            error
         );
     }
 }

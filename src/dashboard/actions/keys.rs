@@ -3,6 +3,7 @@
 use super::{ActionContext, PreparedChange};
 use crate::client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
 use crate::dashboard::error::ApiError;
+use crate::ops::OpsError;
 
 const MUSTER_KEY_WARNING: &str =
     "Muster's services read this key. A wrong value can stop units or block reboots.";
@@ -11,10 +12,11 @@ fn is_muster_key(key: &str) -> bool {
     key.starts_with("/muster/") || key.starts_with("/coreos.com/updateengine/")
 }
 
-/// Checks that the user may write `key`, and returns its current state.
+/// Checks that the user may write `key` and that it is as the page showed it, and returns its current state.
 async fn authorize_write_and_read_key(
     context: ActionContext<'_>,
     key: &str,
+    seen_index: Option<u64>,
 ) -> Result<Option<KeyNode>, ApiError> {
     // The store would normalize `..` and empty segments, and so change a key that the dry run did not show.
     if !key.strip_prefix('/').is_some_and(|path| path.split('/').all(|part| !matches!(part, "" | "." | "..")))
@@ -24,10 +26,14 @@ async fn authorize_write_and_read_key(
         )));
     }
     context.account.require_write_access(key).await?;
-    match context.client.get(key, &GetOptions::linearizable()).await {
-        Ok(response) => Ok(Some(response.node)),
-        Err(error) if error.is_not_found() => Ok(None),
-        Err(error) => Err(error.into()),
+    let node = match context.client.get(key, &GetOptions::linearizable()).await {
+        Err(error) if error.is_not_found() => None,
+        response => Some(response?.node),
+    };
+    match seen_index.filter(|seen| *seen != node.as_ref().map_or(0, |node| node.modified_index)) {
+        None => Ok(node),
+        Some(0) => Err(ApiError::conflict(format!("nothing was changed: {key} exists already"))),
+        Some(_) => Err(OpsError::Stale(key.into()).into()),
     }
 }
 
@@ -35,8 +41,9 @@ pub async fn prepare_set(
     context: ActionContext<'_>,
     key: String,
     value: String,
+    seen_index: Option<u64>,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    let node = authorize_write_and_read_key(context, &key).await?;
+    let node = authorize_write_and_read_key(context, &key, seen_index).await?;
     let line = match &node {
         None => format!("create {key} with {} bytes", value.len()),
         Some(node) if node.dir => return Err(ApiError::conflict(format!("{key} is a directory"))),
@@ -67,8 +74,12 @@ pub async fn prepare_set(
         .with_warning(is_muster_key, MUSTER_KEY_WARNING))
 }
 
-pub async fn prepare_delete(context: ActionContext<'_>, key: String) -> Result<PreparedChange<'_>, ApiError> {
-    let node = authorize_write_and_read_key(context, &key)
+pub async fn prepare_delete(
+    context: ActionContext<'_>,
+    key: String,
+    seen_index: Option<u64>,
+) -> Result<PreparedChange<'_>, ApiError> {
+    let node = authorize_write_and_read_key(context, &key, seen_index)
         .await?
         .ok_or_else(|| ApiError::not_found(format!("key {key} not found")))?;
     if !node.nodes.is_empty() {

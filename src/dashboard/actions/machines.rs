@@ -4,10 +4,10 @@ use super::{ActionContext, PreparedChange};
 use crate::clock::wall_time;
 use crate::dashboard::error::ApiError;
 use crate::ids::MachineId;
-use crate::model::records::machine::MachineSettings;
 use crate::model::records::reboot::{RebootGroup, RebootPause};
 use crate::model::{RecordTime, machine_settings_key};
-use crate::ops::update_machine_settings;
+use crate::ops::MachineChange;
+use crate::ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
 use crate::reboot::lock::RebootLock;
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::RebootRecords;
@@ -16,26 +16,10 @@ use crate::status::ClusterView;
 
 const MAX_REASON_BYTES: usize = 1024;
 
-#[derive(Clone, Copy)]
-pub enum MachineFlag {
-    Cordon,
-    Drain,
-}
-
-impl MachineFlag {
-    fn field_mut(self, settings: &mut MachineSettings) -> &mut bool {
-        match self {
-            Self::Cordon => &mut settings.cordon,
-            Self::Drain => &mut settings.drain,
-        }
-    }
-}
-
-pub async fn prepare_flag_change(
+pub async fn prepare_settings_change(
     context: ActionContext<'_>,
     id: MachineId,
-    flag: MachineFlag,
-    value: bool,
+    change: MachineChange,
 ) -> Result<PreparedChange<'_>, ApiError> {
     context.account.require_write_access(&machine_settings_key(&id)).await?;
     let view = ClusterView::load(context.client).await?;
@@ -45,32 +29,27 @@ pub async fn prepare_flag_change(
     {
         return Err(ApiError::not_found(format!("machine {} not found", id.short())));
     }
-    if *flag.field_mut(&mut view.settings.get(&id).cloned().unwrap_or_default()) == value {
+    if change.next_settings(&view.settings.get(&id).cloned().unwrap_or_default()).is_none() {
         return Ok(PreparedChange::default());
     }
     let name = view.machine_name(&id);
-    let line = match (flag, value) {
-        (MachineFlag::Cordon, true) => {
+    let line = match change {
+        MachineChange::Cordon(true) => {
             format!("cordon {name}: it gets no new units, and existing units stay")
         }
-        (MachineFlag::Cordon, false) => format!("uncordon {name}"),
-        (MachineFlag::Drain, true) => format!("drain {name}: its units move away, and it gets no new ones"),
-        (MachineFlag::Drain, false) => format!("undrain {name}"),
+        MachineChange::Cordon(false) => format!("uncordon {name}"),
+        MachineChange::Drain(true) => format!("drain {name}: its units move away, and it gets no new ones"),
+        MachineChange::Drain(false) => format!("undrain {name}"),
+        MachineChange::Metadata(_) => format!("change the metadata of {name}"),
     };
-    let machine = id.clone();
-    let change = PreparedChange::new(line, async move {
-        let update =
-            move |settings: &mut MachineSettings| std::mem::replace(flag.field_mut(settings), value) != value;
-        update_machine_settings(context.client, &machine, update).await?;
-        Ok(Vec::new())
-    });
-    let placements =
-        change.with_placement_preview(context, move |cluster| match (cluster.machines.get_mut(&id), flag) {
-            (Some(machine), MachineFlag::Cordon) => machine.cordon = value,
-            (Some(machine), MachineFlag::Drain) => machine.drained = value,
-            (None, _) => {}
-        });
-    placements.await
+    let cluster = load_cluster(context.client).await?;
+    let simulate = move || {
+        let actions = actions_caused_by_change(&cluster, |cluster| change.simulate(cluster, &id));
+        (PlanPreview::new(&cluster, &actions), change, id)
+    };
+    let (preview, change, id) = context.dashboard.run_blocking(simulate).await?;
+    let apply = async move { Ok(change.apply(context.client, &id).await.map(|_| Vec::new())?) };
+    Ok(PreparedChange::new(line, apply).with_preview(preview))
 }
 
 /// Parses the name of a reboot group. An empty name selects the default group.

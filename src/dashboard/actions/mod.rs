@@ -16,14 +16,13 @@ use super::error::ApiError;
 use super::{ApiCall, ApiResult, Dashboard, json_response};
 use crate::client::Client;
 use crate::ids::{MachineId, UnitName};
-use crate::model::unitfile;
-use crate::schedule::ClusterState;
-use crate::status::preview::{PlanPreview, actions_caused_by_change, load_cluster};
+use crate::ops::preview::{PlanPreview, plan_id};
+use crate::ops::{MachineChange, UnitCommand};
 
-const PLAN_ID_DIGITS: usize = 16;
 /// Maximum number of lines shown in the preview of an action.
 const MAX_PLAN_LINES: usize = 1000;
 
+/// `seen_hash` and `seen_index` identify the unit file or value that the page showed; index 0 stands for no key.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 enum Action {
@@ -31,8 +30,8 @@ enum Action {
     Stop { unit: UnitName },
     Restart { unit: UnitName },
     Scale { unit: UnitName, replicas: u32 },
-    Update { unit: UnitName, text: String },
-    Rollback { unit: UnitName, revision: Option<u64> },
+    Update { unit: UnitName, text: String, seen_hash: Option<String> },
+    Rollback { unit: UnitName, revision: Option<u64>, seen_hash: Option<String> },
     Drain { machine: MachineId },
     Undrain { machine: MachineId },
     Cordon { machine: MachineId },
@@ -40,8 +39,8 @@ enum Action {
     PauseReboots { group: String, reason: String },
     ResumeReboots { group: String },
     FreeLock { group: String, machine: MachineId },
-    SetKey { key: String, value: String },
-    DeleteKey { key: String },
+    SetKey { key: String, value: String, seen_index: Option<u64> },
+    DeleteKey { key: String, seen_index: Option<u64> },
 }
 
 #[derive(Deserialize)]
@@ -77,18 +76,9 @@ impl<'a> PreparedChange<'a> {
         self
     }
 
-    /// Simulates the scheduler on the cluster state as modified by `change`, and adds the resulting placement changes
-    /// to the preview.
-    async fn with_placement_preview(
-        mut self,
-        context: ActionContext<'_>,
-        change: impl FnOnce(&mut ClusterState) + Send + 'static,
-    ) -> Result<Self, ApiError> {
-        let cluster = load_cluster(context.client).await?;
-        let plan = move || PlanPreview::new(&cluster, &actions_caused_by_change(&cluster, change));
-        let preview = context.dashboard.run_blocking(plan).await?;
+    fn with_preview(mut self, preview: PlanPreview) -> Self {
         self.lines.extend(preview.lines);
-        Ok(self.with_warning(preview.has_unplaceable_unit, "At least one unit fits on no machine."))
+        self.with_warning(preview.has_unplaceable_unit, "At least one unit fits on no machine.")
     }
 }
 
@@ -96,36 +86,32 @@ fn prepare_change(
     context: ActionContext<'_>,
     action: Action,
 ) -> BoxFuture<'_, Result<PreparedChange<'_>, ApiError>> {
-    use machines::MachineFlag;
-    use units::UnitCommand;
+    let on_unit = |unit, request| Box::pin(units::prepare_request(context, unit, request));
+    let on_machine = |id, change| Box::pin(machines::prepare_settings_change(context, id, change));
     match action {
-        Action::Start { unit } => Box::pin(units::prepare_state_change(context, unit, UnitCommand::Start)),
-        Action::Stop { unit } => Box::pin(units::prepare_state_change(context, unit, UnitCommand::Stop)),
-        Action::Restart { unit } => {
-            Box::pin(units::prepare_state_change(context, unit, UnitCommand::Restart))
+        Action::Start { unit } => on_unit(unit, UnitCommand::Start),
+        Action::Stop { unit } => on_unit(unit, UnitCommand::Stop),
+        Action::Restart { unit } => on_unit(unit, UnitCommand::Restart),
+        Action::Scale { unit, replicas } => on_unit(unit, UnitCommand::Scale(replicas)),
+        Action::Update { unit, text, seen_hash } => {
+            Box::pin(units::prepare_update(context, unit, text, seen_hash))
         }
-        Action::Scale { unit, replicas } => Box::pin(units::prepare_scale(context, unit, replicas)),
-        Action::Update { unit, text } => Box::pin(units::prepare_update(context, unit, text)),
-        Action::Rollback { unit, revision } => Box::pin(units::prepare_rollback(context, unit, revision)),
-        Action::Drain { machine } => {
-            Box::pin(machines::prepare_flag_change(context, machine, MachineFlag::Drain, true))
+        Action::Rollback { unit, revision, seen_hash } => {
+            Box::pin(units::prepare_rollback(context, unit, revision, seen_hash))
         }
-        Action::Undrain { machine } => {
-            Box::pin(machines::prepare_flag_change(context, machine, MachineFlag::Drain, false))
-        }
-        Action::Cordon { machine } => {
-            Box::pin(machines::prepare_flag_change(context, machine, MachineFlag::Cordon, true))
-        }
-        Action::Uncordon { machine } => {
-            Box::pin(machines::prepare_flag_change(context, machine, MachineFlag::Cordon, false))
-        }
+        Action::Drain { machine } => on_machine(machine, MachineChange::Drain(true)),
+        Action::Undrain { machine } => on_machine(machine, MachineChange::Drain(false)),
+        Action::Cordon { machine } => on_machine(machine, MachineChange::Cordon(true)),
+        Action::Uncordon { machine } => on_machine(machine, MachineChange::Cordon(false)),
         Action::PauseReboots { group, reason } => Box::pin(machines::pause_reboots(context, group, reason)),
         Action::ResumeReboots { group } => Box::pin(machines::resume_reboots(context, group)),
         Action::FreeLock { group, machine } => {
             Box::pin(machines::prepare_lock_release(context, group, machine))
         }
-        Action::SetKey { key, value } => Box::pin(keys::prepare_set(context, key, value)),
-        Action::DeleteKey { key } => Box::pin(keys::prepare_delete(context, key)),
+        Action::SetKey { key, value, seen_index } => {
+            Box::pin(keys::prepare_set(context, key, value, seen_index))
+        }
+        Action::DeleteKey { key, seen_index } => Box::pin(keys::prepare_delete(context, key, seen_index)),
     }
 }
 
@@ -137,7 +123,7 @@ pub async fn handle_action(call: &ApiCall, client: &Client, account: &Account) -
     let request = format!("{action:?}");
     let context = ActionContext { dashboard: &call.dashboard, client, account };
     let PreparedChange { mut lines, mut warnings, apply } = prepare_change(context, action).await?;
-    let plan: String = unitfile::hash(&format!("{request}{lines:?}")).chars().take(PLAN_ID_DIGITS).collect();
+    let plan = plan_id(&format!("{request}{lines:?}"));
     if if_plan.is_some_and(|expected| expected != plan) {
         return Err(ApiError::conflict(
             "nothing was changed: the cluster has changed since the dry run; review it again",

@@ -10,20 +10,17 @@ use tokio::sync::OnceCell;
 
 use super::cluster::{ClusterState, RawClusterEntries};
 use super::planner::claims;
-use crate::client::{Client, ClientError, GetOptions, PutOptions};
+use crate::client::{Client, ClientError, RecordError, Swap};
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
-use crate::model::RecordTime;
 use crate::model::records::budget::{
     BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_budget_key, record_key,
 };
 use crate::model::records::unit::DesiredUnitState;
 use crate::model::records::update::is_surge_replica;
 use crate::model::timer_services::timers_with_services;
-use crate::model::tree::DirectoryTree;
-use crate::model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, UNITS_DIR};
-
-const MAX_CAS_ATTEMPTS: usize = 32;
+use crate::model::tree::{DirectoryTree, VersionedValue};
+use crate::model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, RecordTime, UNITS_DIR};
 
 #[derive(Debug, thiserror::Error)]
 pub enum BudgetError {
@@ -40,11 +37,30 @@ pub enum BudgetError {
          remove it"
     )]
     Unreadable { name: String, cause: serde_json::Error },
-    /// The budget could not be updated, because every compare-and-swap attempt conflicted with a concurrent write.
-    #[error("budget {0} cannot be updated: too many concurrent changes")]
-    Contended(String),
+    #[error(transparent)]
+    Update(RecordError),
     #[error("cannot read or change the budgets: {0}")]
     Store(#[from] ClientError),
+}
+
+impl From<RecordError> for BudgetError {
+    fn from(error: RecordError) -> Self {
+        match error {
+            RecordError::Store(cause) => Self::Store(cause),
+            error => Self::Update(error),
+        }
+    }
+}
+
+pub fn parse_budget(name: &str, file: &VersionedValue) -> Result<Budget, BudgetError> {
+    serde_json::from_str(&file.value).map_err(|cause| BudgetError::Unreadable { name: name.into(), cause })
+}
+
+/// Reads all budgets with their names.
+pub async fn read_budgets(client: &Client) -> Result<Vec<(String, Budget)>, BudgetError> {
+    let files = client.read_tree(BUDGETS_DIR).await?.files;
+    let files = files.iter().filter_map(|(key, file)| Some((parse_budget_key(key)?, file)));
+    files.map(|(name, file)| Ok((name.into(), parse_budget(name, file)?))).collect()
 }
 
 /// Returns the units and machines that a budget covers, and which of them are down.
@@ -197,6 +213,9 @@ pub async fn read_cluster_for_forecast(client: &Client) -> Result<ClusterState, 
 /// Reserves `slots` in each disruption budget that covers the affected units or machines. If one budget refuses, undoes
 /// the reservations in the other budgets.
 pub async fn reserve_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), BudgetError> {
+    if slots.is_empty() {
+        return Ok(());
+    }
     let all = client.read_tree(BUDGETS_DIR).await?;
     let mut reserved = Vec::new();
     let shared = LazyClusterState { budgets: &all, cluster: OnceCell::new() };
@@ -218,16 +237,13 @@ pub async fn reserve_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), 
 /// Checks that the disruption budgets have room for `slots`, without reserving them. Fails with the same errors as
 /// [`reserve_slots`].
 pub async fn check_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), BudgetError> {
-    let all = client.read_tree(BUDGETS_DIR).await?;
-    if all.files.is_empty() || slots.is_empty() {
+    let budgets = if slots.is_empty() { Vec::new() } else { read_budgets(client).await? };
+    if budgets.is_empty() {
         return Ok(());
     }
     let cluster = read_cluster(client).await?;
-    for (key, file) in &all.files {
-        let Some(name) = parse_budget_key(key) else { continue };
-        let parsed = serde_json::from_str::<Budget>(&file.value);
-        let mut budget = parsed.map_err(|cause| BudgetError::Unreadable { name: name.into(), cause })?;
-        reserve_in_budget(&cluster, name, &mut budget, slots)?;
+    for (name, mut budget) in budgets {
+        reserve_in_budget(&cluster, &name, &mut budget, slots)?;
     }
     Ok(())
 }
@@ -303,21 +319,17 @@ async fn update_budget(
     slots: &[BudgetSlot],
     change: BudgetChange<'_>,
 ) -> Result<bool, BudgetError> {
-    let key = record_key(name);
-    let unreadable = |cause| BudgetError::Unreadable { name: name.into(), cause };
-    for _ in 0..MAX_CAS_ATTEMPTS {
-        let found = match client.get(&key, &GetOptions::linearizable()).await {
-            Err(error) if error.is_not_found() => return Ok(false),
-            found => found?.node,
-        };
-        let text = found.value.as_deref().unwrap_or_default();
-        let mut budget: Budget = serde_json::from_str(text).map_err(unreadable)?;
+    let key = &record_key(name);
+    // Repeating a change is safe, because a slot that exists is not reserved again.
+    let decide = |found: Option<VersionedValue>| async move {
+        let Some(found) = found else { return Ok((Swap::Keep, false)) };
+        let mut budget = parse_budget(name, &found)?;
         let changed = match change {
             BudgetChange::Reserve(shared) => {
                 // Read the cluster after the budget. If another client reserves a slot between the two reads, the
                 // compare-and-swap fails.
                 let fresh = OnceCell::new();
-                let cell = if shared.is_budget_unchanged(&key, found.modified_index) {
+                let cell = if shared.is_budget_unchanged(key, found.modified_index) {
                     &shared.cluster
                 } else {
                     &fresh
@@ -337,18 +349,7 @@ async fn update_budget(
                 (budget.known_machines.len(), budget.reserved_slots.len()) != before
             }
         };
-        if !changed {
-            return Ok(false);
-        }
-        let value = Some(serde_json::to_string(&budget).map_err(unreadable)?);
-        let put = PutOptions { value, prev_index: Some(found.modified_index), ..PutOptions::default() };
-        match client.put(&key, &put).await {
-            Ok(_) => return Ok(true),
-            Err(error) if error.is_compare_failed() || error.is_not_found() => {}
-            // The write may have been applied. Retrying is safe, because a slot that exists is not reserved again.
-            Err(ClientError::UnknownOutcome { .. }) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Err(BudgetError::Contended(name.into()))
+        Ok((if changed { Swap::record(&budget) } else { Swap::Keep }, changed))
+    };
+    client.compare_and_swap(key, decide).await
 }

@@ -81,9 +81,7 @@ impl SchedulerWriter {
                     succeeded[position] = true;
                 }
                 // The plan is stale; the watch delivers the newer value.
-                Err(error)
-                    if error.is_compare_failed() || error.is_already_exists() || error.is_not_found() =>
-                {
+                Err(error) if error.is_conflict() => {
                     self.metrics.record_write_conflict();
                     tracing::debug!(%error, "scheduler write conflicted with a concurrent store change; planning again");
                 }

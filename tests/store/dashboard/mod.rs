@@ -1,6 +1,6 @@
 //! The dashboard's server: sign-in, rights, the event stream and actions. `contrib/ui/tests` drives the page itself.
 
-mod browser;
+pub mod browser;
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
@@ -60,7 +60,7 @@ fn has_unit_row(delta: &Value, name: &str, active: &str) -> bool {
 }
 
 /// Starts a cluster and waits until each node has published itself, before which its dashboard answers 503.
-fn start_cluster(count: usize) -> Cluster {
+pub fn start_cluster(count: usize) -> Cluster {
     let cluster = Cluster::start(count, &[]);
     let is_ready = |node: &Node| node.request("GET", "/ui/api/session", None).status == 200;
     wait_for("the dashboards", TIMEOUT, || cluster.nodes.iter().all(is_ready));

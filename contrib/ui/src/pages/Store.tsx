@@ -94,7 +94,7 @@ const KEY_COLUMNS: Column<KeyEntry>[] = [
   { title: "Value", class: "text", cell: ({ value }) => value && <code class="clipped">{value}</code> },
 ];
 
-function KeyActions({ listing: { key, dir, value } }: { listing: KeyListing }) {
+function KeyActions({ listing: { key, dir, value, modified_index: seen_index } }: { listing: KeyListing }) {
   if (dir) {
     return (
       <ActionButton
@@ -104,7 +104,7 @@ function KeyActions({ listing: { key, dir, value } }: { listing: KeyListing }) {
           { label: "Name", kind: "line", initial: "" },
           { label: "Value", kind: "value", initial: "" },
         ]}
-        action={(name, value) => ({ action: "set_key", key: `${key.replace(/\/$/, "")}/${name}`, value })}
+        action={(name, value) => ({ action: "set_key", key: `${key.replace(/\/$/, "")}/${name}`, value, seen_index: 0 })}
       />
     );
   }
@@ -114,12 +114,12 @@ function KeyActions({ listing: { key, dir, value } }: { listing: KeyListing }) {
         verb="Edit"
         title={`Edit ${key}`}
         fields={[{ label: "Value", kind: "value", initial: value ?? "" }]}
-        action={(value) => ({ action: "set_key", key, value })}
+        action={(value) => ({ action: "set_key", key, value, seen_index })}
       />
       <ActionButton
         verb="Delete"
         title={`Delete ${key}`}
-        action={() => ({ action: "delete_key", key })}
+        action={() => ({ action: "delete_key", key, seen_index })}
         onApplied={() => location.assign(keyHref(parentOf(key)))}
         isDisruptive
       />

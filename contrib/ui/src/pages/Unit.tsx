@@ -35,6 +35,7 @@ type Revision = UnitDetail["revisions"][number];
 
 function Actions({ unit }: { unit: UnitDetail }) {
   const { name, source, replicas, text } = unit;
+  const seen_hash = unit.revisions.at(-1)?.hash;
   const canRun = unit.desired !== null && (!isTemplate(name) || replicas !== null);
   const isStarted = unit.desired === "launched";
   const simple = (verb: string, action: "start" | "stop" | "restart") => (
@@ -57,11 +58,11 @@ function Actions({ unit }: { unit: UnitDetail }) {
           verb="Update"
           title={`Update ${source}`}
           fields={[{ label: "Unit file", kind: "file", initial: text }]}
-          action={(value) => ({ action: "update", unit: source, text: value })}
+          action={(value) => ({ action: "update", unit: source, text: value, seen_hash })}
         />
       )}
       {unit.revisions.length > 1 && (
-        <ActionButton verb="Roll back" title={`Roll back ${source}`} action={() => ({ action: "rollback", unit: source })} />
+        <ActionButton verb="Roll back" title={`Roll back ${source}`} action={() => ({ action: "rollback", unit: source, seen_hash })} />
       )}
     </>
   );
@@ -163,7 +164,7 @@ function History({ unit }: { unit: UnitDetail }) {
     <ActionButton
       verb="Restore"
       title={`Restore revision ${shown} of ${source}`}
-      action={() => ({ action: "rollback", unit: source, revision: shown })}
+      action={() => ({ action: "rollback", unit: source, revision: shown, seen_hash: revisions.at(-1)?.hash })}
     />
   );
   return (

@@ -5,7 +5,8 @@ use serde_json::json;
 
 use crate::client::ClientError;
 use crate::daemon::http;
-use crate::ops::RegistryError;
+use crate::model::unitfile::{OptionsError, UnitFileError};
+use crate::ops::OpsError;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentApiError {
@@ -49,14 +50,35 @@ impl From<ClientError> for AgentApiError {
     }
 }
 
-impl From<RegistryError> for AgentApiError {
-    fn from(error: RegistryError) -> Self {
+impl From<OpsError> for AgentApiError {
+    fn from(error: OpsError) -> Self {
         match error {
-            RegistryError::Store(error) => error.into(),
-            RegistryError::UnknownUnit(_) => Self::not_found("unit does not exist"),
-            RegistryError::Conflict(_) => Self::new(StatusCode::CONFLICT, error.to_string()),
-            RegistryError::Refused(reason) => Self::bad_request(reason),
-            RegistryError::Corrupt(reason) => Self::internal(reason),
+            OpsError::Store(error) => error.into(),
+            OpsError::UnknownUnit(_) => Self::not_found("unit does not exist"),
+            OpsError::HiddenName(_) => Self::bad_request(
+                "unit name cannot start with \"_\": the store hides such keys from listings",
+            ),
+            OpsError::ReservedName { unit, reason } => {
+                Self::bad_request(format!("{unit} is refused: {reason}"))
+            }
+            OpsError::TemplateWithoutReplicas(unit) => {
+                Self::bad_request(format!("cannot activate template \"{unit}\""))
+            }
+            OpsError::InvalidFile { ref cause, .. } => Self::bad_request(match **cause {
+                UnitFileError::Options(OptionsError::Exclusive { one, other }) => {
+                    let [one, other] =
+                        [one, other].map(|name| if name == "MachineOf" { "Peers" } else { name });
+                    format!("{one} cannot be used with {other}")
+                }
+                _ => error.to_string(),
+            }),
+            OpsError::Conflict(_) | OpsError::Stale(_) | OpsError::OverBudget(_) => {
+                Self::new(StatusCode::CONFLICT, error.to_string())
+            }
+            OpsError::Refused(reason) | OpsError::Usage(reason) | OpsError::UnknownRevision(reason) => {
+                Self::bad_request(reason)
+            }
+            OpsError::Corrupt(reason) => Self::internal(reason),
         }
     }
 }

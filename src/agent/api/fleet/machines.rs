@@ -9,7 +9,8 @@ use super::error::AgentApiError;
 use crate::client::Client;
 use crate::ids::MachineId;
 use crate::model::{self, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey, parse_machine_key};
-use crate::ops::update_machine_settings;
+use crate::ops::MachineChange;
+use crate::ops::machine::is_metadata_key;
 
 #[derive(Debug, Deserialize)]
 struct PatchOperation {
@@ -25,7 +26,7 @@ struct PatchOperation {
 
 /// Metadata changes by machine, as key-value pairs. An empty value removes the key, even if the machine's configuration
 /// file sets it.
-type MetadataChanges = BTreeMap<MachineId, BTreeMap<String, String>>;
+type MetadataChanges = BTreeMap<MachineId, BTreeMap<String, Option<String>>>;
 
 /// Validates all operations, then applies them atomically per machine.
 ///
@@ -43,12 +44,7 @@ pub async fn patch_metadata(client: &Client, body: &[u8]) -> Result<(), AgentApi
         }
     }
     for (id, changes) in changes {
-        update_machine_settings(client, &id, |settings| {
-            let before = settings.metadata.clone();
-            settings.metadata.extend(changes.clone());
-            before != settings.metadata
-        })
-        .await?;
+        MachineChange::Metadata(changes).apply(client, &id).await?;
     }
     Ok(())
 }
@@ -72,7 +68,7 @@ fn parse_patch(body: &[u8]) -> Result<MetadataChanges, AgentApiError> {
         if op != "remove" && value.is_empty() {
             return Err(AgentApiError::bad_request("invalid value: add and replace require a value"));
         }
-        changes.entry(id).or_default().insert(key.into(), value.into());
+        changes.entry(id).or_default().insert(key.into(), Some(value.into()));
     }
     Ok(changes)
 }
@@ -80,8 +76,7 @@ fn parse_patch(body: &[u8]) -> Result<MetadataChanges, AgentApiError> {
 /// Parses `/ID/metadata/KEY`.
 fn parse_metadata_path(path: &str) -> Option<(MachineId, &str)> {
     let (id, key) = path.strip_prefix('/')?.split_once("/metadata/")?;
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    (!key.is_empty() && key.bytes().all(is_plain)).then_some(())?;
+    is_metadata_key(key).then_some(())?;
     Some((id.parse().ok()?, key))
 }
 
@@ -97,8 +92,8 @@ mod tests {
         );
         let changes = changes.unwrap();
         let of = |id: &str| changes[&id.parse().unwrap()].clone().into_iter().collect::<Vec<_>>();
-        assert_eq!(of("m1"), [("a".into(), "1".into()), ("b".into(), "2".into())]);
-        assert_eq!(of("m2"), [("c".into(), String::new())]);
+        assert_eq!(of("m1"), [("a".into(), Some("1".into())), ("b".into(), Some("2".into()))]);
+        assert_eq!(of("m2"), [("c".into(), Some(String::new()))]);
     }
 
     #[test]

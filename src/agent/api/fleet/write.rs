@@ -5,14 +5,10 @@ use hyper::StatusCode;
 use super::entity::{self, FleetApiUnit};
 use super::error::AgentApiError;
 use crate::client::{Client, DeleteOptions};
-use crate::clock::wall_time;
 use crate::ids::UnitName;
-use crate::model::records::budget::{BudgetSlot, DisruptionCause};
+use crate::model;
 use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::model::unitfile::reserved_units::reserved_name_reason;
-use crate::model::{self, RecordTime, replicas};
-use crate::ops::{self, ParsedUnit, RegistryError, StoredUnit};
-use crate::schedule::budget::{self, BudgetError};
+use crate::ops::{self, ChangeOrigin, ChangeRequest, OpsError, ParsedUnit, Plan, Replaces, UnitCommand};
 
 /// Maximum length of a unit name, the same as in fleet.
 const MAX_UNIT_NAME_BYTES: usize = 256;
@@ -76,80 +72,52 @@ pub async fn put_unit(
         )));
     }
     let unit = parse_unit_name(name)?;
-    if unit.as_str().starts_with('_') {
-        return Err(AgentApiError::bad_request(
-            "unit name cannot start with \"_\": the store hides such keys from listings",
-        ));
-    }
-    if let Some(reason) = reserved_name_reason(&unit) {
-        return Err(AgentApiError::bad_request(format!("{unit} is refused: {reason}")));
-    }
+    ops::require_allowed_names(std::slice::from_ref(&unit))?;
     ops::require_not_adopted(client, std::slice::from_ref(&unit)).await?;
     let desired = parse_desired_state(requested.desired_state.as_deref())?;
-    let stored = ops::read_record(client, &unit).await?;
-    let options = requested.options.unwrap_or_default();
-    let text = match options.is_empty() {
-        true => None,
-        false => {
-            let text = entity::format_options(&options).map_err(AgentApiError::bad_request)?;
-            Some(ops::parse_unit(&unit, text).map_err(to_fleet_error)?)
-        }
+    let stored = ops::read_record(client, &unit).await?.map(|stored| stored.record);
+    let file = changed_file(client, &unit, stored.as_ref(), &requested.options.unwrap_or_default()).await?;
+    let current = stored.as_ref().map_or(DesiredUnitState::Inactive, |record| record.desired);
+    // A request for the state that the unit has is no new request to its machine.
+    let request = match desired.filter(|desired| *desired != current) {
+        None => UnitCommand::Submit,
+        Some(DesiredUnitState::Inactive) => UnitCommand::Unload,
+        Some(DesiredUnitState::Loaded) if current == DesiredUnitState::Launched => UnitCommand::Stop,
+        Some(DesiredUnitState::Loaded) => UnitCommand::Load,
+        Some(DesiredUnitState::Launched) => UnitCommand::Start,
     };
-    let has_replicas = {
-        let records = [stored.as_ref().map(|stored| &stored.record), text.as_ref().map(|text| &text.record)];
-        records.into_iter().flatten().any(|record| replicas::count(&unit, record).is_some())
-    };
-    if unit.is_template()
-        && !has_replicas
-        && desired.is_some_and(|desired| desired > DesiredUnitState::Inactive)
-    {
-        return Err(AgentApiError::bad_request(format!("cannot activate template \"{unit}\"")));
-    }
-    match (stored, text) {
-        (None, None) => Err(conflict_error("unit does not exist and options field empty")),
-        (None, Some(mut text)) => {
-            text.record.desired = desired.unwrap_or(DesiredUnitState::Inactive);
-            match ops::create_unit(client, &unit, text).await? {
-                Some(_) => Ok(StatusCode::CREATED),
-                None => Err(conflict_error("unit was created concurrently by another client")),
-            }
+    let activates_template = unit.is_template() && request != UnitCommand::Submit;
+    let status = match (&stored, &file) {
+        (_, Some(_)) => StatusCode::CREATED,
+        (None, None) if !activates_template => {
+            return Err(conflict_error("unit does not exist and options field empty"));
         }
-        (Some(stored), text) => update_unit(client, &unit, &stored, text, desired).await,
-    }
+        _ if desired.is_none() => {
+            return Err(conflict_error("must provide DesiredState to update existing unit"));
+        }
+        _ => StatusCode::NO_CONTENT,
+    };
+    let replaces = if stored.is_some() { Replaces::Anything } else { Replaces::Seen(None) };
+    apply(client, ChangeRequest { unit, request, file, replaces }).await.map(|()| status)
 }
 
-async fn update_unit(
+/// Returns the unit file that `options` stand for, unless there are none or the stored file differs only in comments.
+async fn changed_file(
     client: &Client,
     unit: &UnitName,
-    stored: &StoredUnit,
-    text: Option<ParsedUnit>,
-    desired: Option<DesiredUnitState>,
-) -> Result<StatusCode, AgentApiError> {
-    let text = match text {
-        Some(text) if text.record.hash != stored.record.hash => {
-            // A new file that differs from the stored one only in comments does not count as a change.
-            let before = ops::read_stored_unit_file(client, unit, &stored.record.hash).await?;
-            Some(text).filter(|text| entity::parse_options(&before) != entity::parse_options(&text.text))
-        }
-        _ => None,
+    stored: Option<&UnitRecord>,
+    options: &[entity::UnitOption],
+) -> Result<Option<ParsedUnit>, AgentApiError> {
+    if options.is_empty() {
+        return Ok(None);
+    }
+    let file = ops::parse_unit(unit, entity::format_options(options).map_err(AgentApiError::bad_request)?)?;
+    let before = match stored {
+        None => return Ok(Some(file)),
+        Some(stored) if stored.hash == file.record.hash => return Ok(None),
+        Some(stored) => ops::read_stored_unit_file(client, unit, &stored.hash).await?,
     };
-    if text.is_none() && desired.is_none() {
-        return Err(conflict_error("must provide DesiredState to update existing unit"));
-    }
-    let state_changes = desired.is_some_and(|desired| desired != stored.record.desired);
-    if state_changes && stored.record.desired == DesiredUnitState::Launched {
-        reserve_budget_slots(client, unit, &stored.record).await?;
-    }
-    // Change only what the request specifies, because the unit may have been stopped concurrently.
-    let set_desired = |record: &mut UnitRecord| record.desired = desired.unwrap_or(record.desired);
-    if let Some(text) = text {
-        ops::replace_unit_file(client, unit, &text, set_desired).await?;
-        return Ok(StatusCode::CREATED);
-    }
-    if state_changes {
-        ops::update_unit_record(client, unit, set_desired).await?;
-    }
-    Ok(StatusCode::NO_CONTENT)
+    Ok((entity::parse_options(&before) != entity::parse_options(&file.text)).then_some(file))
 }
 
 /// Deletes a unit, which also stops it.
@@ -157,54 +125,37 @@ async fn update_unit(
 /// # Errors
 /// The unit does not exist, or stopping it would exceed a disruption budget.
 pub async fn delete_unit(client: &Client, unit: &UnitName) -> Result<StatusCode, AgentApiError> {
-    let stored =
-        ops::read_raw_record(client, unit).await?.ok_or_else(|| RegistryError::UnknownUnit(unit.clone()))?;
-    if let Ok(record) = serde_json::from_str::<UnitRecord>(&stored.0)
-        && record.desired == DesiredUnitState::Launched
-    {
-        reserve_budget_slots(client, unit, &record).await?;
-    }
-    let mut texts = std::collections::BTreeSet::new();
-    for (_, hash) in ops::delete_unit_records(client, std::slice::from_ref(unit), &Default::default()).await {
-        texts.extend(hash?);
-    }
-    ops::delete_unused_unit_files(client, texts).await?;
-    Ok(StatusCode::NO_CONTENT)
+    client
+        .read_value(&model::unit_record_key(unit))
+        .await?
+        .ok_or_else(|| OpsError::UnknownUnit(unit.clone()))?;
+    apply(client, ChangeRequest::new(unit.clone(), UnitCommand::Destroy))
+        .await
+        .map(|()| StatusCode::NO_CONTENT)
 }
 
-/// Counts the stop of a unit against its disruption budgets by reserving slots in them. For a template, reserves slots
-/// for all replicas. Fails if a budget is exhausted.
-async fn reserve_budget_slots(
-    client: &Client,
-    unit: &UnitName,
-    record: &UnitRecord,
-) -> Result<(), AgentApiError> {
-    // Test write permission first, with a delete whose condition never holds. Otherwise an unauthorized caller could
-    // use up budget slots.
-    let never_matches =
-        DeleteOptions { prev_value: Some("nobody writes this".into()), ..DeleteOptions::default() };
-    match client.delete(&model::unit_record_key(unit), &never_matches).await {
-        Err(error) if !error.is_compare_failed() && !error.is_not_found() => return Err(error.into()),
-        _ => {}
+async fn apply(client: &Client, change: ChangeRequest) -> Result<(), AgentApiError> {
+    let (key, verb) = (model::unit_record_key(&change.unit), change.request.words().0);
+    let flags = if change.file.is_some() && matches!(change.request, UnitCommand::Submit | UnitCommand::Start)
+    {
+        "--replace --force"
+    } else {
+        "--force"
+    };
+    let caller = ChangeOrigin { may_name_unknown_machines: true, ..ChangeOrigin::default() };
+    let plan = Plan::all_or_nothing(client, vec![change], caller).await?;
+    if !plan.budget_slots().is_empty() {
+        // Test write permission first, with a delete whose condition never holds. Otherwise an unauthorized caller could
+        // use up budget slots.
+        let never_matches =
+            DeleteOptions { prev_value: Some("nobody writes this".into()), ..DeleteOptions::default() };
+        client.delete(&key, &never_matches).await.err().filter(|it| !it.is_conflict()).map_or(Ok(()), Err)?;
     }
-    let units: Vec<UnitName> = match replicas::count(unit, record) {
-        Some(count) => replicas::instance_names(unit, count).collect(),
-        None => vec![unit.clone()],
-    };
-    let slot = |unit: &UnitName| BudgetSlot {
-        unit_or_machine: unit.to_string(),
-        cause: DisruptionCause::Stop,
-        machine: None,
-        since: RecordTime::new(wall_time()),
-        reason: "stopped through fleet's API".into(),
-    };
-    let slots: Vec<BudgetSlot> = units.iter().map(slot).collect();
-    budget::reserve_slots(client, &slots).await.map_err(|error| match error {
-        BudgetError::Exhausted { .. } => conflict_error(format!(
-            "nothing was changed: {error}; run `muster unit stop --force` to override the budget"
-        )),
-        BudgetError::Store(error) => error.into(),
-        error => AgentApiError::internal(error.to_string()),
+    plan.apply_one(client).await.map(drop).map_err(|error| match error {
+        OpsError::OverBudget(_) => {
+            conflict_error(format!("{error}; run `muster unit {verb} {flags}` to override the budget"))
+        }
+        error => error.into(),
     })
 }
 
@@ -221,20 +172,6 @@ fn parse_desired_state(text: Option<&str>) -> Result<Option<DesiredUnitState>, A
                 "invalid desired state \"{text}\": expected inactive, loaded or launched"
             ))),
         },
-    }
-}
-
-/// Rewords an error about mutually exclusive options to match fleet's message.
-fn to_fleet_error(error: RegistryError) -> AgentApiError {
-    let api_error = AgentApiError::from(error);
-    let exclusive = api_error.message.split_once("[X-Fleet]: ").and_then(|(_, rest)| {
-        let (one, other) = rest.strip_suffix("= cannot be combined")?.split_once("= and ")?;
-        let peers = |name: &str| if name == "MachineOf" { "Peers".to_string() } else { name.into() };
-        Some(format!("{} cannot be used with {}", peers(one), peers(other)))
-    });
-    match exclusive {
-        Some(message) => AgentApiError { message, ..api_error },
-        None => api_error,
     }
 }
 
@@ -262,7 +199,7 @@ mod tests {
         let refused = |lines: &str| {
             let text = format!("[Service]\nExecStart=/bin/true\n[X-Fleet]\n{lines}\n");
             let checked = ops::parse_unit(&"a.service".parse().unwrap(), text);
-            to_fleet_error(checked.unwrap_err()).message
+            AgentApiError::from(checked.unwrap_err()).message
         };
         assert_eq!(refused("Global=true\nMachineID=m1"), "MachineID cannot be used with Global");
         assert_eq!(refused("Global=true\nMachineOf=b.service"), "Global cannot be used with Peers");

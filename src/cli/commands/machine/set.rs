@@ -1,22 +1,21 @@
 //! Changes machine settings: cordon, drain and metadata.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::resolve_machines;
 use crate::cli::Failure;
 use crate::cli::commands::unit::{DryRunArgs, drain};
 use crate::client::Client;
-use crate::ops::update_machine_settings;
-use crate::schedule::ClusterState;
+use crate::ops::MachineChange;
+use crate::ops::machine::is_metadata_key;
 
 pub(super) async fn set_cordon(client: &Client, machines: &[String], cordon: bool) -> Result<(), Failure> {
     for (id, name) in resolve_machines(client, machines).await? {
-        let changed = update_machine_settings(client, &id, |settings| {
-            std::mem::replace(&mut settings.cordon, cordon) != cordon
-        });
+        let changed = MachineChange::Cordon(cordon).apply(client, &id).await?;
         outln!(
             "{name}: {}",
-            match (changed.await?, cordon) {
+            match (changed, cordon) {
                 (true, true) => "cordoned; no new units will be placed on it, existing units stay",
                 (true, false) => "uncordoned",
                 (false, true) => "already cordoned",
@@ -36,19 +35,11 @@ pub(super) async fn drain_machine(
 ) -> Result<(), Failure> {
     let found = resolve_machines(client, std::slice::from_ref(&machine.to_string())).await?;
     let Some((id, name)) = found.into_iter().next() else { return Ok(()) };
-    let drained = |cluster: &mut ClusterState| {
-        if let Some(machine) = cluster.machines.get_mut(&id) {
-            machine.drained = true;
-        }
-    };
-    if !dry_run.should_apply_change(client, drained).await? {
+    let change = MachineChange::Drain(true);
+    if !dry_run.should_apply_change(client, |cluster| change.simulate(cluster, &id)).await? {
         return Ok(());
     }
-    let request_drain = async || {
-        update_machine_settings(client, &id, |settings| !std::mem::replace(&mut settings.drain, true))
-            .await?;
-        Ok(())
-    };
+    let request_drain = async || Ok(change.apply(client, &id).await.map(drop)?);
     let Some(timeout) = timeout else {
         request_drain().await?;
         outln!("{name}: draining");
@@ -81,8 +72,7 @@ pub(super) async fn drain_machine(
 
 pub(super) async fn undrain(client: &Client, machines: &[String]) -> Result<(), Failure> {
     for (id, name) in resolve_machines(client, machines).await? {
-        let was_drained =
-            update_machine_settings(client, &id, |settings| std::mem::take(&mut settings.drain)).await?;
+        let was_drained = MachineChange::Drain(false).apply(client, &id).await?;
         outln!("{name}: {}", if was_drained { "no longer drained" } else { "was not drained" });
     }
     Ok(())
@@ -91,7 +81,7 @@ pub(super) async fn undrain(client: &Client, machines: &[String]) -> Result<(), 
 /// Changes a machine's metadata. `KEY=VALUE` overrides the value from the machine's configuration, `KEY=` hides the
 /// configured value, and `KEY-` removes the override.
 pub(super) async fn update_labels(client: &Client, machine: &str, changes: &[String]) -> Result<(), Failure> {
-    let mut parsed = Vec::new();
+    let mut parsed = BTreeMap::new();
     for text in changes {
         let pair = match (text.split_once('='), text.strip_suffix('-')) {
             (Some((key, value)), _) => Some((key, Some(value))),
@@ -99,12 +89,11 @@ pub(super) async fn update_labels(client: &Client, machine: &str, changes: &[Str
             (None, None) => None,
         };
         let is_valid = |key: &str, value: Option<&str>| {
-            !key.is_empty()
-                && key.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
+            is_metadata_key(key)
                 && value.is_none_or(|value| !value.contains(['=', '"']) && !value.contains(char::is_control))
         };
         match pair.filter(|(key, value)| is_valid(key, *value)) {
-            Some(pair) => parsed.push(pair),
+            Some((key, value)) => drop(parsed.insert(key.into(), value.map(Into::into))),
             None => {
                 return Err(Failure::usage(format!(
                     "invalid label \"{text}\": expected KEY=VALUE, KEY= (hide the configured value) or KEY- (restore it)"
@@ -113,17 +102,7 @@ pub(super) async fn update_labels(client: &Client, machine: &str, changes: &[Str
         }
     }
     for (id, name) in resolve_machines(client, std::slice::from_ref(&machine.to_string())).await? {
-        update_machine_settings(client, &id, |settings| {
-            let before = settings.metadata.clone();
-            for (key, value) in &parsed {
-                match value {
-                    Some(value) => drop(settings.metadata.insert(key.to_string(), value.to_string())),
-                    None => drop(settings.metadata.remove(*key)),
-                }
-            }
-            before != settings.metadata
-        })
-        .await?;
+        MachineChange::Metadata(parsed.clone()).apply(client, &id).await?;
         outln!("{name}: metadata updated");
     }
     Ok(())

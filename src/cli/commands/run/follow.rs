@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 
 use serde_json::json;
 
-use super::{control, list};
+use super::list;
 use crate::cli::commands::unit::ClusterView;
 use crate::cli::terminal::status_lines::StatusLines;
 use crate::cli::terminal::{signals, table, this_machine};
@@ -15,6 +15,7 @@ use crate::config::ClientSettings;
 use crate::ids::MachineId;
 use crate::model::records::run::{ExecutionOutcome, ExecutionRecord, RunId, RunProgress};
 use crate::model::tree::DirectoryTree;
+use crate::ops;
 use crate::status::logs::{FollowEvent, JournalEntry, JournalFollowers, LogQuery};
 
 /// Maximum number of output lines that an agent saves in the store.
@@ -33,7 +34,7 @@ pub(super) async fn follow_run(
     signals::exit_on_signal(format!(
         "muster: the run continues; follow it with `muster run attach {id}` or stop it with `muster run stop {id}`"
     ))?;
-    let first = control::read_progress(client, id).await?;
+    let first = ops::run::read_progress(client, id).await?;
     let view = ClusterView::load(client).await?;
     let local_id = this_machine::machine_id_or_local(None).ok();
     let agents = AgentClient::new(settings, &view.machines, local_id)?;

@@ -1,6 +1,5 @@
 //! `muster run`.
 
-mod control;
 mod follow;
 mod list;
 
@@ -11,6 +10,8 @@ use clap::Subcommand;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::model::records::budget::MaxUnavailable;
+use crate::ops;
+use crate::ops::run::NewRun;
 
 /// Run a command on many machines and show its output and results
 ///
@@ -110,8 +111,11 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
                 "missing command; usage: muster run [OPTIONS] -- COMMAND, or muster run attach, ls or stop",
             )),
             None => {
-                let run = control::create_run(&client, &args.new).await?;
-                if args.new.detach {
+                let NewRunArgs { on, machines, max_away, budget, fail_fast, limit, as_user, detach, command } =
+                    args.new;
+                let run = NewRun { command, machines, on, max_away, budget, fail_fast, limit, as_user };
+                let run = ops::run::create_run(&client, &run).await?;
+                if detach {
                     match context.output {
                         Format::Json => jsonln!(serde_json::json!({ "id": run })),
                         Format::Simple | Format::Extended => outln!("{run}"),
@@ -123,14 +127,15 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
             Some(RunSubcommand::Attach { run, again }) => {
                 let run = list::find_run(&client, run.as_deref()).await?;
                 if again {
-                    control::retry_unsuccessful_machines(&client, &run).await?;
+                    ops::run::retry_unsuccessful_machines(&client, &run, |notice| errln!("muster: {notice}"))
+                        .await?;
                 }
                 follow::follow_run(&client, &settings, &run, context.output).await
             }
             Some(RunSubcommand::Ls) => list::list_runs(&client, context.output).await,
             Some(RunSubcommand::Stop { run }) => {
                 let run = list::find_run(&client, Some(&run)).await?;
-                control::stop_run(&client, &run).await?;
+                ops::run::stop_run(&client, &run).await?;
                 outln!("{run}: stopped");
                 Ok(())
             }

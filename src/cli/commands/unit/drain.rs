@@ -1,28 +1,18 @@
 //! Moves units off a machine before maintenance or before it leaves the cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
-use super::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
 use crate::cli::Failure;
-use crate::client::{Client, GetOptions, PutOptions};
+use crate::client::Client;
 use crate::ids::{MachineId, UnitName};
-use crate::model;
-use crate::model::records::machine::MachineInfo;
-use crate::model::records::unit::{DesiredUnitState, PlacementRecord};
-use crate::schedule::budget::{self, BudgetError};
-use crate::status::job_status::job_state;
-use crate::status::{ClusterView, LiveClusterView};
+use crate::status::LiveClusterView;
+use crate::status::drain::{DrainState, NOT_PLACED, drain_state, units_to_drain, with_blocking_budgets};
 
 /// Timeout for the initial read of the cluster state.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(10);
-
-const NOT_PLACED: &str = "not placed elsewhere yet";
-
-/// Maximum number of compare-and-swap attempts to update a machine's record in the store.
-const MAX_CAS_ATTEMPTS: usize = 5;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::cli) struct DrainResult {
@@ -104,196 +94,4 @@ pub(in crate::cli) async fn drain(
         drained.remaining.push((unit, at));
     }
     Ok(drained)
-}
-
-/// Names the budget in the status of each unit that it keeps from moving, as far as the store answers in time.
-async fn with_blocking_budgets(
-    client: &Client,
-    mut statuses: BTreeMap<UnitName, String>,
-) -> BTreeMap<UnitName, String> {
-    let deadline = Instant::now() + FIRST_READ_TIMEOUT;
-    for (unit, status) in statuses.iter_mut().filter(|(_, status)| *status == NOT_PLACED) {
-        let slots = budget::budget_slots_for_stop([unit], "drain");
-        match timeout_at(deadline, budget::check_slots(client, &slots)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(BudgetError::Store(_))) | Err(_) => break,
-            Ok(Err(refusal)) => *status = format!("blocked by {refusal}"),
-        }
-    }
-    statuses
-}
-
-/// Returns the started, non-global units on `machine`.
-fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitName> {
-    let needs_drain = |unit: &UnitName| {
-        if view.is_finished(unit) || is_job_with_stopped_schedule(view, unit) {
-            return is_unit_running_on(view, unit, machine);
-        }
-        view.units
-            .get(unit)
-            .is_some_and(|record| record.desired == DesiredUnitState::Launched && !record.options.global)
-    };
-    // Include units that are placed elsewhere but still run here.
-    let is_here = |unit: &UnitName, record: &PlacementRecord| {
-        record.machine.as_ref() == Some(machine) || is_unit_running_on(view, unit, machine)
-    };
-    let here = view.placements.iter().filter(|(unit, record)| is_here(unit, record));
-    here.map(|(unit, _)| unit.clone()).filter(needs_drain).collect()
-}
-
-/// Returns whether `unit` is a job whose schedule is stopped, so that only `muster unit run-now` runs it.
-fn is_job_with_stopped_schedule(view: &ClusterView, unit: &UnitName) -> bool {
-    job_state(view, unit).is_some_and(|job| job.schedule.is_none())
-}
-
-fn is_unit_running_on(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> bool {
-    let state = view.states.get(unit).and_then(|states| states.get(machine));
-    state.is_some_and(|state| !state.active.is_stopped())
-}
-
-/// State of one unit during a drain. The strings are status messages.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum DrainState {
-    /// The unit runs on another machine and is gone from this one.
-    Moved(String),
-    /// A oneshot service that has completed and need not run elsewhere.
-    Finished,
-    /// The unit moved to another machine and failed there.
-    Failed(String),
-    /// No other machine can take the unit.
-    Unplaceable(String),
-    Pending(String),
-}
-
-fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> DrainState {
-    if view.is_finished(unit) || is_job_with_stopped_schedule(view, unit) {
-        return if is_unit_running_on(view, unit, machine) {
-            DrainState::Pending("still running its job".into())
-        } else {
-            DrainState::Finished
-        };
-    }
-    if view.placed_on(unit) == Some(machine) {
-        let is_mid_run = job_state(view, unit).is_some_and(|job| job.current.is_some());
-        return DrainState::Pending(if is_mid_run { "still running its job" } else { NOT_PLACED }.into());
-    }
-    let old_state = view.states.get(unit).and_then(|states| states.get(machine));
-    if let Some((id, reason)) = view.placed_on(unit).and_then(|id| old_state?.failed_moves.get_key_value(id))
-    {
-        return DrainState::Pending(format!(
-            "move to {} failed: {reason}; the old copy keeps running",
-            view.machine_name(id)
-        ));
-    }
-    let new_state = view.placed_on(unit).and_then(|id| view.states.get(unit)?.get(id));
-    let is_refused = new_state.is_some_and(|state| state.refused);
-    match unit_operation_status(view, unit, AwaitedUnitState::Started(0)) {
-        UnitOperationStatus::Reached(message) if old_state.is_some_and(|state| state.active.is_running()) => {
-            DrainState::Pending(format!("{message}; waiting until it and its dependents are healthy there"))
-        }
-        UnitOperationStatus::Reached(_) if old_state.is_some() => {
-            DrainState::Pending("stopping on the drained machine".into())
-        }
-        UnitOperationStatus::Reached(message) => DrainState::Moved(message),
-        UnitOperationStatus::Failed(reason) if is_refused && is_unit_running_on(view, unit, machine) => {
-            DrainState::Unplaceable(reason)
-        }
-        // The failure is not final: while the unit still runs on the drained machine, the scheduler tries other
-        // machines.
-        UnitOperationStatus::Failed(message) if view.machine_running_unit(unit) == Some(machine) => {
-            DrainState::Pending(message)
-        }
-        UnitOperationStatus::Failed(message) => DrainState::Failed(message),
-        UnitOperationStatus::Blocked(reason) => DrainState::Unplaceable(reason),
-        UnitOperationStatus::Pending(status) | UnitOperationStatus::Retrying(status) => {
-            DrainState::Pending(status)
-        }
-    }
-}
-
-/// Sets or clears the flag in a machine's record that marks the machine as leaving the cluster. The machine's agent
-/// keeps the flag when it rewrites the record.
-pub(in crate::cli) async fn set_machine_leaving(
-    client: &Client,
-    machine: &MachineId,
-    leaving: bool,
-) -> Result<(), Failure> {
-    let key = model::machine_info_key(machine);
-    for _ in 0..MAX_CAS_ATTEMPTS {
-        let found = match client.get(&key, &GetOptions::linearizable()).await {
-            // Without an info record the machine is absent, so no units are placed on it anyway.
-            Err(error) if error.is_not_found() => return Ok(()),
-            found => found?,
-        };
-        let text = found.node.value.unwrap_or_default();
-        let info: MachineInfo = serde_json::from_str(&text)?;
-        let value = serde_json::to_string(&MachineInfo { leaving, ..info })?;
-        let prev_index = Some(found.node.modified_index);
-        let put = PutOptions { value: Some(value), prev_index, ..PutOptions::default() };
-        match client.put(&key, &put).await {
-            Err(error) if error.is_compare_failed() => {}
-            other => return other.map(drop).map_err(Failure::new),
-        }
-    }
-    Err(Failure::new("cannot update this machine's record: too many concurrent changes; try again"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn drain_state_follows_placement_and_unit_state() {
-        let unit: UnitName = "a.service".parse().unwrap();
-        let (m1, m2) = ("m1".parse().unwrap(), "m2".parse().unwrap());
-        let mut view = ClusterView {
-            machines: serde_json::from_str(r#"{"m2":{"id":"m2","hostname":"two","boot_id":"b"}}"#).unwrap(),
-            units: serde_json::from_str(
-                r#"{"a.service":{"hash":"h","options":{},"desired":"launched","generation":3}}"#,
-            )
-            .unwrap(),
-            ..ClusterView::default()
-        };
-        let mut place = |record: &str, state: &str| {
-            view.placements = serde_json::from_str(&format!(r#"{{"a.service":{record}}}"#)).unwrap();
-            view.states = serde_json::from_str(&format!(r#"{{"a.service":{state}}}"#)).unwrap();
-            (units_to_drain(&view, &m1).len(), drain_state(&view, &unit, &m1))
-        };
-        let on = |id: &MachineId| {
-            format!(
-                r#"{{"machine":"{id}","generation":7,"request":3,"reason":"r","since":"2026-01-31T12:00:00Z"}}"#
-            )
-        };
-        let pending = |status: &str| DrainState::Pending(status.into());
-        assert_eq!(place(&on(&m1), "{}"), (1, pending("not placed elsewhere yet")));
-        assert_eq!(place(&on(&m2), "{}"), (0, pending("placed on two/m2")));
-        let runs = r#"{"m2":{"load":"loaded","active":"active","sub":"running","generation":7,"request":3}}"#;
-        let there = DrainState::Moved("active (running) on two/m2".into());
-        assert_eq!(place(&on(&m2), runs), (0, there));
-        let failed = runs.replace(r#""active":"active""#, r#""active":"failed","result":"exit-code""#);
-        assert_eq!(place(&on(&m2), &failed), (0, DrainState::Failed("failed on two/m2: exit-code".into())));
-        let both = runs.replace(
-            r#"{"m2""#,
-            r#"{"m1":{"load":"loaded","active":"active","sub":"running","generation":7},"m2""#,
-        );
-        let waiting = "active (running) on two/m2; waiting until it and its dependents are healthy there";
-        assert_eq!(place(&on(&m2), &both), (1, pending(waiting)));
-        let stuck = both.replacen('}', r#","failed_moves":{"m2":"why"}}"#, 1);
-        assert_eq!(
-            place(&on(&m2), &stuck).1,
-            pending("move to two/m2 failed: why; the old copy keeps running")
-        );
-        assert_eq!(
-            place(&on(&m2), &both.replacen(r#":"active""#, r#":"deactivating""#, 1)),
-            (1, pending("stopping on the drained machine")),
-            "it is waited for"
-        );
-        let finished = on(&m1).replace('}', r#","finished":3}"#);
-        assert_eq!(place(&finished, "{}"), (0, DrainState::Finished));
-        let triggered = r#"{"m1":{"load":"loaded","active":"activating","sub":"start","generation":7}}"#;
-        assert_eq!(place(&finished, triggered), (1, pending("still running its job")));
-        let nowhere =
-            r#"{"generation":7,"request":3,"reason":"two is cordoned","since":"2026-01-31T12:00:00Z"}"#;
-        assert_eq!(place(nowhere, "{}").1, DrainState::Unplaceable("two is cordoned".into()));
-    }
 }

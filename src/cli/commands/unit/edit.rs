@@ -3,15 +3,14 @@
 use std::env;
 use std::process::Command;
 
-use super::change::{replace_unit_file, wait_and_combine_failures};
-use super::progress::AwaitedUnitState;
+use super::change::apply_change;
 use super::temp_dir::PrivateTempDir;
+use super::update_watch::wait_for_states_and_updates;
 use super::verify::verify_unit_texts;
 use super::{WaitArgs, source, unit_name};
 use crate::cli::Failure;
 use crate::client::Client;
-use crate::model::records::unit::DesiredUnitState;
-use crate::ops;
+use crate::ops::{self, ChangeRequest};
 
 /// Variables that select the editor, in order of precedence. `FALLBACK_EDITORS` applies if none is set.
 const EDITOR_VARIABLES: [&str; 3] = ["SYSTEMD_EDITOR", "VISUAL", "EDITOR"];
@@ -20,6 +19,7 @@ const FALLBACK_EDITORS: [&str; 4] = ["editor", "nano", "vim", "vi"];
 /// Opens a unit's text in an editor and stores the result.
 pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -> Result<(), Failure> {
     let unit = unit_name(argument)?;
+    ops::require_not_adopted(client, std::slice::from_ref(&unit)).await?;
     let stored = ops::read_record(client, &unit).await?;
     let record = stored.ok_or_else(|| source::unknown_unit_error(&unit))?.record;
     let before = ops::read_stored_unit_file(client, &unit, &record.hash).await?;
@@ -43,18 +43,16 @@ pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -
             Err(failure) => return Err(failure),
         }
     };
-    let generation = replace_unit_file(client, &unit, &text, |_| {}).await?;
+    let change = ChangeRequest::replacement(unit.clone(), text, &record.hash);
+    let effect = apply_change(client, change, wait_args.force).await.map_err(|failure| {
+        std::mem::forget(directory);
+        Failure::with_code(
+            failure.code,
+            format!("{}; your edit is kept in {}", failure.message, path.display()),
+        )
+    })?;
     outln!("{unit}: replaced");
-    if record.desired != DesiredUnitState::Launched {
-        return Ok(());
-    }
-    wait_and_combine_failures(
-        client,
-        vec![(unit, AwaitedUnitState::Started(generation))],
-        Vec::new(),
-        wait_args,
-    )
-    .await
+    wait_for_states_and_updates(client, effect.goals(), wait_args).await
 }
 
 /// Prints `failure` and asks whether to reopen the editor.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
+use super::change::apply_change;
 use super::wait::{DEFAULT_TIMEOUT, INTERRUPTED_EXIT_STATUS, no_scheduler_hint};
 use super::{source, unit_name};
 use crate::cli::terminal::status_lines::StatusLines;
@@ -14,9 +15,10 @@ use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::UnitName;
 use crate::model::records::job::{FinishedRun, JobState, RunOutcome, RunStartInfo};
-use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::ops::update_record_from_cached;
+use crate::model::records::unit::UnitRecord;
+use crate::ops::{ChangeRequest, UnitCommand};
 use crate::status::job_status::{job_state, next_run_text, result_text, run_cause_text, run_machine_name};
+use crate::status::run_now::{RunNowProgress, run_now_progress};
 use crate::status::{ClusterView, LiveClusterView};
 
 /// Time for which `run-now` waits for the result once the run has started.
@@ -140,12 +142,9 @@ pub(super) async fn run_now(client: &Client, args: &RunNowArgs, format: Format) 
             format_duration(started.age_seconds(wall_time()))
         )));
     }
-    let request_run = |record: &mut UnitRecord| {
-        record.desired = record.desired.max(DesiredUnitState::Loaded);
-        // Use the unit record's next generation number as the ID of this `run-now` request.
-        record.run_now = Some(record.generation + 1);
-    };
-    let request = update_record_from_cached(client, &unit, view.stored_unit(&unit), request_run).await?;
+    let request = apply_change(client, ChangeRequest::new(unit.clone(), UnitCommand::RunNow), false)
+        .await?
+        .generation();
     if args.no_block {
         errln!("{unit}: run requested; `muster unit runs {unit}` shows the result");
         return Ok(());
@@ -178,48 +177,6 @@ fn exit_status(run: &FinishedRun) -> u8 {
     let status = run.exit.or(run.signal.map(|signal| signal.saturating_add(SIGNAL_EXIT_STATUS_OFFSET)));
     let status = status.and_then(|status| u8::try_from(status).ok()).unwrap_or(1);
     if run.outcome == RunOutcome::Succeeded { 0 } else { status.max(1) }
-}
-
-/// Progress of a `run-now` request. The strings are status messages.
-#[derive(Debug, PartialEq, Eq)]
-enum RunNowProgress {
-    Pending(String),
-    /// No machine is eligible.
-    Blocked(String),
-    /// The run has started, or is waiting for a retry.
-    Started(String),
-    Finished(FinishedRun),
-    Withdrawn,
-}
-
-/// Returns the progress of a `muster unit run-now` request. `request` is the generation of the unit record that the
-/// command wrote.
-fn run_now_progress(view: &ClusterView, unit: &UnitName, request: u64) -> RunNowProgress {
-    let Some(record) = view.units.get(unit) else { return RunNowProgress::Withdrawn };
-    let job = job_state(view, unit).cloned().unwrap_or_default();
-    // One run serves all requests that were made before it started.
-    let serves = |run_now: Option<u64>| run_now >= Some(request);
-    if let Some(run) = job.current.as_ref().filter(|run| serves(run.start.cause.run_now)) {
-        return RunNowProgress::Started(format!("running on {}", run_machine_name(&run.start)));
-    }
-    let last = job.history.iter().rfind(|run| serves(run.start.cause.run_now));
-    match last {
-        Some(run) if job.repeat.as_ref().is_some_and(|repeat| serves(repeat.cause.run_now)) => {
-            return RunNowProgress::Started(format!("{}; it will be repeated", result_text(run)));
-        }
-        Some(run) => return RunNowProgress::Finished(run.clone()),
-        None => {}
-    }
-    if record.generation > request && record.run_now != Some(record.generation) && !serves(job.run_now) {
-        return RunNowProgress::Withdrawn;
-    }
-    match view.placements.get(unit).map(|placement| (placement, placement.machine.as_ref())) {
-        Some((placement, None)) if placement.unit_generation >= request => {
-            RunNowProgress::Blocked(placement.reason.clone())
-        }
-        Some((_, Some(id))) => RunNowProgress::Pending(format!("waiting for {}", view.machine_name(id))),
-        _ => RunNowProgress::Pending("waiting to be placed".into()),
-    }
 }
 
 async fn wait_for_run(
@@ -271,33 +228,6 @@ mod tests {
     use super::*;
 
     const START: &str = r#""number":1,"machine":"m1","hostname":"one","started":"2026-01-31T12:00:00Z""#;
-
-    fn progress(generation: u64, job: &str) -> RunNowProgress {
-        let units = format!(
-            r#"{{"a.service":{{"hash":"h","options":{{"job":{{"schedule":["daily"]}}}},"desired":"launched","generation":{generation},"run_now":5}}}}"#
-        );
-        let placements = format!(
-            r#"{{"a.service":{{"machine":"m1","generation":7,"reason":"","since":"","job":{{{job}}}}}}}"#
-        );
-        let view = ClusterView {
-            units: serde_json::from_str(&units).unwrap(),
-            placements: serde_json::from_str(&placements).unwrap(),
-            ..ClusterView::default()
-        };
-        run_now_progress(&view, &"a.service".parse().unwrap(), 5)
-    }
-
-    #[test]
-    fn request_ends_with_its_own_last_run() {
-        let history = |run_now: u64| {
-            format!(r#""history":[{{{START},"run_now":{run_now},"seconds":1,"outcome":"failed","exit":3}}]"#)
-        };
-        assert_eq!(progress(5, &history(4)), RunNowProgress::Pending("waiting for m1".into()));
-        assert_eq!(progress(6, &history(4)), RunNowProgress::Withdrawn);
-        assert!(matches!(progress(6, &history(5)), RunNowProgress::Finished(run) if exit_status(&run) == 3));
-        let repeat = r#""repeat":{"run_now":5,"not_before":"2026-01-31T12:00:02Z","request":5}"#;
-        assert!(matches!(progress(5, &format!("{},{repeat}", history(5))), RunNowProgress::Started(_)));
-    }
 
     #[test]
     fn only_a_successful_run_exits_with_zero() {

@@ -8,24 +8,20 @@ mod drift;
 mod edit;
 mod failures;
 mod jobs;
-mod lifecycle;
 mod list;
 mod logs;
 mod names;
 mod preview;
-mod progress;
 mod rebalance;
-mod scale;
 mod show;
 mod source;
 mod temp_dir;
-mod timer_service;
 mod update;
 mod update_watch;
 mod verify;
 mod wait;
 
-pub(in crate::cli) use drain::{drain, set_machine_leaving};
+pub(in crate::cli) use drain::drain;
 pub(in crate::cli) use list::{COLUMNS, row_cells, simple_table as table};
 pub(in crate::cli) use preview::DryRunArgs;
 pub(in crate::cli) use temp_dir::PrivateTempDir;
@@ -37,12 +33,14 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
+use self::change::{Changes, change_units, offer_units};
 use crate::cli::braces::expand_all_braces;
 use crate::cli::{Context, Failure, block_on};
 use crate::client::Client;
 use crate::ids::{UNIT_SUFFIXES, UnitName};
 use crate::model::nearest::most_similar_word;
 use crate::model::options::MAX_REPLICAS;
+use crate::ops::{ChangeRequest, UnitCommand};
 
 /// Submit, start, stop and inspect units.
 ///
@@ -102,28 +100,6 @@ enum UnitSubcommand {
     Logs(logs::Args),
 }
 
-impl UnitSubcommand {
-    /// Fails if the command needs cluster units but an argument names an adopted one.
-    async fn refuse_adopted_units(&self, client: &Client) -> Result<(), Failure> {
-        let (outcome, arguments) = match self {
-            Self::Submit(args) => ("submitted", args.units.as_slice()),
-            Self::Start(args) => ("started", args.units.as_slice()),
-            Self::Stop(args) => ("stopped", args.units.as_slice()),
-            Self::Restart(args) => ("restarted", args.units.as_slice()),
-            Self::Reload(args) => ("reloaded", args.units.as_slice()),
-            Self::Load(args) => ("loaded", args.units.as_slice()),
-            Self::Unload(args) => ("unloaded", args.units.as_slice()),
-            Self::Destroy(args) => ("destroyed", args.units.as_slice()),
-            Self::Edit(args) => ("edited", std::slice::from_ref(&args.unit)),
-            Self::Cat(args) => ("printed", args.units.as_slice()),
-            _ => return Ok(()),
-        };
-        let arguments = expand_all_braces(arguments)?;
-        let abort = failures::append_unprocessed_units(outcome, &arguments);
-        adopt::refuse_adopted_units(client, &arguments).await.map_err(abort)
-    }
-}
-
 #[derive(clap::Args, Debug)]
 struct SubmitUnitsArgs {
     /// Unit files, or names of instances of a template
@@ -133,6 +109,9 @@ struct SubmitUnitsArgs {
     /// Replace the stored unit file; a running unit is restarted
     #[arg(long)]
     replace: bool,
+    /// Proceed even if a budget would be exceeded
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(clap::Args, Debug)]
@@ -155,6 +134,9 @@ struct StartUnitsArgs {
     /// How long to wait, such as 5m, including for an eligible machine [default: 90s; fail at once if there is none]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", conflicts_with = "no_block")]
     wait: Option<Duration>,
+    /// Proceed even if a budget would be exceeded
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(clap::Args, Debug)]
@@ -183,6 +165,9 @@ struct EditUnitArgs {
     /// Do not wait for the restart
     #[arg(long)]
     no_block: bool,
+    /// Proceed even if a budget would be exceeded
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(clap::Args, Debug)]
@@ -209,12 +194,6 @@ struct WaitArgs {
     /// Proceed even if a budget would be exceeded
     #[arg(long)]
     force: bool,
-}
-
-impl UnitActionArgs {
-    fn names(&self) -> Result<Vec<String>, Failure> {
-        expand_all_braces(&self.units)
-    }
 }
 
 #[derive(clap::Args, Debug)]
@@ -264,46 +243,36 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
     let settings = context.client_settings()?;
     let client = Client::new(&settings)?;
     block_on(async {
-        args.command.refuse_adopted_units(&client).await?;
+        let no_dry_run = &DryRunArgs::default();
         match args.command {
             UnitSubcommand::Adopt(args) => adopt::adopt_units(&client, args, context.output).await,
             UnitSubcommand::Release(args) => adopt::release_units(&client, args, context.output).await,
-            UnitSubcommand::Submit(args) => {
-                change::submit_units(&client, &expand_all_braces(&args.units)?, args.replace).await
+            UnitSubcommand::Submit(SubmitUnitsArgs { units, replace, force }) => {
+                let how = WaitArgs { no_block: true, wait: None, force };
+                offer_units(&client, UnitCommand::Submit, &units, replace, no_dry_run, how).await
             }
-            UnitSubcommand::Start(args) => {
-                let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
-                let units = expand_all_braces(&args.units)?;
-                if args.caution != DryRunArgs::default() {
-                    let starts = preview::planned_starts(&client, &units, args.replace).await?;
-                    if !args.caution.should_start_units(&client, &starts).await? {
-                        return Ok(());
-                    }
-                }
-                change::start_units(&client, &units, args.replace, wait_args).await
+            UnitSubcommand::Start(StartUnitsArgs { units, replace, caution, no_block, wait, force }) => {
+                let how = WaitArgs { no_block, wait, force };
+                offer_units(&client, UnitCommand::Start, &units, replace, &caution, how).await
             }
-            UnitSubcommand::Stop(args) => change::stop_units(&client, &args.names()?, args.how).await,
-            UnitSubcommand::Restart(args) => {
-                lifecycle::restart_units(&client, &args.names()?, args.how).await
+            UnitSubcommand::Load(args) => {
+                offer_units(&client, UnitCommand::Load, &args.units, false, no_dry_run, args.how).await
             }
-            UnitSubcommand::Reload(args) => lifecycle::reload_units(&client, &args.names()?, args.how).await,
-            UnitSubcommand::Load(args) => lifecycle::load_units(&client, &args.names()?, args.how).await,
-            UnitSubcommand::Unload(args) => lifecycle::unload_units(&client, &args.names()?, args.how).await,
-            UnitSubcommand::Edit(args) => {
-                edit::edit(
-                    &client,
-                    &args.unit,
-                    WaitArgs { no_block: args.no_block, wait: None, force: false },
-                )
-                .await
+            UnitSubcommand::Stop(args) => change_units(&client, UnitCommand::Stop, &args).await,
+            UnitSubcommand::Restart(args) => change_units(&client, UnitCommand::Restart, &args).await,
+            UnitSubcommand::Reload(args) => change_units(&client, UnitCommand::Reload, &args).await,
+            UnitSubcommand::Unload(args) => change_units(&client, UnitCommand::Unload, &args).await,
+            UnitSubcommand::Destroy(args) => change_units(&client, UnitCommand::Destroy, &args).await,
+            UnitSubcommand::Edit(EditUnitArgs { unit, no_block, force }) => {
+                edit::edit(&client, &unit, WaitArgs { no_block, wait: None, force }).await
             }
             UnitSubcommand::Update(command) => update::run(&client, command, context.output).await,
             UnitSubcommand::Scale(args) => {
-                scale::scale(&client, &args.template, args.count, &args.caution, args.how).await
+                let change = ChangeRequest::new(unit_name(&args.template)?, UnitCommand::Scale(args.count));
+                Changes::new([change]).run(&client, &args.caution, args.how).await
             }
             UnitSubcommand::RunNow(args) => jobs::run_now(&client, &args, context.output).await,
             UnitSubcommand::Runs(args) => jobs::list_runs(&client, &args, context.output).await,
-            UnitSubcommand::Destroy(args) => change::destroy_units(&client, &args.names()?, args.how).await,
             UnitSubcommand::Ls(args) => {
                 let filter = list::UnitFilter::new(&expand_all_braces(&args.units)?, args.all)?;
                 list::list_units(&client, &filter, args.watch, context.output).await
@@ -317,7 +286,9 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
                 rebalance::rebalance(&client, &args.caution, wait_args).await
             }
             UnitSubcommand::Cat(args) => {
-                show::print_unit_files(&client, &expand_all_braces(&args.units)?).await
+                let units = expand_all_braces(&args.units)?;
+                adopt::refuse_adopted_units(&client, &units).await?;
+                show::print_unit_files(&client, &units).await
             }
             UnitSubcommand::Status(args) => {
                 show::print_unit_status(&client, &settings, &expand_all_braces(&args.units)?, context.output)

@@ -6,9 +6,7 @@ use crate::cli::terminal::tree::read_tree;
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::options::UnitPatterns;
-use crate::model::tree::DirectoryTree;
-use crate::model::{self, UNITS_DIR, replicas};
-use crate::ops::{self, RegistryError};
+use crate::model::{self, UNITS_DIR};
 
 /// Converts command-line arguments to unit names. A pattern such as `web@*` expands to the matching units in the store.
 ///
@@ -38,17 +36,6 @@ pub(super) async fn resolve_units(client: &Client, arguments: &[String]) -> Resu
     Ok(resolved)
 }
 
-/// Like [`resolve_units`], but also prefetches all unit records if there is more than one unit.
-pub(super) async fn resolve_units_and_read_records(
-    client: &Client,
-    arguments: &[String],
-) -> Result<(Vec<UnitName>, DirectoryTree), Failure> {
-    let units = resolve_units(client, arguments).await?;
-    let records =
-        if units.len() > 1 { read_tree(client, UNITS_DIR).await? } else { DirectoryTree::default() };
-    Ok((units, records))
-}
-
 /// Replaces patterns with the matching stored units. Other arguments stay unchanged, because they may be paths.
 ///
 /// # Errors
@@ -62,27 +49,6 @@ pub(super) async fn expand_patterns(client: &Client, arguments: &[String]) -> Re
             all.extend(units.iter().filter(|unit| !unit.is_template()).map(UnitName::to_string));
         } else {
             all.push(argument.clone());
-        }
-    }
-    Ok(all)
-}
-
-/// Returns `units` with each template that sets `Replicas=` replaced by the names of its instances.
-pub(super) async fn expand_replicas(client: &Client, units: &[UnitName]) -> Result<Vec<UnitName>, Failure> {
-    let mut all = Vec::new();
-    for unit in units {
-        let count = match unit.is_template() {
-            true => match ops::read_record(client, unit).await {
-                Ok(stored) => stored.and_then(|stored| replicas::count(unit, &stored.record)),
-                // The replica count of a damaged record is unknown.
-                Err(RegistryError::Corrupt(_)) => None,
-                Err(error) => return Err(error.into()),
-            },
-            false => None,
-        };
-        match count {
-            Some(count) => all.extend(replicas::instance_names(unit, count)),
-            None => all.push(unit.clone()),
         }
     }
     Ok(all)

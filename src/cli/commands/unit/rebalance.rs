@@ -7,12 +7,12 @@ use tokio::time::{Instant, sleep_until};
 use super::wait::DEFAULT_TIMEOUT;
 use super::{DryRunArgs, WaitArgs};
 use crate::cli::Failure;
-use crate::client::{Client, Mirror, PutOptions};
-use crate::clock::wall_time;
+use crate::client::{Client, Mirror};
 use crate::ids::{MachineId, UnitName};
-use crate::model::{REBALANCE_DIR, REBALANCE_REQUEST_KEY, RecordTime};
+use crate::model::{REBALANCE_DIR, REBALANCE_REQUEST_KEY};
+use crate::ops::machine::request_rebalance;
+use crate::ops::preview::load_cluster;
 use crate::schedule::balance::{plan_all_moves, units_in_transition};
-use crate::status::preview::load_cluster;
 use crate::status::{ClusterView, LiveClusterView};
 
 /// Requests a rebalance and prints each move.
@@ -25,10 +25,7 @@ pub(super) async fn rebalance(
         return Ok(());
     }
     let before = machine_by_unit(&ClusterView::load(client).await?);
-    let value = serde_json::json!({ "since": RecordTime::new(wall_time()) }).to_string();
-    let request_index =
-        client.put(REBALANCE_REQUEST_KEY, &PutOptions { value: Some(value), ..Default::default() }).await;
-    let request_index = request_index?.node.modified_index;
+    let request_index = request_rebalance(client).await?;
     if wait_args.no_block {
         return Ok(());
     }

@@ -2,16 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
-use super::unit_name;
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::records::unit::UnitRecord;
-use crate::model::replicas;
-use crate::model::unitfile;
 use crate::model::unitfile::quadlet::{self, CONTAINER_SUFFIX, QuadletFiles};
-use crate::ops::{ParsedUnit, RegistryError, parse_unit, read_record, read_stored_unit_file};
-use crate::status::ClusterView;
+use crate::model::unitfile::{self};
+use crate::ops::{
+    ChangeRequest, OpsError, ParsedUnit, Replaces, UnitCommand, parse_unit, read_record,
+    read_stored_unit_file, require_allowed_names,
+};
 
 /// Reads and validates the file that `argument` names, if it exists.
 pub(super) fn read_local_unit(argument: &str, unit: &UnitName) -> Result<Option<ParsedUnit>, Failure> {
@@ -34,38 +34,68 @@ fn read_sibling_unit_file(argument: &str, name: &UnitName) -> Result<Option<Stri
     if name.suffix() == "service" { read(&quadlet::file_name(name)) } else { Ok(None) }
 }
 
-/// Returns the unit file for a unit that is not stored yet: the local file if there is one, otherwise the template's.
-pub(super) async fn find_unit_text(
-    client: &Client,
-    argument: &str,
-    unit: &UnitName,
-) -> Result<ParsedUnit, Failure> {
-    if let Some(found) = read_local_unit(argument, unit)? {
-        return Ok(found);
-    }
-    if let Some(found) = unit_file_from_template(client, argument, unit).await? {
-        return Ok(found);
-    }
-    let template = unit.template().map(|template| format!(", nor was its template {template}"));
-    let template = template.unwrap_or_default();
-    Err(Failure::new(format!("unit {unit} was not found in the store or as a local file{template}")))
-}
-
-/// Returns the unit file for a template instance. Uses the template in the store if there is one. Otherwise reads the
-/// local template file next to the path that the user gave in `argument`.
-pub(super) async fn unit_file_from_template(
+/// Returns the local file of a unit, or else its template's: the stored one, or the one next to the path `argument`.
+pub(super) async fn find_unit_file(
     client: &Client,
     argument: &str,
     unit: &UnitName,
 ) -> Result<Option<ParsedUnit>, Failure> {
-    let Some(template) = unit.template() else { return Ok(None) };
-    if let Some(stored) = read_record(client, &template).await? {
-        return Ok(Some(parse_unit(
-            unit,
-            read_stored_unit_file(client, &template, &stored.record.hash).await?,
-        )?));
+    let local = read_local_unit(argument, unit)?;
+    let Some(template) = unit.template().filter(|_| local.is_none()) else { return Ok(local) };
+    let Some(stored) = read_record(client, &template).await? else {
+        return read_local_template(argument, &template, unit);
+    };
+    Ok(Some(parse_unit(unit, read_stored_unit_file(client, &template, &stored.record.hash).await?)?))
+}
+
+/// Returns whether a local file differs from the stored one in more than whitespace, which fleetctl reformats.
+pub(super) async fn differs_from_stored(
+    client: &Client,
+    argument: &str,
+    unit: &UnitName,
+    stored: &UnitRecord,
+) -> Result<bool, Failure> {
+    let Some(local) = read_local_unit(argument, unit)?.filter(|it| it.record.hash != stored.hash) else {
+        return Ok(false);
+    };
+    Ok(!unitfile::is_equivalent(&local.text, &read_stored_unit_file(client, unit, &stored.hash).await?))
+}
+
+/// Returns the change that submits the service of a timer, or of a socket with `Accept=yes`, if it is not stored yet.
+/// Looks next to the path `argument`.
+pub(super) async fn find_companion(
+    client: &Client,
+    argument: &str,
+    change: &ChangeRequest,
+) -> Result<Option<ChangeRequest>, Failure> {
+    let ChangeRequest { unit, request, file, .. } = change;
+    let record = match file {
+        None if unit.suffix() == "timer" && *request == UnitCommand::Start => {
+            read_record(client, unit).await?.map(|it| it.record)
+        }
+        file => file.as_ref().map(|it| it.record.clone()),
+    };
+    let Some(service) = record.and_then(|it| it.service_template.or(it.options.job.service.clone())) else {
+        return Ok(None);
+    };
+    if require_allowed_names(std::slice::from_ref(&service)).is_err()
+        || read_record(client, &service).await?.is_some()
+    {
+        return Ok(None);
     }
-    read_local_template(argument, &template, unit)
+    let path = Path::new(argument).with_file_name(service.as_str());
+    match find_unit_file(client, &path.to_string_lossy(), &service).await? {
+        None if unit.suffix() == "socket" => Err(Failure::new(format!(
+            "{unit} has Accept=yes and needs {service}, which was not found in the store or next to the socket file"
+        ))),
+        None => Ok(None),
+        file => Ok(Some(ChangeRequest {
+            unit: service,
+            request: UnitCommand::Submit,
+            file,
+            replaces: Replaces::Nothing,
+        })),
+    }
 }
 
 /// Reads the local unit file `template` and parses it for the instance `unit`. Looks for the file next to the path that
@@ -118,24 +148,7 @@ fn read_text(path: &Path) -> Result<Option<String>, String> {
 }
 
 pub(super) fn unknown_unit_error(unit: &UnitName) -> Failure {
-    RegistryError::UnknownUnit(unit.clone()).into()
-}
-
-/// Parses an argument as the name of a unit that can be started. A template is accepted only if its unit file sets
-/// `Replicas=`.
-pub(super) fn parse_startable_unit(argument: &str, view: &ClusterView) -> Result<UnitName, Failure> {
-    let unit = unit_name(argument)?;
-    let has_replicas = |record: &UnitRecord| replicas::count(&unit, record).is_some();
-    let stored_has_replicas = || view.units.get(&unit).is_some_and(has_replicas);
-    let file_has_replicas =
-        || read_local_unit(argument, &unit).map(|text| text.is_some_and(|text| has_replicas(&text.record)));
-    if unit.is_template() && !stored_has_replicas() && !file_has_replicas()? {
-        let example = unit.as_str().replace('@', "@1");
-        return Err(Failure::usage(format!(
-            "{unit} is a template: specify an instance, such as {example}, or add Replicas= to the unit file"
-        )));
-    }
-    Ok(unit)
+    OpsError::UnknownUnit(unit.clone()).into()
 }
 
 #[cfg(test)]

@@ -6,23 +6,27 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until};
 
-use super::progress::AwaitedUnitState;
 use super::wait::{self, DEFAULT_TIMEOUT, INTERRUPTED_EXIT_STATUS};
 use super::{WaitArgs, combine_failures};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::ops;
+use crate::status::progress::AwaitedUnitState;
 use crate::status::update_status::{UpdateState, UpdateStatus};
 use crate::status::{ClusterView, LiveClusterView};
 
 /// Like [`wait::wait_for_unit_states`], but if the command started a rolling update of a template, prints the progress
-/// of that update until it ends.
+/// of that update until it ends. Does nothing with `--no-block`.
 pub(super) async fn wait_for_states_and_updates(
     client: &Client,
-    mut goals: BTreeMap<UnitName, AwaitedUnitState>,
+    goals: Vec<(UnitName, AwaitedUnitState)>,
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
+    if wait_args.no_block || goals.is_empty() {
+        return Ok(());
+    }
+    let mut goals = BTreeMap::from_iter(goals);
     let started_template = |(unit, goal): (&UnitName, &AwaitedUnitState)| match goal {
         AwaitedUnitState::Started(generation) if unit.is_template() && *generation > 0 => {
             Some((unit.clone(), *generation))

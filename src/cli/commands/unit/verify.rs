@@ -12,7 +12,6 @@ use crate::cli::Failure;
 use crate::ids::UnitName;
 use crate::model::unitfile::lint;
 use crate::model::unitfile::quadlet::{self, QuadletFiles};
-use crate::status::ClusterView;
 use crate::systemd::quadlet_generator::{self, GeneratorError};
 
 /// Timeout for systemd-analyze. If it expires, the unit files are stored unverified, and any errors appear later on the
@@ -26,24 +25,26 @@ const BAD_SETTING_MESSAGE_SUFFIX: &str = " has a bad unit file setting.";
 /// first instance is verified.
 pub(super) async fn verify_new_files(
     arguments: &[String],
-    view: &ClusterView,
+    stored_hash: impl Fn(&UnitName) -> Option<String>,
     replace: bool,
 ) -> Result<(), Failure> {
     let (mut texts, mut templates) = (Vec::new(), BTreeSet::new());
     for argument in arguments {
         let unit = unit_name(argument)?;
-        let stored = view.units.get(&unit).map(|record| &record.hash);
+        let stored = stored_hash(&unit);
         if stored.is_some() && !replace {
             continue;
         }
         let mut text = source::read_local_unit(argument, &unit)?;
         if text.is_none()
-            && let Some(template) = unit.template().filter(|template| !view.units.contains_key(template))
+            && let Some(template) = unit.template().filter(|template| stored_hash(template).is_none())
             && templates.insert(template.clone())
         {
             text = source::read_local_template(argument, &template, &unit)?;
         }
-        texts.extend(text.filter(|text| stored != Some(&text.record.hash)).map(|text| (unit, text.text)));
+        texts.extend(
+            text.filter(|text| stored.as_ref() != Some(&text.record.hash)).map(|text| (unit, text.text)),
+        );
     }
     verify_unit_texts(&texts).await
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
 use super::{WaitArgs, combine_failures};
 use crate::cli::Failure;
 use crate::cli::terminal::status_lines::StatusLines;
 use crate::client::{Client, GetOptions};
 use crate::ids::UnitName;
 use crate::model::SCHEDULER_LEASE_KEY;
+use crate::status::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
 use crate::status::{ClusterView, LiveClusterView};
 
 /// Exit status after Ctrl-C, as shells report it.

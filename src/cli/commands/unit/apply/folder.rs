@@ -5,10 +5,10 @@ use std::path::Path;
 
 use crate::cli::Failure;
 use crate::cli::commands::unit::{combine_failures, source, unit_name};
-use crate::ids::{UNIT_SUFFIXES, UnitName};
+use crate::ids::UNIT_SUFFIXES;
 use crate::model::nearest::most_similar_word;
 use crate::model::unitfile::quadlet;
-use crate::ops::ParsedUnit;
+use crate::ops::folder::{FolderFile, UnitFolder};
 
 const MAX_FOLDER_ENTRIES: usize = 10_000;
 
@@ -18,18 +18,6 @@ const QUADLET_UNIT_TYPES: [&str; 4] = ["container", "pod", "kube", "build"];
 /// Common file extensions that resemble a unit type. They are not reported as misspelled unit types.
 const KNOWN_NON_UNIT_EXTENSIONS: [&str; 5] = ["patch", "swp", "conf", "sock", "tar"];
 
-pub(super) struct UnitFolder {
-    pub files: BTreeMap<UnitName, FolderFile>,
-    /// Names of the visible files and subfolders that are not applied.
-    pub skipped: Vec<String>,
-}
-
-pub(super) struct FolderFile {
-    /// Path of the file, usable as an argument of `muster unit start`.
-    pub path: String,
-    pub parsed: ParsedUnit,
-}
-
 #[derive(Debug, PartialEq, Eq)]
 enum FolderEntryKind {
     Unit,
@@ -38,53 +26,50 @@ enum FolderEntryKind {
     Skipped,
 }
 
-impl UnitFolder {
-    /// Reads the unit files directly in `directory`.
-    ///
-    /// # Errors
-    /// The folder has no unit file, or a file is invalid. The message names every invalid file.
-    pub fn read(directory: &Path) -> Result<Self, Failure> {
-        let mut folder = Self { files: BTreeMap::new(), skipped: Vec::new() };
-        let mut failures = Vec::new();
-        for name in entry_names(directory)? {
-            let path = directory.join(&name);
-            if let Err(failure) = folder.add_entry(&path, name) {
-                failures.push(failure_with_path(&path, &failure.message));
-            }
+/// Reads the unit files directly in `directory`.
+///
+/// # Errors
+/// The folder has no unit file, or a file is invalid. The message names every invalid file.
+pub(super) fn read_folder(directory: &Path) -> Result<UnitFolder, Failure> {
+    let mut folder = UnitFolder { files: BTreeMap::new(), skipped: Vec::new() };
+    let mut failures = Vec::new();
+    for name in entry_names(directory)? {
+        let path = directory.join(&name);
+        if let Err(failure) = add_entry(&mut folder, &path, name) {
+            failures.push(failure_with_path(&path, &failure.message));
         }
-        combine_failures(failures)?;
-        let Self { files, skipped } = &mut folder;
-        let is_bundled =
-            |name: &str| files.values().any(|file| file.parsed.text.contains(&format!("[{name}/")));
-        skipped.retain(|name| !(quadlet::is_companion_file(name) && is_bundled(name)));
-        if folder.files.is_empty() {
-            return Err(Failure::new(format!(
-                "{} has no unit files; subfolders are not read",
-                directory.display()
-            )));
-        }
-        Ok(folder)
     }
+    combine_failures(failures)?;
+    let UnitFolder { files, skipped } = &mut folder;
+    let is_bundled = |name: &str| files.values().any(|file| file.parsed.text.contains(&format!("[{name}/")));
+    skipped.retain(|name| !(quadlet::is_companion_file(name) && is_bundled(name)));
+    if folder.files.is_empty() {
+        return Err(Failure::new(format!(
+            "{} has no unit files; subfolders are not read",
+            directory.display()
+        )));
+    }
+    Ok(folder)
+}
 
-    fn add_entry(&mut self, path: &Path, name: String) -> Result<(), Failure> {
-        let is_directory = path.is_dir();
-        match classify_entry(&name, is_directory).map_err(Failure::new)? {
-            FolderEntryKind::Ignored => {}
-            FolderEntryKind::Skipped => self.skipped.push(if is_directory { name + "/" } else { name }),
-            FolderEntryKind::Unit => {
-                let unit = unit_name(&name)?;
-                let is_file = path.is_file();
-                let path = path.to_string_lossy().into_owned();
-                let parsed = if is_file { source::read_local_unit(&path, &unit)? } else { None };
-                let parsed = parsed.ok_or_else(|| Failure::new("not a regular file or a link to one"))?;
-                if let Some(other) = self.files.get(&unit) {
-                    return Err(Failure::new(format!("{} also defines {unit}", other.path)));
-                }
-                self.files.insert(unit, FolderFile { path, parsed });
+fn add_entry(folder: &mut UnitFolder, path: &Path, name: String) -> Result<(), Failure> {
+    let is_directory = path.is_dir();
+    match classify_entry(&name, is_directory).map_err(Failure::new)? {
+        FolderEntryKind::Ignored => {}
+        FolderEntryKind::Skipped => folder.skipped.push(if is_directory { name + "/" } else { name }),
+        FolderEntryKind::Unit => {
+            let unit = unit_name(&name)?;
+            let is_file = path.is_file();
+            let path = path.to_string_lossy().into_owned();
+            let parsed = if is_file { source::read_local_unit(&path, &unit)? } else { None };
+            let parsed = parsed.ok_or_else(|| Failure::new("not a regular file or a link to one"))?;
+            if let Some(other) = folder.files.get(&unit) {
+                return Err(Failure::new(format!("{} also defines {unit}", other.path)));
             }
+            folder.files.insert(unit, FolderFile { path, parsed });
         }
-        Ok(())
     }
+    Ok(())
 }
 
 /// Builds a failure whose message starts with the file's full path instead of only its name.
@@ -167,7 +152,7 @@ mod tests {
         let folders: Vec<_> = paths.filter(|path| path.is_dir()).collect();
         assert!(!folders.is_empty());
         for path in folders {
-            let folder = UnitFolder::read(&path).unwrap_or_else(|failure| panic!("{}", failure.message));
+            let folder = read_folder(&path).unwrap_or_else(|failure| panic!("{}", failure.message));
             for file in folder.files.values() {
                 assert!(
                     crate::model::unitfile::lint::check_unit_file(&file.parsed.text).is_ok(),

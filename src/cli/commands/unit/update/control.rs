@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::cli::commands::unit::change::replace_unit_file;
+use crate::cli::commands::unit::change::apply_change;
 use crate::cli::commands::unit::update_watch::{conclude_update, print_update_status, watch_update};
 use crate::cli::commands::unit::verify::verify_unit_texts;
 use crate::cli::commands::unit::{source, unit_name};
@@ -10,9 +10,7 @@ use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::ops::{self, ParsedUnit};
-use crate::status::ClusterView;
-use crate::status::update_status::{UpdateState, UpdateStatus};
+use crate::ops::{self, ChangeRequest, ParsedUnit};
 
 /// Submits the local file of a template if it has changed, and shows the template's latest update.
 pub(super) async fn update(
@@ -35,7 +33,8 @@ pub(super) async fn update(
             )));
         }
         verify_unit_texts(&[(template.clone(), text.text.clone())]).await?;
-        let id = replace_unit_file(client, &template, &text, |_| {}).await?;
+        let change = ChangeRequest::replacement(template.clone(), text, &record.hash);
+        let id = apply_change(client, change, false).await?.generation();
         if format != Format::Json {
             outln!("{template}: submitted the changed unit file");
         }
@@ -71,15 +70,7 @@ fn changed_local_file(
 
 pub(super) async fn pause(client: &Client, argument: &str, format: Format) -> Result<(), Failure> {
     let (template, _) = read_template(client, argument).await?;
-    let status = read_status(client, &template).await?;
-    match status
-        .filter(|it| matches!(it.state, UpdateState::Running | UpdateState::Paused | UpdateState::Canary))
-    {
-        Some(status) => {
-            ops::modify_update_request(client, &template, status.id, |it| it.paused = true).await?
-        }
-        None => return Err(Failure::new(format!("{template} has no update in progress"))),
-    }
+    ops::pause_update(client, &template).await?;
     show_latest_update(client, &template, false, format).await
 }
 
@@ -90,17 +81,7 @@ pub(super) async fn resume(
     format: Format,
 ) -> Result<(), Failure> {
     let (template, record) = read_template(client, argument).await?;
-    let status = read_status(client, &template).await?.filter(|status| status.state != UpdateState::Done);
-    let status = status.ok_or_else(|| Failure::new(format!("{template} has no update to resume")))?;
-    if status.failure.is_empty() {
-        let promotes = status.state == UpdateState::Canary;
-        ops::modify_update_request(client, &template, status.id, |request| {
-            (request.paused, request.promoted) = (false, request.promoted || promotes);
-        })
-        .await?;
-    } else {
-        ops::retry_rolling_update(client, &template, &record).await?;
-    }
+    ops::resume_update(client, &template, &record).await?;
     show_latest_update(client, &template, watch, format).await
 }
 
@@ -122,17 +103,13 @@ async fn read_template(client: &Client, argument: &str) -> Result<(UnitName, Uni
     Ok((template, record))
 }
 
-async fn read_status(client: &Client, template: &UnitName) -> Result<Option<UpdateStatus>, Failure> {
-    Ok(UpdateStatus::latest_for_template(&ClusterView::load(client).await?, template))
-}
-
 async fn show_latest_update(
     client: &Client,
     template: &UnitName,
     watch: bool,
     format: Format,
 ) -> Result<(), Failure> {
-    match read_status(client, template).await? {
+    match ops::read_update_status(client, template).await? {
         Some(status) if watch => watch_update(client, template, status.id, None, format).await,
         Some(status) => {
             print_update_status(&status, format)?;

@@ -4,12 +4,12 @@ use std::process::Stdio;
 
 use tokio::process::Command;
 
-use super::history::UnitHistory;
-use crate::cli::commands::unit::source;
 use crate::cli::commands::unit::temp_dir::PrivateTempDir;
+use crate::cli::commands::unit::{source, unit_name};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::UnitName;
+use crate::ops;
 
 /// Exit status of `muster unit diff` if the files differ.
 const FILES_DIFFER_EXIT_STATUS: u8 = 2;
@@ -27,20 +27,20 @@ pub(super) async fn print_diff(
     to: Option<u64>,
     format: Format,
 ) -> Result<(), Failure> {
-    let history = UnitHistory::load(client, argument).await?;
-    let unit = &history.unit;
+    let unit = &unit_name(argument)?;
+    let record = ops::require_record(client, unit).await?;
     let revision = async |number: u64| {
-        let text = history.read_text(client, number).await?;
+        let text = ops::read_revision(client, unit, &record, number).await?;
         Ok::<_, Failure>(LabeledText { label: format!("{unit} (revision {number})"), text })
     };
     let local = if to.is_none() { source::read_local_unit(argument, unit)? } else { None };
     let (old, new) = match local {
         Some(local) => {
             let new = LabeledText { label: format!("{unit} (local file)"), text: local.text };
-            (revision(from.unwrap_or(history.current_revision())).await?, new)
+            (revision(from.unwrap_or(ops::current_revision(&record))).await?, new)
         }
         None => {
-            let to = to.unwrap_or(history.current_revision());
+            let to = to.unwrap_or(ops::current_revision(&record));
             let new = revision(to).await?;
             (revision(from.unwrap_or(to - 1)).await?, new)
         }

@@ -85,6 +85,9 @@ pub(super) struct RollbackArgs {
     /// How long to wait, such as 5m [default: until an update ends; otherwise 90s]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", conflicts_with = "no_block")]
     wait: Option<Duration>,
+    /// Proceed even if a budget would be exceeded
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(clap::Args, Debug)]
@@ -111,7 +114,7 @@ pub(super) async fn run(client: &Client, command: UpdateCommand, format: Format)
             history::print_history(client, &args.unit, args.revision, format).await
         }
         UpdateCommand::Rollback(args) => {
-            let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
+            let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: args.force };
             history::roll_back(client, &args.unit, args.to, wait_args).await
         }
         UpdateCommand::Diff(args) => diff::print_diff(client, &args.unit, args.from, args.to, format).await,

@@ -1,16 +1,15 @@
-//! Reading of unit records, and validation and storage of unit files.
+//! Validation and storage of unit files.
 
-use super::RegistryError;
-use crate::client::{Client, ClientError, GetOptions, PutOptions};
+use std::collections::BTreeSet;
+
+use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
 use crate::ids::UnitName;
-use crate::model::options::UnitOptions;
-use crate::model::options::{heartbeat, partition};
+use crate::model::options::{UnitOptions, heartbeat, partition};
 use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::model::tree::DirectoryTree;
-use crate::model::unitfile::socket;
-use crate::model::{self, unitfile};
-
-pub type StoredUnit = model::Stored<UnitRecord>;
+use crate::model::tree::VersionedValue;
+use crate::model::unitfile::{self, socket};
+use crate::model::{self, UNITS_DIR};
+use crate::ops::OpsError;
 
 /// A validated unit file that has not been submitted yet.
 #[derive(Clone, Debug)]
@@ -20,64 +19,24 @@ pub struct ParsedUnit {
     pub record: UnitRecord,
 }
 
-/// Reads a unit's record, or returns `None` if the unit does not exist.
-pub async fn read_record(client: &Client, unit: &UnitName) -> Result<Option<StoredUnit>, RegistryError> {
-    let Some((text, index)) = read_raw_record(client, unit).await? else { return Ok(None) };
-    let record = serde_json::from_str(&text).map_err(|error| {
-        RegistryError::Corrupt(format!("cannot parse {}: {error}", model::unit_record_key(unit)))
-    })?;
-    Ok(Some(StoredUnit { record, index }))
-}
-
-/// Looks up a unit in `units`, a snapshot of all unit records. Returns the record's JSON text and the store index of its
-/// last write.
-pub(super) fn find_raw_record(units: &DirectoryTree, unit: &UnitName) -> Option<(String, u64)> {
-    units.files.get(&model::unit_record_key(unit)).map(|file| (file.value.clone(), file.modified_index))
-}
-
-/// Returns a unit's record from the snapshot `units`; `None` if it is missing or corrupt.
-pub fn find_record(units: &DirectoryTree, unit: &UnitName) -> Option<StoredUnit> {
-    let (text, index) = find_raw_record(units, unit)?;
-    Some(StoredUnit { record: serde_json::from_str(&text).ok()?, index })
-}
-
-/// Reads a unit's record from the store without parsing it. Returns the JSON text and the store index of its last write.
-pub async fn read_raw_record(
-    client: &Client,
-    unit: &UnitName,
-) -> Result<Option<(String, u64)>, RegistryError> {
-    match client.get(&model::unit_record_key(unit), &GetOptions::linearizable()).await {
-        Ok(response) => Ok(Some((response.node.value.unwrap_or_default(), response.node.modified_index))),
-        Err(error) if error.is_not_found() => Ok(None),
-        Err(error) => Err(error.into()),
-    }
-}
-
 /// Reads the unit file with this hash. Fails with `Corrupt` if it is missing.
-pub async fn read_stored_unit_file(
-    client: &Client,
-    unit: &UnitName,
-    hash: &str,
-) -> Result<String, RegistryError> {
-    match client.get(&model::unit_file_key(hash), &GetOptions::linearizable()).await {
-        Ok(response) => Ok(response.node.value.unwrap_or_default()),
-        Err(error) if error.is_not_found() => Err(RegistryError::Corrupt(format!(
-            "{unit}: unit file {hash} is missing from the store; submit the unit again with --replace"
-        ))),
-        Err(error) => Err(error.into()),
-    }
+pub async fn read_stored_unit_file(client: &Client, unit: &UnitName, hash: &str) -> Result<String, OpsError> {
+    let advice = "submit the unit again with --replace";
+    let missing =
+        || OpsError::Corrupt(format!("{unit}: unit file {hash} is missing from the store; {advice}"));
+    Ok(client.read_value(&model::unit_file_key(hash)).await?.ok_or_else(missing)?.value)
 }
 
 /// Validates a unit file and derives its record.
-pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, RegistryError> {
-    let validation_error = |error: unitfile::UnitFileError| RegistryError::refused(unit, error);
+pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, OpsError> {
+    let validation_error = |cause| OpsError::InvalidFile { unit: unit.clone(), cause: Box::new(cause) };
     unitfile::check_can_start_and_stop(&text).map_err(validation_error)?;
-    model::unitfile::quadlet::check(unit, &text).map_err(|problem| RegistryError::refused(unit, problem))?;
+    model::unitfile::quadlet::check(unit, &text).map_err(|problem| OpsError::refused(unit, problem))?;
     let options = UnitOptions::parse(unit, &text).map_err(validation_error)?;
     heartbeat::parse_options(unit, &text).map_err(validation_error)?;
     let (partition, stop_within) = partition::parse_policy(unit, &text).map_err(validation_error)?;
-    let template = socket::per_connection_template(unit, &text)
-        .map_err(|error| RegistryError::Refused(error.to_string()))?;
+    let template =
+        socket::per_connection_template(unit, &text).map_err(|error| OpsError::Refused(error.to_string()))?;
     let record = UnitRecord {
         hash: unitfile::hash(&text),
         options,
@@ -113,6 +72,47 @@ pub(super) async fn ensure_unit_file(client: &Client, text: &str) -> Result<(), 
         Err(error) if error.is_not_found() => store_unit_file(client, text).await.map(drop),
         other => other.map(drop),
     }
+}
+
+/// Deletes the unit files in `hashes` that no unit uses. If another client starts using a file during the deletion, the
+/// file is written again.
+pub(super) async fn delete_unused_unit_files(
+    client: &Client,
+    hashes: BTreeSet<String>,
+) -> Result<(), OpsError> {
+    if hashes.is_empty() {
+        return Ok(());
+    }
+    let referenced_hashes = async || {
+        let units = client.read_tree(UNITS_DIR).await?.files;
+        let parse = |file: &VersionedValue| serde_json::from_str::<UnitRecord>(&file.value).ok();
+        let hashes = |records: Vec<UnitRecord>| {
+            records.iter().flat_map(UnitRecord::file_hashes_in_use).cloned().collect()
+        };
+        // If a record is corrupt, return `None` so that nothing is deleted. That record could refer to any file.
+        Ok::<Option<BTreeSet<String>>, OpsError>(units.values().map(parse).collect::<Option<_>>().map(hashes))
+    };
+    let Some(referenced) = referenced_hashes().await? else { return Ok(()) };
+    let mut removed = Vec::new();
+    for hash in hashes.difference(&referenced) {
+        match client.delete(&model::unit_file_key(hash), &DeleteOptions::default()).await {
+            Ok(response) => {
+                removed.push((hash, response.prev_node.and_then(|node| node.value).unwrap_or_default()))
+            }
+            Err(error) if error.is_not_found() => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if removed.is_empty() {
+        return Ok(());
+    }
+    let referenced = referenced_hashes().await?;
+    for (hash, text) in removed {
+        if referenced.as_ref().is_none_or(|referenced| referenced.contains(hash)) {
+            store_unit_file(client, &text).await?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

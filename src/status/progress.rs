@@ -11,7 +11,7 @@ use crate::status::job_status::{is_job, job_start_text, job_state};
 
 /// The unit state that a command waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AwaitedUnitState {
+pub enum AwaitedUnitState {
     /// Wait until the unit is active. The number is the version (generation) of the unit's record that its machine must
     /// have processed.
     Started(u64),
@@ -29,7 +29,7 @@ pub(super) enum AwaitedUnitState {
 /// Status of an operation on a unit, such as a start or stop, that a command is waiting for. Each variant holds a
 /// message for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum UnitOperationStatus {
+pub enum UnitOperationStatus {
     Reached(String),
     Pending(String),
     /// The unit failed and the scheduler will retry it.
@@ -41,7 +41,7 @@ pub(super) enum UnitOperationStatus {
 
 use UnitOperationStatus::{Blocked, Failed, Pending, Reached, Retrying};
 
-pub(super) fn unit_operation_status(
+pub fn unit_operation_status(
     view: &ClusterView,
     unit: &UnitName,
     goal: AwaitedUnitState,

@@ -1,12 +1,11 @@
 //! Keeps the earlier revisions of unit files. A unit's record lists their hashes, and a directory per unit holds their
 //! texts.
 
-use super::RegistryError;
-use super::text::{ParsedUnit, parse_unit, read_stored_unit_file};
-use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
+use crate::client::{Client, ClientError, PutOptions};
 use crate::ids::UnitName;
 use crate::model::records::unit::{UnitRecord, UnitRevision};
 use crate::model::{RecordTime, UNIT_FILES_DIR, unitfile};
+use crate::ops::{OpsError, read_stored_unit_file};
 
 /// Number of revisions that a unit's record lists, including the current one.
 const MAX_REVISIONS: usize = 10;
@@ -36,26 +35,33 @@ pub fn revisions(record: &UnitRecord) -> Vec<UnitRevision> {
     revisions
 }
 
-/// Appends the unit file `hash` to the record's history, which keeps [`MAX_REVISIONS`] entries. Returns the hashes of
-/// the files that dropped out of the history.
-pub(super) fn add_revision(record: &mut UnitRecord, hash: &str, since: RecordTime, by: &str) -> Vec<String> {
+pub fn current_revision(record: &UnitRecord) -> u64 {
+    revisions(record).last().map_or(1, |current| current.revision)
+}
+
+/// Appends the unit file `hash` to the record's history, which keeps [`MAX_REVISIONS`] entries.
+pub(super) fn add_revision(record: &mut UnitRecord, hash: &str, since: Option<RecordTime>, by: &str) {
     let mut history = revisions(record);
-    let revision = history.last().map_or(1, |last| last.revision + 1);
-    history.push(UnitRevision { revision, hash: hash.into(), since: Some(since), by: by.into() });
+    history.push(UnitRevision {
+        revision: current_revision(record) + 1,
+        hash: hash.into(),
+        since,
+        by: by.into(),
+    });
     record.history = history.split_off(history.len().saturating_sub(MAX_REVISIONS));
-    let is_dropped = |hash: &String| record.history.iter().all(|kept| kept.hash != *hash);
-    history.into_iter().map(|dropped| dropped.hash).filter(is_dropped).collect()
+}
+
+/// Returns the hashes of the files that are in the history of `before` only.
+fn dropped_hashes(before: &UnitRecord, after: &UnitRecord) -> Vec<String> {
+    let hashes = before.history.iter().map(|it| it.hash.clone());
+    hashes.filter(|hash| after.history.iter().all(|kept| kept.hash != *hash)).collect()
 }
 
 /// Copies the unit file `hash` into the unit's history. A missing file is not an error, so that a unit whose file was
 /// lost can still get a new one.
-pub(super) async fn archive_unit_file(
-    client: &Client,
-    unit: &UnitName,
-    hash: &str,
-) -> Result<(), RegistryError> {
+pub(super) async fn archive_unit_file(client: &Client, unit: &UnitName, hash: &str) -> Result<(), OpsError> {
     let text = match read_stored_unit_file(client, unit, hash).await {
-        Err(RegistryError::Corrupt(_)) => return Ok(()),
+        Err(OpsError::Corrupt(_)) => return Ok(()),
         text => text?,
     };
     let put = PutOptions { value: Some(text), ..Default::default() };
@@ -63,53 +69,46 @@ pub(super) async fn archive_unit_file(
     Ok(())
 }
 
-/// Reads the unit file of one of a unit's revisions.
+/// Reads the unit file of revision `number`. `record` is the unit's current record.
 pub async fn read_revision(
     client: &Client,
     unit: &UnitName,
-    revision: &UnitRevision,
-) -> Result<String, RegistryError> {
-    let key = format!("{}/{}", history_dir(unit), revision.hash);
-    let text = match client.get(&key, &GetOptions::linearizable()).await {
-        Ok(response) => response.node.value.unwrap_or_default(),
-        Err(error) if error.is_not_found() => read_stored_unit_file(client, unit, &revision.hash).await?,
-        Err(error) => return Err(error.into()),
+    record: &UnitRecord,
+    number: u64,
+) -> Result<String, OpsError> {
+    let revisions = revisions(record);
+    let Some(UnitRevision { hash, .. }) = revisions.iter().find(|it| it.revision == number) else {
+        return Err(OpsError::UnknownRevision(match revisions.as_slice() {
+            [only] => format!("{unit} has only revision {}", only.revision),
+            _ => format!("{unit} has no revision {number}; run `muster unit history {unit}`"),
+        }));
     };
-    if unitfile::hash(&text) != revision.hash {
-        let number = revision.revision;
-        return Err(RegistryError::Corrupt(format!(
+    let text = match client.read_value(&format!("{}/{hash}", history_dir(unit))).await? {
+        Some(file) => file.value,
+        None => read_stored_unit_file(client, unit, hash).await?,
+    };
+    if unitfile::hash(&text) != *hash {
+        return Err(OpsError::Corrupt(format!(
             "{unit}: the file of revision {number} does not match its hash"
         )));
     }
     Ok(text)
 }
 
-/// Parses the unit file `source` of an earlier revision for a rollback. `record` is the unit's current record.
-pub fn parse_unit_for_rollback(
-    unit: &UnitName,
-    record: &UnitRecord,
-    source: String,
-) -> Result<ParsedUnit, RegistryError> {
-    let mut text = parse_unit(unit, source)?;
-    // If the earlier file has no `Update=`, keep the current policy, so that the rollback is a rolling update too.
-    let options = &mut text.record.options;
-    if options.update.is_none() && options.replicas.is_some() && record.options.update.is_some() {
-        options.update.clone_from(&record.options.update);
-    }
-    Ok(text)
-}
-
-/// Deletes the archived unit file `hash` from a unit's history, or all of its archived files if `hash` is `None`.
-pub(super) async fn delete_archived_unit_files(
+/// Deletes the archived files that a change of the unit's record has made unnecessary.
+pub(super) async fn delete_dropped_revisions(
     client: &Client,
     unit: &UnitName,
-    hash: Option<&str>,
+    before: Option<&UnitRecord>,
+    after: Option<&UnitRecord>,
 ) -> Result<(), ClientError> {
-    let key = hash.map_or_else(|| history_dir(unit), |hash| format!("{}/{hash}", history_dir(unit)));
-    match client.delete(&key, &DeleteOptions { recursive: hash.is_none(), ..Default::default() }).await {
-        Err(error) if !error.is_not_found() => Err(error),
-        _ => Ok(()),
+    if after.is_none() && before.is_none_or(|record| !record.history.is_empty()) {
+        client.delete_if_present(&history_dir(unit), true).await?;
     }
+    for hash in before.zip(after).map(|(before, after)| dropped_hashes(before, after)).unwrap_or_default() {
+        client.delete_if_present(&format!("{}/{hash}", history_dir(unit)), false).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -122,9 +121,10 @@ mod tests {
         let mut record = parse_unit(&"a.service".parse().unwrap(), "[Service]\n".into()).unwrap().record;
         let first = record.hash.clone();
         let mut replace = |hash: &str| {
-            let dropped = add_revision(&mut record, hash, RecordTime::new(jiff::Timestamp::MIN), "ann@m1");
+            let before = record.clone();
+            add_revision(&mut record, hash, None, "ann@m1");
             record.hash = hash.into();
-            dropped
+            dropped_hashes(&before, &record)
         };
         for hash in ["b", "c", "d", "e", "f", "g", "h", "i", "b"] {
             assert!(replace(hash).is_empty());

@@ -5,33 +5,47 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::NewRunArgs;
-use crate::cli::Failure;
-use crate::cli::commands::unit::ClusterView;
-use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
+use super::OpsError;
+use super::machine::parse_metadata_pair;
+use super::unit::history::current_user_at_host;
+use crate::client::{Client, DeleteOptions, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
-use crate::model::records::budget::{self, Budget, MaxUnavailable};
+use crate::model::records::budget::{self, MaxUnavailable};
 use crate::model::records::machine::effective_metadata;
 use crate::model::records::run::{RUN_TTL_SECONDS, RunId, RunProgress, RunRecord};
 use crate::model::tree::DirectoryTree;
-use crate::model::{RecordTime, machine_info_key};
+use crate::model::{Key, RecordTime, machine_info_key};
 use crate::schedule::budget as books;
+use crate::status::ClusterView;
 
 /// Maximum time that a retry of `muster run` waits for the previous attempt to end. It applies to machines that went
 /// offline during that attempt and have reconnected.
 const PREVIOUS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The flags of `muster run`.
+pub struct NewRun {
+    pub command: Vec<String>,
+    pub machines: Vec<String>,
+    /// `KEY=VALUE` pairs that the machines' metadata must all have.
+    pub on: Vec<String>,
+    pub max_away: Option<MaxUnavailable>,
+    pub budget: Option<String>,
+    pub fail_fast: bool,
+    pub limit: Option<Duration>,
+    pub as_user: Option<String>,
+}
+
 /// Starts a command on the selected machines by writing a run record to the store. Returns the ID of the new run.
-pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<RunId, Failure> {
+pub async fn create_run(client: &Client, args: &NewRun) -> Result<RunId, OpsError> {
     if args.max_away == Some(MaxUnavailable::Count(0)) {
-        return Err(Failure::usage(
-            "invalid --max-away 0: expected at least 1, or the command could never start",
+        return Err(OpsError::Usage(
+            "invalid --max-away 0: expected at least 1, or the command could never start".into(),
         ));
     }
     if args.limit.is_some_and(|limit| limit < Duration::from_secs(1)) {
-        return Err(Failure::usage("invalid --limit: expected at least 1s"));
+        return Err(OpsError::Usage("invalid --limit: expected at least 1s".into()));
     }
     let view = ClusterView::load(client).await?;
     let machines = select_machines(&view, args)?;
@@ -43,12 +57,12 @@ pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<Run
     }
     let id = RunId::new(
         crate::util::random::u32()
-            .map_err(|error| Failure::new(format!("cannot generate a random run ID: {error}")))?,
+            .map_err(|error| OpsError::Refused(format!("cannot generate a random run ID: {error}")))?,
     );
     let run = RunRecord {
         command: args.command.clone(),
         since: RecordTime::new(wall_time()),
-        requested_by: crate::ops::current_user_at_host(),
+        requested_by: current_user_at_host(),
         is_disruptive: args.max_away.is_some() || args.budget.is_some(),
         max_unavailable: args.max_away,
         fail_fast: args.fail_fast,
@@ -61,38 +75,25 @@ pub(super) async fn create_run(client: &Client, args: &NewRunArgs) -> Result<Run
     let dir_options =
         PutOptions { dir: true, ttl: Some(RUN_TTL_SECONDS), prev_exist: Some(false), ..Default::default() };
     client.put(&id.dir(), &dir_options).await?;
-    create_key(client, &id.key(), serde_json::to_string(&run)?).await?;
+    // A lost reply must not read as a failure, after which the user would run the command a second time.
+    client
+        .update_record::<_, OpsError>(&Key::new(id.key()), |stored: Option<RunRecord>| {
+            Ok(stored.is_none().then(|| run.clone()))
+        })
+        .await?;
     Ok(id)
 }
 
-/// Creates a key in the store, and retries if the response is lost. If a retry finds the key with the same value, the
-/// first attempt succeeded, so the result is `Ok`. Reporting an error instead could lead the user to run the command a
-/// second time.
-async fn create_key(client: &Client, key: &str, value: String) -> Result<(), Failure> {
-    let put = PutOptions { value: Some(value.clone()), prev_exist: Some(false), ..Default::default() };
-    loop {
-        match client.put(key, &put).await {
-            Ok(_) => return Ok(()),
-            Err(ClientError::UnknownOutcome { .. }) => {}
-            Err(error) if error.is_already_exists() => {
-                let found = client.get(key, &GetOptions::linearizable()).await?;
-                let is_ours = found.node.value.as_ref() == Some(&value);
-                return if is_ours { Ok(()) } else { Err(Failure::new(error)) };
-            }
-            Err(error) => return Err(Failure::new(error)),
-        }
-    }
-}
-
-fn select_machines(view: &ClusterView, args: &NewRunArgs) -> Result<BTreeSet<MachineId>, Failure> {
+fn select_machines(view: &ClusterView, args: &NewRun) -> Result<BTreeSet<MachineId>, OpsError> {
     let mut chosen: BTreeSet<MachineId> = match args.machines.as_slice() {
         [] => view.machines.keys().cloned().collect(),
-        named => named.iter().map(|name| view.find_machine(name)).collect::<Result<_, _>>()?,
+        named => named
+            .iter()
+            .map(|name| view.find_machine(name).map_err(OpsError::Refused))
+            .collect::<Result<_, _>>()?,
     };
     for text in &args.on {
-        let pair = text.split_once('=').filter(|(key, value)| !key.is_empty() && !value.is_empty());
-        let (key, value) =
-            pair.ok_or_else(|| Failure::usage(format!("invalid metadata \"{text}\": expected KEY=VALUE")))?;
+        let (key, value) = &parse_metadata_pair(text)?;
         let has = |id: &MachineId| {
             let settings = view.settings.get(id).cloned().unwrap_or_default();
             view.machines.get(id).is_some_and(|info| {
@@ -102,8 +103,8 @@ fn select_machines(view: &ClusterView, args: &NewRunArgs) -> Result<BTreeSet<Mac
         chosen.retain(has);
     }
     if chosen.is_empty() {
-        return Err(Failure::new(
-            "no machine matches; run `muster machine ls` to list machines and their metadata",
+        return Err(OpsError::Refused(
+            "no machine matches; run `muster machine ls` to list machines and their metadata".into(),
         ));
     }
     Ok(chosen)
@@ -115,17 +116,13 @@ async fn require_budget_covers_machines(
     client: &Client,
     name: &str,
     machines: &BTreeSet<MachineId>,
-) -> Result<(), Failure> {
-    let unknown = || Failure::new(format!("budget \"{name}\" not found; run `muster budget ls`"));
+) -> Result<(), OpsError> {
+    let unknown = || OpsError::Refused(format!("budget \"{name}\" not found; run `muster budget ls`"));
     if !budget::is_name(name) {
         return Err(unknown());
     }
-    let text = match client.get(&budget::record_key(name), &GetOptions::linearizable()).await {
-        Err(error) if error.is_not_found() => return Err(unknown()),
-        found => found?.node.value.unwrap_or_default(),
-    };
-    let budget: Budget = serde_json::from_str(&text)
-        .map_err(|cause| Failure::new(books::BudgetError::Unreadable { name: name.into(), cause }))?;
+    let budget =
+        books::parse_budget(name, &client.read_value(&budget::record_key(name)).await?.ok_or_else(unknown)?)?;
     let cluster = books::read_cluster(client).await?;
     let budget::BudgetMembers { members: counted, adopted, .. } =
         books::budget_members(&cluster, name, &budget);
@@ -139,23 +136,27 @@ async fn require_budget_covers_machines(
     {
         return Ok(());
     }
-    Err(Failure::new(format!("budget {name} covers neither the selected machines nor their units")))
+    Err(OpsError::Refused(format!("budget {name} covers neither the selected machines nor their units")))
 }
 
-pub(super) async fn read_progress(client: &Client, id: &RunId) -> Result<RunProgress, Failure> {
+pub async fn read_progress(client: &Client, id: &RunId) -> Result<RunProgress, OpsError> {
     parse_progress(&client.read_tree(&id.dir()).await?, id)
 }
 
-fn parse_progress(tree: &DirectoryTree, id: &RunId) -> Result<RunProgress, Failure> {
+fn parse_progress(tree: &DirectoryTree, id: &RunId) -> Result<RunProgress, OpsError> {
     let files = tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str()));
     RunProgress::parse_all(files)
         .remove(id)
-        .ok_or_else(|| Failure::new(format!("run {id} not found; list runs with `muster run ls`")))
+        .ok_or_else(|| OpsError::Refused(format!("run {id} not found; list runs with `muster run ls`")))
 }
 
 /// Runs the command again on the machines where it failed or its result is unknown. Also starts it on machines that were
-/// offline and have returned.
-pub(super) async fn retry_unsuccessful_machines(client: &Client, id: &RunId) -> Result<(), Failure> {
+/// offline and have returned. `notify` gets lines for the user.
+pub async fn retry_unsuccessful_machines(
+    client: &Client,
+    id: &RunId,
+    notify: fn(&str),
+) -> Result<(), OpsError> {
     let (progress, tree) = wait_for_previous_attempt(client, id).await?;
     let unsuccessful = |outcome: &crate::model::records::run::ExecutionOutcome| !outcome.is_success();
     let to_retry = progress.executions.iter().filter(|(machine, execution)| {
@@ -177,7 +178,7 @@ pub(super) async fn retry_unsuccessful_machines(client: &Client, id: &RunId) -> 
         } else {
             " yet; machines that were lost during the run must come back first"
         };
-        return Err(Failure::new(format!("{id}: nothing to retry{hint}")));
+        return Err(OpsError::Refused(format!("{id}: nothing to retry{hint}")));
     }
     update_run(client, id, |run| {
         run.stop_requested = false;
@@ -185,10 +186,10 @@ pub(super) async fn retry_unsuccessful_machines(client: &Client, id: &RunId) -> 
         run.machines.extend(returned.iter().cloned());
     })
     .await?;
-    delete_results(client, id, &tree, to_retry).await?;
+    delete_results(client, id, &tree, to_retry, notify).await?;
     // Read again: machines keep skipping the run until its failures are deleted.
     let tree = client.read_tree(&id.dir()).await?;
-    delete_results(client, id, &tree, parse_progress(&tree, id)?.skipped.iter().collect()).await
+    delete_results(client, id, &tree, parse_progress(&tree, id)?.skipped.iter().collect(), notify).await
 }
 
 async fn delete_results(
@@ -196,7 +197,8 @@ async fn delete_results(
     id: &RunId,
     tree: &DirectoryTree,
     machines: Vec<&MachineId>,
-) -> Result<(), Failure> {
+    notify: fn(&str),
+) -> Result<(), OpsError> {
     for key in machines
         .into_iter()
         .flat_map(|machine| [id.execution_key(machine), id.abandoned_execution_key(machine)])
@@ -207,21 +209,17 @@ async fn delete_results(
         let unchanged = DeleteOptions { prev_index: Some(file.modified_index), ..Default::default() };
         match client.delete(&key, &unchanged).await {
             Err(error) if error.is_compare_failed() => {
-                errln!("muster: {key} has just changed; not retrying it")
+                notify(&format!("{key} has just changed; not retrying it"))
             }
-            Err(error) if !error.is_not_found() => return Err(Failure::new(error)),
+            Err(error) if !error.is_not_found() => return Err(error.into()),
             _ => {}
         }
     }
     Ok(())
 }
 
-async fn is_machine_present(client: &Client, machine: &MachineId) -> Result<bool, Failure> {
-    match client.get(&machine_info_key(machine), &GetOptions::linearizable()).await {
-        Ok(_) => Ok(true),
-        Err(error) if error.is_not_found() => Ok(false),
-        Err(error) => Err(Failure::new(error)),
-    }
+async fn is_machine_present(client: &Client, machine: &MachineId) -> Result<bool, OpsError> {
+    Ok(client.read_value(&machine_info_key(machine)).await?.is_some())
 }
 
 /// Waits until no reconnected machine is still executing the command of run `id`. A machine that went offline during
@@ -229,7 +227,7 @@ async fn is_machine_present(client: &Client, machine: &MachineId) -> Result<bool
 async fn wait_for_previous_attempt(
     client: &Client,
     id: &RunId,
-) -> Result<(RunProgress, DirectoryTree), Failure> {
+) -> Result<(RunProgress, DirectoryTree), OpsError> {
     let deadline = Instant::now() + PREVIOUS_ATTEMPT_TIMEOUT;
     loop {
         let tree = client.read_tree(&id.dir()).await?;
@@ -242,7 +240,7 @@ async fn wait_for_previous_attempt(
             return Ok((progress, tree));
         }
         if Instant::now() > deadline {
-            return Err(Failure::new(format!(
+            return Err(OpsError::Refused(format!(
                 "{id}: cannot retry yet: the command is still running on a machine that was temporarily lost"
             )));
         }
@@ -251,29 +249,19 @@ async fn wait_for_previous_attempt(
 }
 
 /// Stops a run. The command is terminated where it is running, and is not started on the remaining machines.
-pub(super) async fn stop_run(client: &Client, id: &RunId) -> Result<(), Failure> {
+pub async fn stop_run(client: &Client, id: &RunId) -> Result<(), OpsError> {
     let progress = read_progress(client, id).await?;
     if progress.is_finished() && progress.abandoned_but_running.is_empty() {
-        return Err(Failure::new(format!("run {id} has already finished")));
+        return Err(OpsError::Refused(format!("run {id} has already finished")));
     }
     update_run(client, id, |run| run.stop_requested = true).await
 }
 
-async fn update_run(client: &Client, id: &RunId, update: impl Fn(&mut RunRecord)) -> Result<(), Failure> {
-    loop {
-        let found = client.get(&id.key(), &GetOptions::linearizable()).await?.node;
-        let text = found.value.unwrap_or_default();
-        let mut run: RunRecord = serde_json::from_str(&text)
-            .map_err(|error| Failure::new(format!("cannot parse {}: {error}", id.key())))?;
-        update(&mut run);
-        let value = Some(serde_json::to_string(&run)?);
-        let put = PutOptions { value, prev_index: Some(found.modified_index), ..Default::default() };
-        match client.put(&id.key(), &put).await {
-            Ok(_) => return Ok(()),
-            Err(error) if error.is_compare_failed() => {}
-            // The write may have succeeded, but retrying is safe because `update` is idempotent.
-            Err(ClientError::UnknownOutcome { .. }) => {}
-            Err(error) => return Err(Failure::new(error)),
-        }
-    }
+async fn update_run(client: &Client, id: &RunId, edit: impl Fn(&mut RunRecord)) -> Result<(), OpsError> {
+    let update = |run: Option<RunRecord>| {
+        let mut run = run.ok_or_else(|| OpsError::Refused(format!("run {id} not found")))?;
+        edit(&mut run);
+        Ok(Some(run))
+    };
+    client.update_record(&Key::new(id.key()), update).await.map(drop)
 }

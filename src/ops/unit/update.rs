@@ -2,16 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use super::RegistryError;
-use super::change::update_record;
+use super::files::delete_unused_unit_files;
+use super::records::edit_record;
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::records::unit::{
-    DesiredUnitState, PlacementRecord, UnitRecord, UnitVersion, UpdateRequest,
+    DesiredUnitState, PlacementRecord, UnitJobType, UnitRecord, UnitVersion, UpdateRequest,
 };
 use crate::model::records::update::{self, UpdateProgress};
 use crate::model::tree::DirectoryTree;
 use crate::model::{self, PLACEMENTS_DIR};
+use crate::ops::{OpsError, read_record};
+use crate::status::ClusterView;
+use crate::status::update_status::{UpdateState, UpdateStatus};
 
 /// Versions of a template that its replicas may be running, according to their placements and the update's progress.
 #[derive(Debug, Default)]
@@ -22,7 +25,7 @@ pub(super) struct VersionsInUse {
 }
 
 impl VersionsInUse {
-    pub async fn read(client: &Client, template: &UnitName) -> Result<Self, RegistryError> {
+    pub async fn read(client: &Client, template: &UnitName) -> Result<Self, OpsError> {
         let DirectoryTree { files, .. } = client.read_tree(PLACEMENTS_DIR).await?;
         let is_replica = |key: &str| model::parse_unit_key(key)?.template().filter(|own| own == template);
         let replicas = files.iter().filter(|(key, _)| is_replica(key).is_some());
@@ -84,16 +87,82 @@ pub(super) fn build_update_request(
 
 /// Applies `change` to the template's current update request if its id is `id`; a newer request is left unchanged.
 /// Keeps the generation of the template's record, because a higher generation would make agents start the replicas.
-pub async fn modify_update_request(
+async fn modify_update_request(
     client: &Client,
     template: &UnitName,
     id: u64,
     change: impl Fn(&mut UpdateRequest),
-) -> Result<(), RegistryError> {
+) -> Result<(), OpsError> {
     let change = |record: &mut UnitRecord| {
         record.update.as_deref_mut().filter(|request| request.id == id).into_iter().for_each(&change);
     };
-    update_record(client, template, None, change).await.map(drop)
+    edit_record(client, template, change).await
+}
+
+/// Retries a template's failed rolling update. `failed` is the template's record as read after the failure. Does
+/// nothing if another update has been requested since.
+async fn retry_rolling_update(
+    client: &Client,
+    template: &UnitName,
+    failed: &UnitRecord,
+) -> Result<(), OpsError> {
+    if failed.desired != DesiredUnitState::Launched {
+        return Err(OpsError::refused(
+            template,
+            "the replicas are not started; run `muster unit start` first",
+        ));
+    }
+    let in_use = VersionsInUse::read(client, template).await?;
+    let retry = |record: &mut UnitRecord| {
+        if let Some(request) =
+            build_update_request(record, record, &in_use).filter(|_| record.update == failed.update)
+        {
+            (record.generation, record.job_type) = (request.id, UnitJobType::Start);
+            record.update = Some(request);
+        }
+    };
+    edit_record(client, template, retry).await?;
+    delete_unused_unit_files(client, failed.file_hashes_in_use().cloned().collect()).await
+}
+
+/// Removes the versions that the finished update `id` has replaced from the template's record, so that agents refuse
+/// their files. The scheduler cannot do this: whatever it may write, any machine can forge.
+pub async fn retire_replaced_versions(client: &Client, template: &UnitName, id: u64) -> Result<(), OpsError> {
+    let request = read_record(client, template).await?.and_then(|stored| stored.record.update);
+    let Some(request) = request.filter(|it| it.id == id && !it.previous.is_empty()) else { return Ok(()) };
+    modify_update_request(client, template, id, |request| request.previous.clear()).await?;
+    delete_unused_unit_files(client, request.previous.into_iter().map(|version| version.hash).collect()).await
+}
+
+pub async fn read_update_status(
+    client: &Client,
+    template: &UnitName,
+) -> Result<Option<UpdateStatus>, OpsError> {
+    Ok(UpdateStatus::latest_for_template(&ClusterView::load(client).await?, template))
+}
+
+pub async fn pause_update(client: &Client, template: &UnitName) -> Result<(), OpsError> {
+    let status = read_update_status(client, template).await?;
+    let status = status
+        .filter(|it| matches!(it.state, UpdateState::Running | UpdateState::Paused | UpdateState::Canary));
+    let status = status.ok_or_else(|| OpsError::Refused(format!("{template} has no update in progress")))?;
+    modify_update_request(client, template, status.id, |it| it.paused = true).await
+}
+
+/// Continues a paused update, promotes a canary, or retries a failed update. `record` is the template's.
+pub async fn resume_update(
+    client: &Client,
+    template: &UnitName,
+    record: &UnitRecord,
+) -> Result<(), OpsError> {
+    let status = read_update_status(client, template).await?.filter(|it| it.state != UpdateState::Done);
+    let status = status.ok_or_else(|| OpsError::Refused(format!("{template} has no update to resume")))?;
+    if !status.failure.is_empty() {
+        return retry_rolling_update(client, template, record).await;
+    }
+    let promotes = status.state == UpdateState::Canary;
+    let resume = |it: &mut UpdateRequest| (it.paused, it.promoted) = (false, it.promoted || promotes);
+    modify_update_request(client, template, status.id, resume).await
 }
 
 #[cfg(test)]

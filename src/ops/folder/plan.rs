@@ -4,20 +4,32 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::folder::{FolderFile, UnitFolder};
 use crate::ids::{MachineId, UnitName};
 use crate::model::records::unit::{DesiredUnitState, UNMET_CONDITION_PREFIX, UnitRecord};
+use crate::model::replicas;
 use crate::model::unitfile::specifiers::HostSpecifiers;
 use crate::model::unitfile::trigger;
-use crate::model::{replicas, unitfile};
+use crate::ops::ParsedUnit;
+use crate::ops::preview::plan_id;
+use crate::ops::unit::change::{ChangeRequest, Replaces, UnitCommand};
 use crate::status::ClusterView;
 use crate::status::update_status::{UpdateState, UpdateStatus};
 
-const PLAN_ID_DIGITS: usize = 8;
+pub struct UnitFolder {
+    pub files: BTreeMap<UnitName, FolderFile>,
+    /// Names of the visible files and subfolders that are not applied.
+    pub skipped: Vec<String>,
+}
+
+pub struct FolderFile {
+    /// Path of the file, usable as an argument of `muster unit start`.
+    pub path: String,
+    pub parsed: ParsedUnit,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum ApplyAction {
+pub enum ApplyAction {
     Prune,
     Create,
     /// Replace the stored unit file.
@@ -43,7 +55,7 @@ impl ApplyAction {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct ApplyStep {
+pub struct ApplyStep {
     pub unit: UnitName,
     pub action: ApplyAction,
     /// The step raises the unit's desired state to at least this value, in the order inactive < loaded < launched.
@@ -54,15 +66,37 @@ pub(super) struct ApplyStep {
     /// Replica count to restore: the unit file's `Replicas=` value. `None` if the cluster already has that count.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scale_to: Option<u32>,
-    /// Whether the unit is a template with `Update=`. The scheduler then restarts the replicas, so `muster apply`
-    /// reserves no disruption budget for them.
+    /// Running copies that the step restarts at once, for which it waits for budget slots. Set by the check of the plan.
     #[serde(skip)]
-    pub has_update_policy: bool,
+    pub interrupted: Vec<UnitName>,
     pub notes: Vec<String>,
 }
 
+impl ApplyStep {
+    /// Returns the changes that make up the step, in order. A new file replaces only the one that the plan has shown.
+    pub fn unit_changes(&self, folder: &UnitFolder) -> Vec<ChangeRequest> {
+        let has_new_file = matches!(self.action, ApplyAction::Create | ApplyAction::Update);
+        let file = folder.files.get(&self.unit).filter(|_| has_new_file).map(|it| it.parsed.clone());
+        let requests: &[UnitCommand] = match (self.action, self.desired) {
+            (ApplyAction::Prune, _) => &[UnitCommand::Destroy],
+            (ApplyAction::Scale | ApplyAction::Unchanged, _) => &[],
+            (_, DesiredUnitState::Launched) => &[UnitCommand::Start],
+            (_, DesiredUnitState::Inactive) => &[UnitCommand::Submit],
+            (_, DesiredUnitState::Loaded) if has_new_file => &[UnitCommand::Submit, UnitCommand::Load],
+            (_, DesiredUnitState::Loaded) => &[UnitCommand::Load],
+        };
+        let change = |request: &UnitCommand| {
+            let replaces = Replaces::Seen(self.stored_hash.clone());
+            ChangeRequest { unit: self.unit.clone(), request: *request, file: file.clone(), replaces }
+        };
+        let scale =
+            self.scale_to.map(|count| ChangeRequest::new(self.unit.clone(), UnitCommand::Scale(count)));
+        requests.iter().map(change).chain(scale).collect()
+    }
+}
+
 #[derive(Debug)]
-pub(super) struct ApplyPlan {
+pub struct ApplyPlan {
     /// Name that marks the stored units as belonging to this folder.
     pub folder_name: String,
     pub steps: Vec<ApplyStep>,
@@ -139,26 +173,20 @@ impl ApplyPlan {
             format!("{} {unit} {desired} {from} {to} {scale}\n", action.as_str())
         };
         let lines: String = self.changes().map(line).collect();
-        unitfile::hash(&format!("{}\n{lines}", self.folder_name)).chars().take(PLAN_ID_DIGITS).collect()
+        plan_id(&format!("{}\n{lines}", self.folder_name))
     }
 }
 
 /// Returns the record stored for `unit`. Returns `None` for a replica, which only shares its template's record.
-pub(super) fn stored_record<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a UnitRecord> {
+pub fn stored_record<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a UnitRecord> {
     view.units.get(unit).filter(|_| view.unit_modified_indexes.contains_key(unit))
 }
 
-/// Returns the replicas of `unit` if it is a replicated template, and otherwise only `unit`.
-pub(super) fn replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
-    match view.units.get(unit).and_then(|record| replicas::count(unit, record)) {
-        Some(count) => {
-            replicas::instance_names(unit, count).filter(|it| stored_record(view, it).is_none()).collect()
-        }
-        None => vec![unit.clone()],
-    }
+pub fn replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
+    replicas::copies(unit, view.units.get(unit), |it| stored_record(view, it).is_some())
 }
 
-pub(super) fn running_replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
+pub fn running_replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
     replicas_or_self(view, unit)
         .into_iter()
         .filter(|unit| view.machine_running_unit(unit).is_some())
@@ -230,7 +258,7 @@ fn plan_step_for_file(
         stored_hash,
         hash,
         scale_to,
-        has_update_policy,
+        interrupted: Vec::new(),
         notes,
     }
 }
@@ -255,7 +283,7 @@ fn desired_state_and_role(
 }
 
 /// Returns whether `unit` is started and is expected to run all the time.
-pub(super) fn should_be_running(view: &ClusterView, unit: &UnitName) -> bool {
+pub fn should_be_running(view: &ClusterView, unit: &UnitName) -> bool {
     let is_started =
         |it: &UnitRecord| it.desired == DesiredUnitState::Launched && !it.options.job.is_scheduled();
     view.units.get(unit).is_some_and(is_started) && !view.is_finished(unit)
@@ -302,7 +330,7 @@ fn prune_step(view: &ClusterView, unit: UnitName) -> ApplyStep {
         stored_hash: view.units.get(&unit).map(|record| record.hash.clone()),
         hash: None,
         scale_to: None,
-        has_update_policy: false,
+        interrupted: Vec::new(),
         notes: is_running.then(|| "stops".into()).into_iter().collect(),
         unit,
     }

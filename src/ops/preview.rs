@@ -1,12 +1,9 @@
 //! Dry runs: applies a change to a copy of the cluster state and runs the scheduler's planner on that copy.
 
-use super::view::ClusterView;
 use crate::client::{Client, ClientError};
 use crate::ids::{MachineId, UnitName};
-use crate::model::records::unit::UnitRecord;
-use crate::model::{replicas, timer_services, unitfile};
-use crate::schedule::budget;
-use crate::schedule::{ClusterState, PlacementAction, forecast};
+use crate::model::unitfile;
+use crate::schedule::{ClusterState, PlacementAction, budget, forecast};
 
 const PLAN_ID_DIGITS: usize = 8;
 
@@ -52,7 +49,7 @@ impl PlanPreview {
 
     /// Returns a short hash that identifies this plan. `--dry-run` prints it, and the user can pass it to `--if-plan`.
     pub fn id(&self) -> String {
-        unitfile::hash(&self.lines.join("\n")).chars().take(PLAN_ID_DIGITS).collect()
+        plan_id(&self.lines.join("\n"))
     }
 }
 
@@ -74,30 +71,59 @@ pub fn actions_caused_by_change(
     forecast(&cluster).into_iter().filter(|action| !baseline.contains(action)).collect()
 }
 
-/// Returns the replicas that are removed when `template` is scaled from `before` to `count`. Omits instances that a
-/// user started individually, because those have their own records and keep running.
-pub fn surplus_replicas(view: &ClusterView, template: &UnitName, before: u32, count: u32) -> Vec<UnitName> {
-    let surplus = replicas::instance_names(template, before).skip(count as usize);
-    surplus.filter(|unit| !view.unit_modified_indexes.contains_key(unit)).collect()
+/// Returns the ID of the plan that `description` identifies.
+pub fn plan_id(description: &str) -> String {
+    unitfile::hash(description).chars().take(PLAN_ID_DIGITS).collect()
 }
 
-/// Scales `template` in a copy of the cluster state.
-pub fn apply_scale(cluster: &mut ClusterState, template: &UnitName, count: u32, surplus: &[UnitName]) {
-    for unit in surplus {
-        cluster.units.remove(unit);
-    }
-    if let Some(record) = cluster.units.get_mut(template) {
-        record.replicas_override = Some(count);
-    }
-    replicas::expand_templates(&mut cluster.units);
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::options::UnitOptions;
+    use crate::model::records::unit::UnitRecord;
+    use crate::schedule::MachineState;
 
-/// Adds or replaces unit records in a copy of the cluster state.
-pub fn apply_unit_records(
-    cluster: &mut ClusterState,
-    records: impl IntoIterator<Item = (UnitName, UnitRecord)>,
-) {
-    cluster.units.extend(records);
-    replicas::expand_templates(&mut cluster.units);
-    timer_services::colocate_with_timers(&mut cluster.units);
+    fn compare(cluster: &ClusterState, change: impl FnOnce(&mut ClusterState)) -> PlanPreview {
+        PlanPreview::new(cluster, &actions_caused_by_change(cluster, change))
+    }
+
+    fn cluster() -> ClusterState {
+        let machine = |name: &str| {
+            let machine = MachineState { hostname: name.into(), ..MachineState::default() };
+            (name.parse::<MachineId>().unwrap(), machine)
+        };
+        ClusterState {
+            machines: ["m1", "m2"].map(machine).into(),
+            may_declare_dead: true,
+            ..ClusterState::default()
+        }
+    }
+
+    fn add(cluster: &mut ClusterState, name: &str, options: UnitOptions) {
+        let text = r#"{"hash":"h","options":{},"desired":"launched","generation":1}"#;
+        let record: UnitRecord = serde_json::from_str(text).unwrap();
+        cluster.units.insert(name.parse().unwrap(), UnitRecord { options, ..record });
+    }
+
+    #[test]
+    fn preview_lists_only_new_effects_and_has_a_plan_id() {
+        let mut before = cluster();
+        add(&mut before, "old.service", UnitOptions::default());
+        let effects = compare(&before, |cluster| add(cluster, "web.service", UnitOptions::default()));
+        assert_eq!(effects.lines, ["web.service: to m2/m2 (least loaded (0))"]);
+        assert!(!effects.has_unplaceable_unit);
+        let other = compare(&before, |cluster| add(cluster, "db.service", UnitOptions::default()));
+        assert!(effects.id().len() == 8 && effects.id() != other.id());
+        assert_eq!(compare(&before, |_| {}).lines, Vec::<String>::new());
+    }
+
+    #[test]
+    fn unplaceable_unit_makes_the_plan_impossible() {
+        let nowhere = UnitOptions { machine_id: Some("m9".into()), ..UnitOptions::default() };
+        let effects = compare(&cluster(), |cluster| add(cluster, "web.service", nowhere));
+        assert!(
+            effects.has_unplaceable_unit && effects.lines[0].starts_with("web.service: pending"),
+            "{effects:?}"
+        );
+    }
 }

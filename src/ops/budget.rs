@@ -1,0 +1,104 @@
+//! Changes of disruption budgets, and the rule for units that a new unit file interrupts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::OpsError;
+use crate::client::{Client, ClientError, Swap};
+use crate::ids::UnitName;
+use crate::model::records::budget::{self, Budget, MaxUnavailable};
+use crate::model::tree::VersionedValue;
+use crate::schedule::ClusterState;
+use crate::schedule::budget::{
+    BudgetError, budget_members, budget_slots_for_stop, check_slots, is_unit_running, newly_covered_machines,
+    parse_budget, read_budgets, read_cluster,
+};
+
+pub(super) fn require_budget_name(name: &str) -> Result<(), OpsError> {
+    let invalid =
+        || OpsError::Usage(format!("invalid budget name \"{name}\": expected letters, digits, - and _"));
+    budget::is_name(name).then_some(()).ok_or_else(invalid)
+}
+
+/// Creates or replaces a budget, and returns how many units and machines it covers. The budget keeps its slots, and also
+/// its selectors if none is given.
+pub async fn set_budget(
+    client: &Client,
+    name: &str,
+    units: &[String],
+    machine_metadata: &BTreeMap<String, String>,
+    max_unavailable: MaxUnavailable,
+) -> Result<usize, OpsError> {
+    require_budget_name(name)?;
+    let decide = |file: Option<VersionedValue>| async move {
+        let (units, machine_metadata) = (units.to_vec(), machine_metadata.clone());
+        let (machine_ids, known_machines, reserved_slots) = Default::default();
+        let mut after =
+            Budget { units, machine_metadata, machine_ids, max_unavailable, known_machines, reserved_slots };
+        // An invalid budget is overwritten.
+        if let Some(before) = file.and_then(|file| parse_budget(name, &file).ok()) {
+            if after.units.is_empty() && after.machine_metadata.is_empty() {
+                (after.units, after.machine_metadata) = (before.units, before.machine_metadata.clone());
+            }
+            // The machine filter is unchanged, so keep the machines that it matched earlier. An absent machine publishes
+            // no metadata and would not match again.
+            if after.machine_metadata == before.machine_metadata {
+                after.known_machines = before.known_machines;
+            }
+            after.reserved_slots = before.reserved_slots;
+        }
+        let cluster = read_cluster(client).await?;
+        after.known_machines.extend(newly_covered_machines(&cluster, &after));
+        Ok((Swap::record(&after), budget_members(&cluster, name, &after).members.len()))
+    };
+    client.compare_and_swap(&budget::record_key(name), decide).await
+}
+
+/// Removes a budget, even if its key was replaced with a directory. Returns whether it existed.
+pub async fn remove_budget(client: &Client, name: &str) -> Result<bool, ClientError> {
+    Ok(budget::is_name(name) && client.delete_if_present(&budget::record_key(name), true).await?)
+}
+
+/// Explains why the running ones among `units` cannot stop at once even if all slots of `budgets` are free.
+pub(super) fn budget_excess(
+    cluster: &ClusterState,
+    budgets: &[(String, Budget)],
+    units: &[UnitName],
+) -> Option<String> {
+    let running: BTreeSet<&str> =
+        units.iter().filter(|it| is_unit_running(cluster, it)).map(UnitName::as_str).collect();
+    budgets.iter().filter(|_| !running.is_empty()).find_map(|(name, budget)| {
+        let covered = budget_members(cluster, name, budget);
+        let count =
+            covered.members.difference(&covered.down).filter(|it| running.contains(it.as_str())).count();
+        let limit = budget.max_unavailable.to_count(covered.members.len());
+        (count > limit)
+            .then(|| format!("{count} running unit(s) would stop at once, but budget {name} allows {limit}"))
+    })
+}
+
+/// Returns a warning if interrupting `units` now exceeds a budget: when `muster apply` would refuse or wait.
+pub(super) async fn interruption_warning(
+    client: &Client,
+    units: &[UnitName],
+) -> Result<Option<String>, OpsError> {
+    let check = async {
+        let budgets = if units.is_empty() { Vec::new() } else { read_budgets(client).await? };
+        if budgets.is_empty() {
+            return Ok(None);
+        }
+        let cluster = read_cluster(client).await?;
+        if let Some(excess) = budget_excess(&cluster, &budgets, units) {
+            return Ok(Some(format!(
+                "this exceeds a budget: {excess}; replicas with Update=rolling restart in steps"
+            )));
+        }
+        let slots = budget_slots_for_stop(units.iter().filter(|it| is_unit_running(&cluster, it)), "");
+        check_slots(client, &slots).await.map(|()| None)
+    };
+    match check.await {
+        Ok(warning) => Ok(warning),
+        Err(error @ BudgetError::Exhausted { .. }) => Ok(Some(format!("this exceeds {error}"))),
+        Err(BudgetError::Store(error)) if !error.is_denied() => Err(error.into()),
+        Err(error) => Ok(Some(format!("the budgets were not checked: {error}"))),
+    }
+}

@@ -1,0 +1,192 @@
+//! Makes the cluster match a folder of unit files. `plan` compares the two; this file checks the plan and orders its steps.
+
+mod plan;
+
+use std::collections::BTreeSet;
+
+use self::plan::{replicas_or_self, running_replicas_or_self, should_be_running, stored_record};
+use super::adoption::require_not_adopted;
+use super::budget::budget_excess;
+use super::preview::load_cluster;
+use super::unit::admission::{ChangeOrigin, require_allowed_names, require_one_schedule};
+use super::unit::plan::Plan;
+use super::unit::records::edit_record;
+use super::{OpsError, read_stored_unit_file};
+use crate::client::Client;
+use crate::ids::UnitName;
+use crate::schedule::budget::{BudgetError, budget_slots_for_stop, read_budgets, reserve_slots};
+use crate::schedule::{self, ClusterState, PlacementAction};
+use crate::status::ClusterView;
+use crate::util::concurrent::run_concurrently;
+
+pub use plan::{ApplyAction, ApplyPlan, ApplyStep, FolderFile, UnitFolder};
+
+/// Compares `folder`, whose units are marked with `name`, with the cluster.
+pub async fn plan_folder(
+    client: &Client,
+    folder: &UnitFolder,
+    name: &str,
+    view: &ClusterView,
+    prune: bool,
+) -> Result<ApplyPlan, OpsError> {
+    let units: Vec<UnitName> = folder.files.keys().cloned().collect();
+    require_not_adopted(client, &units).await?;
+    require_allowed_names(&units)?;
+    for (unit, file) in &folder.files {
+        if let Some(error) = view.name_conflict(unit).or_else(|| view.parse_errors.get(unit).cloned()) {
+            return Err(OpsError::Refused(error));
+        }
+        if let Some(service) = &file.parsed.record.options.job.service {
+            require_one_schedule(
+                unit.as_str(),
+                service,
+                folder.files.get(service).map(|it| &it.parsed.record),
+            )?;
+        }
+    }
+    let same_text = units_equal_after_normalizing(client, folder, view).await?;
+    let plan = ApplyPlan::new(folder, name, view, &same_text, prune);
+    match plan.find_pruned_trigger_target(folder) {
+        Some((target, trigger)) => Err(OpsError::Refused(format!(
+            "cannot prune {target}, because {trigger} starts it; remove both files or neither"
+        ))),
+        None => Ok(plan),
+    }
+}
+
+/// Applies the rules about units to all steps, and adds notes about placements. Fails if a step would stop more units at
+/// once than a disruption budget allows even with all its slots free.
+pub async fn check_folder_plan(
+    client: &Client,
+    plan: &mut ApplyPlan,
+    folder: &UnitFolder,
+    view: &ClusterView,
+    caller: ChangeOrigin,
+) -> Result<(), OpsError> {
+    let budgets = if caller.ignores_budgets { Vec::new() } else { read_budgets(client).await? };
+    // A step's last change with a file leads to the same record as the whole step, but for the replica count.
+    let outcome = |step: &ApplyStep| {
+        step.unit_changes(folder).into_iter().reduce(|last, it| if it.file.is_some() { it } else { last })
+    };
+    let checked = Plan::all_or_nothing(client, plan.changes().filter_map(outcome).collect(), caller).await?;
+    let mut cluster = load_cluster(client).await?;
+    let refuse_excess = |action: &str, units: &[UnitName], hint: &str| {
+        let refusal = |excess| format!("cannot {action}: {excess}; {hint}use --force to override");
+        budget_excess(&cluster, &budgets, units).map(refusal).map(OpsError::Refused).map_or(Ok(()), Err)
+    };
+    let steps = plan.steps.iter_mut().filter(|step| step.action != ApplyAction::Unchanged);
+    for (step, effect) in steps.zip(&checked.effects).filter(|_| !budgets.is_empty()) {
+        step.interrupted = effect.interrupted_copies().to_vec();
+        step.interrupted.retain(|unit| view.machine_running_unit(unit).is_some());
+        refuse_excess(
+            &format!("update {}", step.unit),
+            &step.interrupted,
+            "add Update=rolling to [X-Muster], or ",
+        )?;
+    }
+    let pruned: Vec<UnitName> =
+        plan.pruned_units().iter().flat_map(|unit| replicas_or_self(view, unit)).collect();
+    refuse_excess("prune", &pruned, "")?;
+    checked.simulate(&mut cluster);
+    add_placement_notes(plan, &cluster);
+    Ok(())
+}
+
+/// Returns the `pending` steps that come next, and reserves their budget slots. Fails with the first step's unit and
+/// refusal if the budgets allow none now.
+pub async fn reserve_next_round<'a>(
+    client: &Client,
+    pending: &[&'a ApplyStep],
+    view: &ClusterView,
+) -> Result<Vec<&'a ApplyStep>, (&'a UnitName, BudgetError)> {
+    let (mut changed, mut revived, mut refusal) = (Vec::new(), Vec::new(), None);
+    for step in pending {
+        match reserve_slots(client, &budget_slots_for_stop(&step.interrupted, "muster apply")).await {
+            // Units that should already run come last: they may be down because of a file that this round repairs.
+            Ok(()) if step.action == ApplyAction::Start && should_be_running(view, &step.unit) => {
+                revived.push(*step)
+            }
+            Ok(()) => changed.push(*step),
+            Err(error) => refusal = refusal.or(Some((&step.unit, error))),
+        }
+    }
+    let round = if changed.is_empty() { revived } else { changed };
+    refusal.filter(|_| round.is_empty()).map_or(Ok(round), Err)
+}
+
+/// Returns the folder's units that ran `before` the plan and are down `now`, such as the dependents of an updated unit.
+pub fn units_left_down(plan: &ApplyPlan, before: &ClusterView, now: &ClusterView) -> Vec<UnitName> {
+    let is_down = |unit: &UnitName| {
+        let is_preempted = now.placements.get(unit).is_some_and(|placement| placement.preempted.is_some());
+        should_be_running(now, unit) && !is_preempted && now.machine_running_unit(unit).is_none()
+    };
+    plan.steps.iter().flat_map(|step| running_replicas_or_self(before, &step.unit)).filter(is_down).collect()
+}
+
+/// Writes the folder's name into the records of its units, so that a later `muster apply --prune` can find them. Returns
+/// the units for which that failed.
+pub async fn mark_folder_units(
+    client: &Client,
+    plan: &ApplyPlan,
+    view: &ClusterView,
+) -> Vec<(UnitName, OpsError)> {
+    let name = Some(&plan.folder_name);
+    let is_unmarked =
+        |unit: &&UnitName| stored_record(view, unit).is_none_or(|it| it.folder.as_ref() != name);
+    let mark = async |unit: &UnitName| match edit_record(client, unit, |it| it.folder = name.cloned()).await {
+        // The unit was not created, because an earlier step failed.
+        Ok(()) | Err(OpsError::UnknownUnit(_)) => None,
+        Err(error) => Some((unit.clone(), error)),
+    };
+    let marks = plan.steps.iter().map(|step| &step.unit).filter(is_unmarked).map(&mark).collect();
+    run_concurrently(marks).await.into_iter().flatten().collect()
+}
+
+/// Returns the units whose local file differs from the stored one only in line endings or a byte order mark. Version
+/// control can introduce such differences, and they must not restart a unit.
+async fn units_equal_after_normalizing(
+    client: &Client,
+    folder: &UnitFolder,
+    view: &ClusterView,
+) -> Result<BTreeSet<UnitName>, OpsError> {
+    let mut same = BTreeSet::new();
+    for (unit, file) in &folder.files {
+        let stored = stored_record(view, unit).filter(|stored| stored.hash != file.parsed.record.hash);
+        let Some(stored) = stored else { continue };
+        let text = match read_stored_unit_file(client, unit, &stored.hash).await {
+            // Treat the unit as changed if its stored file is missing, so that the update writes the file again.
+            Err(OpsError::Corrupt(_)) => continue,
+            text => text?,
+        };
+        let [stored, local] =
+            [&text, &file.parsed.text].map(|text| text.trim_start_matches('\u{feff}').lines());
+        if stored.eq(local) {
+            same.insert(unit.clone());
+        }
+    }
+    Ok(same)
+}
+
+/// Adds a note for each unit that could not be placed or would be preempted in `cluster`, which has the changes.
+fn add_placement_notes(plan: &mut ApplyPlan, cluster: &ClusterState) {
+    let actions = schedule::forecast(cluster);
+    for step in plan.steps.iter_mut().filter(|step| step.action != ApplyAction::Unchanged) {
+        let note = actions.iter().find_map(|action| match action {
+            PlacementAction::Wait { unit, reason } if *unit == step.unit => {
+                Some(format!("pending: {reason}"))
+            }
+            PlacementAction::Wait { unit, reason } if unit.template().as_ref() == Some(&step.unit) => {
+                Some(format!("{unit} pending: {reason}"))
+            }
+            _ => None,
+        });
+        step.notes.extend(note);
+        for action in &actions {
+            if let PlacementAction::Preempt { unit, preemption, .. } = action
+                && (preemption.by == step.unit || preemption.by.template().as_ref() == Some(&step.unit))
+            {
+                step.notes.push(format!("preempts {unit}"));
+            }
+        }
+    }
+}

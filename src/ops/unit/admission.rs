@@ -1,0 +1,206 @@
+//! The rules about units that depend on the rest of the cluster. Every front end passes them, and each rule reads only
+//! what the change at hand needs.
+
+use super::change::{UnitCommand, UnitEffect};
+use super::records::UnitRecords;
+use crate::client::{Client, EarlyExpiryRisk};
+use crate::cluster::MachineLookup;
+use crate::ids::UnitName;
+use crate::model::records::machine::MachineInfo;
+use crate::model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
+use crate::model::unitfile::reserved_units::reserved_name_reason;
+use crate::model::unitfile::{self, lint};
+use crate::model::{self, MachineKey};
+use crate::ops::{OpsError, ParsedUnit, read_record, read_stored_unit_file};
+use crate::status::ClusterView;
+
+/// The user behind a change, and the rules that the user may override.
+#[derive(Clone, Debug, Default)]
+pub struct ChangeOrigin {
+    /// Author of new revisions; `None` for the user of this process.
+    pub name: Option<String>,
+    pub ignores_budgets: bool,
+    /// `MachineID=` may name a machine that has not joined, as fleet's API promises.
+    pub may_name_unknown_machines: bool,
+}
+
+/// Fails if a cluster unit may not have one of these names.
+pub fn require_allowed_names(units: &[UnitName]) -> Result<(), OpsError> {
+    for unit in units {
+        if unit.as_str().starts_with('_') {
+            return Err(OpsError::HiddenName(unit.clone()));
+        }
+        if let Some(reason) = reserved_name_reason(unit) {
+            return Err(OpsError::ReservedName { unit: unit.clone(), reason: reason.to_string() });
+        }
+    }
+    Ok(())
+}
+
+/// Checks the changes of one plan together. Returns warnings; a refusal stops them all.
+pub(super) async fn admit(
+    client: &Client,
+    records: &UnitRecords,
+    effects: &[UnitEffect],
+) -> Result<Vec<String>, OpsError> {
+    let offered: Vec<&UnitEffect> =
+        effects.iter().filter(|it| it.change.file.is_some() || it.change.request.places_unit()).collect();
+    let names: Vec<UnitName> = offered.iter().map(|it| it.change.unit.clone()).collect();
+    require_allowed_names(&names)?;
+    // Only a unit that has been placed can have been refused by a machine.
+    if offered.iter().filter_map(|it| it.before.as_ref()).any(|it| it.desired > DesiredUnitState::Inactive) {
+        require_no_name_conflict(client, &names).await?;
+    }
+    let mut warnings = Vec::new();
+    for effect in offered {
+        require_unscheduled_timer_service(client, effect, effects).await?;
+        if effect.change.request == UnitCommand::Submit && effect.change.unit.is_template() {
+            warnings.extend(outdated_instances_warning(records, effect, &names));
+        }
+    }
+    Ok(warnings)
+}
+
+/// Checks a unit file that is new for its unit. A refusal stops only this unit.
+pub(super) async fn admit_file(
+    client: &Client,
+    unit: &UnitName,
+    file: &ParsedUnit,
+    caller: &ChangeOrigin,
+) -> Result<(), OpsError> {
+    lint_new_unit_file(client, unit, &file.text).await?;
+    if !caller.may_name_unknown_machines {
+        require_known_machine(client, unit, &file.record).await?;
+    }
+    require_safe_lease_expiry(client, unit, &file.record).await?;
+    require_job_support(client, unit, &file.record).await
+}
+
+/// Fails if the machines have refused one of `units`, because a unit of theirs has that name.
+async fn require_no_name_conflict(client: &Client, units: &[UnitName]) -> Result<(), OpsError> {
+    let view = match ClusterView::load_units(client).await {
+        // The user's rights cover only some units. Agents still refuse the name.
+        Err(error) if error.is_denied() => return Ok(()),
+        view => view?,
+    };
+    units.iter().find_map(|unit| view.name_conflict(unit)).map(OpsError::Refused).map_or(Ok(()), Err)
+}
+
+/// Fails if `timer` starts a service that has `Schedule=`, in the store or after the changes `all`.
+async fn require_unscheduled_timer_service(
+    client: &Client,
+    timer: &UnitEffect,
+    all: &[UnitEffect],
+) -> Result<(), OpsError> {
+    let Some(service) = timer.after.as_ref().and_then(|it| it.options.job.service.as_ref()) else {
+        return Ok(());
+    };
+    let record = match all.iter().find(|it| it.change.unit == *service) {
+        Some(effect) => effect.after.clone(),
+        None => read_record(client, service).await?.map(|it| it.record),
+    };
+    require_one_schedule("a timer", service, record.as_ref())
+}
+
+pub(in crate::ops) fn require_one_schedule(
+    timer: &str,
+    service: &UnitName,
+    record: Option<&UnitRecord>,
+) -> Result<(), OpsError> {
+    if record.is_some_and(|it| it.options.job.is_scheduled()) {
+        return Err(OpsError::Refused(format!(
+            "{timer} cannot start {service}, which has Schedule=; use one or the other"
+        )));
+    }
+    Ok(())
+}
+
+/// Names the instances that keep the old file of a replaced template, other than those in `changed`.
+fn outdated_instances_warning(
+    records: &UnitRecords,
+    template: &UnitEffect,
+    changed: &[UnitName],
+) -> Option<String> {
+    let hash = &template.new_file().filter(|_| template.replaces_file())?.record.hash;
+    let mut outdated = records.instances(&template.change.unit);
+    outdated.retain(|unit| {
+        !changed.contains(unit) && matches!(records.get(unit), Ok(Some(it)) if it.hash != *hash)
+    });
+    let names = outdated.iter().map(UnitName::as_str).collect::<Vec<_>>().join(" ");
+    let advice = format!("run `muster unit start --replace {names}` to update them");
+    (!outdated.is_empty()).then(|| format!("existing instances keep the old unit file; {advice}"))
+}
+
+/// Checks that `MachineID=` names a machine in the cluster. A value of 8 or 32 hexadecimal digits is accepted without
+/// this check, because it may be the ID of a machine that joins later.
+async fn require_known_machine(
+    client: &Client,
+    unit: &UnitName,
+    record: &UnitRecord,
+) -> Result<(), OpsError> {
+    let Some(machine) = &record.options.machine_id else { return Ok(()) };
+    if matches!(machine.len(), 8 | 32) && machine.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Ok(());
+    }
+    let found = MachineLookup::load(client, []).await?.find(machine);
+    found.map(drop).map_err(|error| OpsError::refused(unit, format!("MachineID={machine}: {error}")))
+}
+
+/// Rejects a unit with `OnPartition=stop` if the store could expire a machine's lease key early. The unit could then run
+/// on two machines.
+async fn require_safe_lease_expiry(
+    client: &Client,
+    unit: &UnitName,
+    record: &UnitRecord,
+) -> Result<(), OpsError> {
+    if record.on_partition == PartitionPolicy::Keep {
+        return Ok(());
+    }
+    let reason = match client.early_expiry_risk().await? {
+        None => return Ok(()),
+        Some(EarlyExpiryRisk::ClockJump) => {
+            "OnPartition=stop requires a Muster store: with other stores, a clock jump could make the unit run twice".into()
+        }
+        Some(EarlyExpiryRisk::StalledLeader(member)) => format!(
+            "OnPartition=stop requires etcd 3.4.31, 3.5.13 or later, but {member}: with older versions, a stalled \
+             leader could make the unit run twice"
+        ),
+    };
+    let hint = if record.options.job.is_scheduled() { "; set OnPartition=keep in this job" } else { "" };
+    Err(OpsError::refused(unit, format!("{reason}{hint}")))
+}
+
+/// Rejects a scheduled job if any registered agent is too old to support jobs. If that agent became the scheduler, it
+/// would ignore `Schedule=` and run the job at once.
+async fn require_job_support(client: &Client, unit: &UnitName, record: &UnitRecord) -> Result<(), OpsError> {
+    if !record.options.job.is_scheduled() {
+        return Ok(());
+    }
+    let machines = client.read_tree(model::MACHINES_DIR).await?.files;
+    let infos = machines
+        .iter()
+        .filter(|(key, _)| matches!(model::parse_machine_key(key), Some((_, MachineKey::Info))));
+    let mut infos = infos.filter_map(|(_, file)| serde_json::from_str::<MachineInfo>(&file.value).ok());
+    // `can_adopt` also indicates support for jobs, because both features were added in the same release.
+    let Some(old) = infos.find(|info| !info.can_adopt) else { return Ok(()) };
+    let reason =
+        format!("the agent on {} is from a release without Schedule=; upgrade Muster there", old.hostname);
+    Err(OpsError::refused(unit, reason))
+}
+
+/// Lints a submitted unit file with [`lint::check_unit_file`]. A file that is already stored for this unit or its
+/// template is accepted despite lint errors.
+async fn lint_new_unit_file(client: &Client, unit: &UnitName, source: &str) -> Result<(), OpsError> {
+    let Err(error) = lint::check_unit_file(source) else { return Ok(()) };
+    for name in std::iter::once(unit.clone()).chain(unit.template()) {
+        if let Some(stored) = read_record(client, &name).await?
+            && unitfile::is_equivalent(
+                source,
+                &read_stored_unit_file(client, &name, &stored.record.hash).await?,
+            )
+        {
+            return Ok(());
+        }
+    }
+    Err(OpsError::InvalidFile { unit: unit.clone(), cause: Box::new(error) })
+}

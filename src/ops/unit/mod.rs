@@ -1,0 +1,17 @@
+//! Changes of units. A front end builds [`ChangeRequest`](change::ChangeRequest)s, and a [`Plan`](plan::Plan) does the rest.
+//!
+//! - `change` decides, without I/O, what a change makes of a record and which copies it takes down.
+//! - `admission` has the rules that depend on the rest of the cluster.
+//! - `plan` applies both and the disruption budgets; `preview` describes the result, and `write` stores it.
+//! - `records`, `files`, `history` and `update` keep records, unit files, revisions and rolling updates.
+
+pub(super) mod admission;
+pub(super) mod change;
+pub(super) mod files;
+pub(super) mod history;
+pub(super) mod plan;
+mod preview;
+pub(super) mod records;
+pub(super) mod rollback;
+pub(super) mod update;
+mod write;

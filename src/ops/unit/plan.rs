@@ -1,0 +1,118 @@
+//! A set of unit changes that has passed all rules and can be previewed or applied.
+
+use std::collections::BTreeSet;
+
+use super::admission::{ChangeOrigin, admit, admit_file};
+use super::change::{ChangeRequest, UnitEffect, WriteContext};
+use super::records::UnitRecords;
+use super::write::UnitWriter;
+use crate::client::Client;
+use crate::ids::UnitName;
+use crate::model::records::budget::BudgetSlot;
+use crate::ops::OpsError;
+use crate::ops::adoption::require_not_adopted;
+use crate::ops::budget::interruption_warning;
+use crate::schedule::budget::{budget_slots_for_stop, check_slots, reserve_slots};
+use crate::util::concurrent::run_concurrently;
+
+#[derive(Debug)]
+pub struct Plan {
+    /// The accepted changes, in the caller's order.
+    pub effects: Vec<UnitEffect>,
+    /// Changes that were refused for a reason of their own. The others can still be applied.
+    pub refusals: Vec<(UnitName, OpsError)>,
+    pub warnings: Vec<String>,
+    records: UnitRecords,
+    caller: ChangeOrigin,
+}
+
+impl Plan {
+    /// Checks `changes`, of which only the first for each unit counts. Writes nothing.
+    pub async fn new(
+        client: &Client,
+        mut changes: Vec<ChangeRequest>,
+        caller: ChangeOrigin,
+    ) -> Result<Self, OpsError> {
+        let mut units = BTreeSet::new();
+        changes.retain(|change| units.insert(change.unit.clone()));
+        let mut units = Vec::from_iter(units);
+        let records = UnitRecords::read(client, &units).await?;
+        units.retain(|unit| !records.contains(unit));
+        require_not_adopted(client, &units).await?;
+        let checks = changes.iter().map(|change| check_change(client, &records, change, &caller)).collect();
+        let (mut effects, mut refusals) = (Vec::new(), Vec::new());
+        for (outcome, change) in run_concurrently(checks).await.into_iter().zip(&changes) {
+            match outcome {
+                Ok(effect) => effects.push(effect),
+                Err(error) if error.is_usage() => return Err(error),
+                Err(error) => refusals.push((change.unit.clone(), error)),
+            }
+        }
+        let warnings = admit(client, &records, &effects).await?;
+        Ok(Self { effects, refusals, warnings, records, caller })
+    }
+
+    /// Like [`Self::new`], but fails if any change is refused.
+    pub async fn all_or_nothing(
+        client: &Client,
+        changes: Vec<ChangeRequest>,
+        caller: ChangeOrigin,
+    ) -> Result<Self, OpsError> {
+        let mut plan = Self::new(client, changes, caller).await?;
+        if plan.refusals.is_empty() { Ok(plan) } else { Err(plan.refusals.remove(0).1) }
+    }
+
+    /// Returns the slots that [`Self::apply`] reserves in the disruption budgets.
+    pub fn budget_slots(&self) -> Vec<BudgetSlot> {
+        let stops =
+            self.effects.iter().filter(|_| !self.caller.ignores_budgets).map(UnitEffect::stopped_copies);
+        stops.flat_map(|(units, reason)| budget_slots_for_stop(units, &reason)).collect()
+    }
+
+    /// Fails if the budgets would refuse the plan now. Otherwise returns warnings about what its new unit files take
+    /// down, which budgets do not prevent.
+    pub async fn check_budgets(&self, client: &Client) -> Result<Vec<String>, OpsError> {
+        check_slots(client, &self.budget_slots()).await?;
+        let (mut warnings, mut interrupted) = (Vec::new(), Vec::new());
+        for effect in self.effects.iter().filter(|it| it.replaces_file()) {
+            if effect.drops_replicas() {
+                let (unit, count) = (&effect.change.unit, effect.surplus.len());
+                warnings.push(format!("{unit} no longer has Replicas=; removing its {count} replica(s)"));
+            } else if !self.caller.ignores_budgets {
+                interrupted.extend(effect.interrupted_copies().iter().chain(&effect.surplus).cloned());
+            }
+        }
+        warnings.extend(interruption_warning(client, &interrupted).await?);
+        Ok(warnings)
+    }
+
+    /// Reserves the budget slots and writes the records. Returns each unit's outcome, refusals included.
+    pub async fn apply(
+        self,
+        client: &Client,
+    ) -> Result<Vec<(UnitName, Result<UnitEffect, OpsError>)>, OpsError> {
+        reserve_slots(client, &self.budget_slots()).await?;
+        let writer = UnitWriter { client, records: &self.records, caller: &self.caller };
+        let mut outcomes = writer.write(&self.effects).await?;
+        outcomes.extend(self.refusals.into_iter().map(|(unit, refusal)| (unit, Err(refusal))));
+        Ok(outcomes)
+    }
+
+    /// Applies a plan that has one change.
+    pub async fn apply_one(self, client: &Client) -> Result<UnitEffect, OpsError> {
+        self.apply(client).await?.into_iter().next().expect("the plan has a change").1
+    }
+}
+
+async fn check_change(
+    client: &Client,
+    records: &UnitRecords,
+    change: &ChangeRequest,
+    caller: &ChangeOrigin,
+) -> Result<UnitEffect, OpsError> {
+    let effect = change.effect(records, &WriteContext { first_generation: 1, ..WriteContext::default() })?;
+    if let Some(file) = effect.new_file() {
+        admit_file(client, &change.unit, file, caller).await?;
+    }
+    Ok(effect)
+}

@@ -1,0 +1,147 @@
+//! Describes what a plan of unit changes would do.
+
+use super::change::{UnitCommand, UnitEffect};
+use super::plan::Plan;
+use crate::ids::UnitName;
+use crate::model::records::unit::UnitRecord;
+use crate::model::{replicas, timer_services};
+use crate::ops::ChangeRequest;
+use crate::ops::preview::{PlanPreview, actions_caused_by_change};
+use crate::schedule::{ClusterState, PlacementAction};
+use crate::status::ClusterView;
+use crate::status::job_status::job_state;
+
+impl Plan {
+    /// Makes the changes in a copy of the cluster state.
+    pub fn simulate(&self, cluster: &mut ClusterState) {
+        for effect in &self.effects {
+            let ChangeRequest { unit, request, .. } = &effect.change;
+            let mut record = effect.after.clone();
+            let mut outdated = &effect.copies;
+            match (&mut record, &effect.before) {
+                // The preview shows the end of a rolling update.
+                (Some(record), _) if effect.replaces_file() => record.update = None,
+                (Some(record), Some(before))
+                    if record.desired == before.desired && *request != UnitCommand::Restart =>
+                {
+                    (record.generation, outdated) = (before.generation, &effect.surplus);
+                }
+                _ => {}
+            }
+            for unit in outdated.iter().chain([unit]) {
+                cluster.units.remove(unit);
+            }
+            cluster.units.extend(record.map(|record| (unit.clone(), record)));
+        }
+        replicas::expand_templates(&mut cluster.units);
+        timer_services::colocate_with_timers(&mut cluster.units);
+    }
+
+    /// Returns the units that would start in place, and the placements that would change.
+    pub fn preview(&self, view: &ClusterView, cluster: &ClusterState) -> PlanPreview {
+        let actions = actions_caused_by_change(cluster, |cluster| self.simulate(cluster));
+        let mut lines = Vec::new();
+        for effect in self.effects.iter().filter(|it| it.change.request == UnitCommand::Start) {
+            let (unit, Some(record)) = (&effect.change.unit, &effect.after) else { continue };
+            let is_started_too =
+                |it: &&UnitName| *it != unit && !effect.was_started() && !effect.surplus.contains(it);
+            let units = [unit].into_iter().chain(effect.copies.iter().filter(is_started_too));
+            lines.extend(units.filter_map(|unit| start_line(view, unit, record, &actions)));
+        }
+        let mut preview = PlanPreview::new(cluster, &actions);
+        preview.lines.splice(0..0, lines);
+        preview
+    }
+}
+
+impl UnitEffect {
+    /// Returns a line such as `UNIT: stopped on MACHINE` for each running copy that the change takes down.
+    pub fn describe_running_copies(&self, view: &ClusterView) -> Vec<String> {
+        let (units, fate): (&[UnitName], _) = match self.change.request {
+            UnitCommand::Scale(_) => return Vec::new(),
+            _ if self.drops_replicas() => (&self.copies, "removed"),
+            _ if self.starts_rolling_update() => (&self.copies, "updated in its turn"),
+            _ if self.replaces_file() => (&self.copies, "restarted"),
+            request => (self.stopped_copies().0, request.words().1),
+        };
+        let mut lines = Vec::new();
+        for unit in units {
+            let running =
+                view.states.get(unit).into_iter().flatten().filter(|(_, state)| !state.active.is_stopped());
+            lines.extend(running.map(|(id, _)| format!("{unit}: {fate} on {}", view.machine_name(id))));
+        }
+        lines
+    }
+
+    /// Returns whether the new unit file restarts several running copies at once.
+    pub fn restarts_several_copies(&self, view: &ClusterView) -> bool {
+        !self.interrupted_copies().is_empty()
+            && !self.drops_replicas()
+            && self.describe_running_copies(view).len() > 1
+    }
+}
+
+/// Returns a line such as `web.service: unit file replaced, restarted on MACHINE`, or `None` if there is nothing to
+/// report. The line does not mention the start if `actions` gives the unit a new placement.
+fn start_line(
+    view: &ClusterView,
+    unit: &UnitName,
+    record: &UnitRecord,
+    actions: &[PlacementAction],
+) -> Option<String> {
+    let replaces_file = view.units.get(unit).is_some_and(|before| before.hash != record.hash);
+    let is_armed = job_state(view, unit).map(|job| job.schedule.is_some());
+    let is_running = is_armed.unwrap_or(view.machine_running_unit(unit).is_some());
+    let verb = match (is_running, record.options.job.is_scheduled()) {
+        (false, true) => Some("scheduled"),
+        (false, false) => Some("started"),
+        (true, is_job) => (replaces_file && !is_job).then_some("restarted"),
+    };
+    let is_placed = actions.iter().any(|action| match action {
+        PlacementAction::Place { unit: other, .. } | PlacementAction::Wait { unit: other, .. } => {
+            other == unit
+        }
+        _ => false,
+    });
+    let location = match record.options.global {
+        _ if is_placed => None,
+        true => Some("every machine that may run it".into()),
+        false => {
+            view.placed_on(unit).filter(|id| view.machines.contains_key(*id)).map(|id| view.machine_name(id))
+        }
+    };
+    let start = verb.zip(location).map(|(verb, location)| format!("{verb} on {location}"));
+    let effects: Vec<String> =
+        replaces_file.then(|| "unit file replaced".into()).into_iter().chain(start).collect();
+    (!effects.is_empty()).then(|| format!("{unit}: {}", effects.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn placed_unit_is_started_or_restarted_in_place() {
+        let unit: UnitName = "a.service".parse().unwrap();
+        let record = |hash| json!({"hash": hash, "options": {}, "desired": "launched", "generation": 1});
+        let line = |hash, active, actions: &[PlacementAction]| {
+            let state = json!({"load": "loaded", "active": active, "sub": "", "generation": 1});
+            let placement = json!({"machine": "m1", "generation": 1, "reason": "", "since": ""});
+            let view = ClusterView {
+                machines: from_value(json!({"m1": {"id": "m1", "hostname": "one", "boot_id": "b"}})).unwrap(),
+                units: from_value(json!({"a.service": record("old")})).unwrap(),
+                placements: from_value(json!({"a.service": placement})).unwrap(),
+                states: from_value(json!({"a.service": {"m1": state}})).unwrap(),
+                ..ClusterView::default()
+            };
+            start_line(&view, &unit, &from_value(record(hash)).unwrap(), actions)
+        };
+        assert_eq!(line("new", "active", &[]).unwrap(), "a.service: unit file replaced, restarted on one/m1");
+        assert_eq!(line("old", "inactive", &[]).unwrap(), "a.service: started on one/m1");
+        assert_eq!(line("old", "active", &[]), None);
+        let moves = PlacementAction::Wait { unit: unit.clone(), reason: String::new() };
+        assert_eq!(line("new", "active", &[moves]).unwrap(), "a.service: unit file replaced");
+    }
+}

@@ -1,0 +1,32 @@
+//! Turns an earlier revision of a unit file into a change.
+
+use super::history::{current_revision, read_revision};
+use super::records::require_record;
+use crate::client::Client;
+use crate::ids::UnitName;
+use crate::ops::{ChangeRequest, OpsError, parse_unit};
+use crate::status::ClusterView;
+use crate::status::update_status::rollback_revision;
+
+/// Returns the change that restores revision `to`, by default the last healthy one, and that revision's number.
+pub async fn rollback_change(
+    client: &Client,
+    unit: &UnitName,
+    to: Option<u64>,
+) -> Result<(ChangeRequest, u64), OpsError> {
+    let record = require_record(client, unit).await?;
+    let number = match to {
+        Some(number) => number,
+        None => rollback_revision(&ClusterView::load(client).await?, unit, current_revision(&record)),
+    };
+    let mut file = match read_revision(client, unit, &record, number).await {
+        Err(OpsError::UnknownRevision(reason)) if to.is_none() => return Err(OpsError::Refused(reason)),
+        text => parse_unit(unit, text?)?,
+    };
+    // If the earlier file has no `Update=`, keep the current policy, so that the rollback is a rolling update too.
+    let options = &mut file.record.options;
+    if options.update.is_none() && options.replicas.is_some() {
+        options.update.clone_from(&record.options.update);
+    }
+    Ok((ChangeRequest::replacement(unit.clone(), file, &record.hash), number))
+}
