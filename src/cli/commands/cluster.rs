@@ -203,9 +203,8 @@ impl Leave {
 async fn clear_leaving_flag(store: &Client, id: &MachineId) {
     if let Err(error) = set_machine_leaving(store, id, false).await {
         errln!(
-            "cannot cancel the drain: {}; no units are placed on this machine until you run `systemctl restart \
-             muster-agent`",
-            error
+            "cannot cancel the drain: {error}; no units are placed on this machine until you run `systemctl restart \
+             muster-agent`"
         );
     }
 }
