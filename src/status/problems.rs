@@ -103,3 +103,24 @@ pub fn reboot_request_command_line(group: &str, machine: &str) -> String {
     };
     format!("muster reboot request{group} --machine {machine}")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_name_lists_are_abbreviated() {
+        let of = |count: usize, total| {
+            format_affected_summary(
+                (1..=count).map(|number| format!("m{number}")).collect(),
+                total,
+                "machine",
+                "is unavailable",
+                "are unavailable",
+            )
+        };
+        assert_eq!(of(0, 3), None);
+        assert_eq!(of(1, 1).as_deref(), Some("1 of 1 machine is unavailable: m1"));
+        assert_eq!(of(5, 300).as_deref(), Some("5 of 300 machines are unavailable: m1, m2, m3 and 2 more"));
+    }
+}

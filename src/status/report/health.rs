@@ -115,20 +115,4 @@ mod tests {
         let partly = StatusReport { heartbeats: ReportPart::Read(vec![]), ..report(true) };
         assert_eq!(assess_health(&partly, Timestamp::UNIX_EPOCH).0, OverallHealth::Degraded);
     }
-
-    #[test]
-    fn long_name_lists_are_abbreviated() {
-        let of = |count: usize, total| {
-            super::format_affected_summary(
-                (1..=count).map(|number| format!("m{number}")).collect(),
-                total,
-                "machine",
-                "is unavailable",
-                "are unavailable",
-            )
-        };
-        assert_eq!(of(0, 3), None);
-        assert_eq!(of(1, 1).as_deref(), Some("1 of 1 machine is unavailable: m1"));
-        assert_eq!(of(5, 300).as_deref(), Some("5 of 300 machines are unavailable: m1, m2, m3 and 2 more"));
-    }
 }

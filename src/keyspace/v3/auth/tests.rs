@@ -177,7 +177,8 @@ fn v2_auth_also_protects_v3_and_only_v2_root_is_cluster_admin() {
         keyspace
             .apply(&Command::Auth(Box::new(command)), at, &mut Vec::new())
             .unwrap()
-            .auth
+            .output
+            .into_auth()
             .unwrap()
             .unwrap();
     };
