@@ -8,6 +8,7 @@ use crate::config;
 use crate::keyspace;
 use crate::model;
 use crate::raft;
+use crate::reboot;
 use crate::schedule;
 use crate::store;
 use crate::trust;
@@ -43,6 +44,7 @@ targets! {
     etcd_config: cli::compat::etcd::fuzz_test::config_file, "etcd's YAML configuration file";
     identity: raft::fuzz_test::identity, "what a member knows of itself: version, watermark, id";
     log_segment: raft::fuzz_test::log_segment, "segments of the log, damaged and forged ones";
+    patch_driver: reboot::patch::driver::fuzz_freeze_output, "the output of patch drivers";
     peer_hello: raft::fuzz_test::peer_hello, "what comes to the peer port before anybody is known";
     peer_message: raft::fuzz_test::peer_message, "what members say to each other";
     record: schedule::fuzz_test::record, "records of the helpers, and what the engine makes of them";

@@ -158,6 +158,10 @@ impl Context {
         })
     }
 
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
     /// Makes a missing password an error instead of prompting for it.
     pub fn without_prompts(self) -> Self {
         Self { may_prompt: false, ..self }

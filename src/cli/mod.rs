@@ -85,6 +85,10 @@ enum Command {
     Rebootd(rebootd::Args),
     /// Request reboots and manage the reboot lock
     Reboot(reboot::Args),
+    /// Install operating system updates in waves
+    Patch(commands::patch::Args),
+    /// Show a machine's effective settings
+    Config(commands::config::Args),
     /// Keep a key alive while a service is healthy, and watch such keys
     Heartbeat(heartbeat::Args),
     Dns(dns::Args),
@@ -184,6 +188,11 @@ fn run(cli: Cli) -> Result<(), Failure> {
 }
 
 fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
+    if matches!(command, Command::Store(_) | Command::Agent(_) | Command::Rebootd(_) | Command::Dns(_)) {
+        for warning in context.config().ignored_file_warnings() {
+            errln!("muster: warning: {warning}");
+        }
+    }
     match command {
         Command::Install(args) => install::run(&args),
         Command::Init(args) => args.run(context),
@@ -204,6 +213,8 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Machine(args) => machine::run(args, context),
         Command::Budget(args) => budget::run(args, context),
         Command::Rebootd(args) => rebootd::run(args, context),
+        Command::Patch(args) => commands::patch::run(args, context),
+        Command::Config(args) => commands::config::run(args, context),
         Command::Reboot(args) => reboot::run(args, context),
         Command::Heartbeat(args) => heartbeat::run(args, context),
         Command::Dns(args) => dns::run(args, context),

@@ -75,7 +75,21 @@ impl MachineLookup {
 
     /// Resolves a host name, an ID or a prefix of either. Fails unless exactly one machine matches.
     pub fn find(&self, text: &str) -> Result<MachineId, MachineLookupError> {
-        lookup::find(&self.known_machines, text).cloned()
+        let found = lookup::find(&self.known_machines, text).cloned();
+        // After a restore onto new machines, records of the old ones still carry the same host names.
+        let is_replaced = |machine: &KnownMachine| {
+            let mut namesakes = self.known_machines.iter().filter(|it| it.hostname == machine.hostname);
+            !self.present_machines.contains(&machine.id)
+                && namesakes.any(|it| self.present_machines.contains(&it.id))
+        };
+        if !matches!(found, Err(MachineLookupError::Ambiguous { .. })) {
+            return found;
+        }
+        let current = self.known_machines.iter().map(|it| KnownMachine {
+            id: it.id.clone(),
+            hostname: it.hostname.clone().filter(|_| !is_replaced(it)),
+        });
+        lookup::find(&current.collect::<Vec<_>>(), text).cloned().or(found)
     }
 
     /// Like [`Self::find`], but also accepts the full ID of a machine that has not joined yet.
@@ -144,5 +158,20 @@ mod tests {
         assert_eq!(machines.display_name(&GONE.parse().unwrap()), GONE);
         let sentence = |first: &str| format!("the lock is taken: 2 of 2 slots held by {first}, {GONE}");
         assert_eq!(machines.replace_ids_with_names(&sentence(ONE)), sentence("m1/8cd4acaf"));
+    }
+
+    #[test]
+    fn a_shared_host_name_means_the_present_machine() {
+        let machine = |id: &str| KnownMachine { id: id.parse().unwrap(), hostname: Some("m3".into()) };
+        let mut lookup = MachineLookup {
+            known_machines: vec![machine("new"), machine("old")],
+            present_machines: [machine("new").id].into(),
+        };
+        assert_eq!(
+            (lookup.find("m3"), lookup.find("m3/old")),
+            (Ok(machine("new").id), Ok(machine("old").id))
+        );
+        lookup.present_machines.insert(machine("old").id);
+        assert!(lookup.find("m3").is_err());
     }
 }

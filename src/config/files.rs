@@ -41,8 +41,12 @@ macro_rules! section_validator {
 /// A section's name and its validation function.
 type ConfigSectionValidator = (&'static str, fn(&str) -> Result<(), toml::de::Error>);
 
-/// Replaces each directory in `paths` with its `*.toml` files, sorted by name. Skips missing paths.
-pub(super) fn expand_directories(paths: &[PathBuf]) -> Result<Vec<PathBuf>, ConfigError> {
+/// Replaces each directory in `paths` with its `*.toml` files, sorted by name. Skips missing paths. Other files
+/// that look like settings are added to `ignored`.
+pub(super) fn expand_directories(
+    paths: &[PathBuf],
+    ignored: &mut Vec<PathBuf>,
+) -> Result<Vec<PathBuf>, ConfigError> {
     let mut files = Vec::new();
     for path in paths {
         if path.is_dir() {
@@ -51,8 +55,9 @@ pub(super) fn expand_directories(paths: &[PathBuf]) -> Result<Vec<PathBuf>, Conf
             for entry in std::fs::read_dir(path).map_err(read)? {
                 entries.push(entry.map_err(read)?.path());
             }
-            entries.retain(|file| file.extension().is_some_and(|e| e == "toml"));
             entries.sort();
+            let others = entries.extract_if(.., |file| file.extension().is_none_or(|e| e != "toml"));
+            ignored.extend(others.filter(|file| !is_deliberately_unused(file)));
             files.extend(entries);
         } else if path.exists() {
             files.push(path.clone());
@@ -106,4 +111,11 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<ParsedConfigFile, ConfigE
         tables.remove(*name);
     }
     Ok(ParsedConfigFile { tables, errors })
+}
+
+/// Returns whether an entry of a drop-in directory is hidden, a backup, switched off, a README or a directory.
+pub fn is_deliberately_unused(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let marks = [".dpkg-", ".ucf-", ".rpm", "~", ".bak", ".swp", ".orig", ".old", ".disabled", "README"];
+    name.starts_with('.') || marks.iter().any(|mark| name.contains(mark)) || path.is_dir()
 }

@@ -12,6 +12,11 @@ use super::{
 /// Parses `input` as environment variables if it starts with `MUSTER_` or `ETCD_`, otherwise as a file.
 pub fn config(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
+    if let Ok(policy) =
+        super::RebootPolicy::from_toml(&text).or_else(|_| super::RebootPolicy::from_json(&text))
+    {
+        super::RebootPolicy::from_json(&policy.to_json()).expect("a valid policy can be read back");
+    }
     let merged = if text.starts_with("MUSTER_") || text.starts_with("ETCD_") {
         parse_variables(&text)
     } else {

@@ -14,6 +14,7 @@ mod dns;
 #[cfg(test)]
 mod documented_test;
 mod duration;
+mod effective;
 mod env;
 mod error;
 mod files;
@@ -22,6 +23,7 @@ pub mod fuzz_test;
 mod heartbeat;
 mod listen;
 mod lists;
+mod reboot_policy;
 mod rebootd;
 mod sources;
 mod store;
@@ -32,10 +34,13 @@ pub use agent::{AgentFragment, AgentSettings};
 pub use client::{ClientApi, ClientFragment, ClientSettings, Credentials};
 pub use dns::{DnsFragment, DnsSettings};
 pub use duration::{HumanDuration, MillisDuration};
+pub use effective::{SettingsListing, format_setting_value};
 pub use env::{SettingAssignment, parse_bool, section_from_assignments, setting_key_for_env_var};
 pub use error::ConfigError;
+pub use files::is_deliberately_unused;
 pub use heartbeat::{HeartbeatFragment, HeartbeatSettings};
 pub use listen::ListenUrlWithTls;
+pub use reboot_policy::RebootPolicy;
 pub use rebootd::{RebootStrategy, RebootdFragment, RebootdSettings};
 pub use store::urls::{ipv6_syntax_hint, parse_url};
 pub use store::{
@@ -83,6 +88,8 @@ pub trait ConfigSection: DeserializeOwned + Default {
 #[derive(Debug, Default)]
 pub struct Config {
     merged: Table,
+    /// Files in configuration directories whose names do not end in `.toml`.
+    ignored_files: Vec<PathBuf>,
     sources: sources::SettingSources,
     /// First error of each invalid section.
     errors: BTreeMap<&'static str, ConfigError>,
@@ -111,7 +118,7 @@ impl Config {
         environment: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, ConfigError> {
         let mut config = Self::default();
-        for file in files::expand_directories(paths)? {
+        for file in files::expand_directories(paths, &mut config.ignored_files)? {
             let parsed = files::read_config_file(&file)?;
             config.sources.record_table("", &parsed.tables, &file.display().to_string());
             config.merge_file(parsed);
@@ -144,6 +151,13 @@ impl Config {
     /// Describes the files or variables that set the dotted `key`, such as "set in /etc/muster/muster.toml".
     pub fn describe_source(&self, key: &str) -> Option<String> {
         self.sources.describe(key)
+    }
+
+    pub fn ignored_file_warnings(&self) -> Vec<String> {
+        self.ignored_files
+            .iter()
+            .map(|path| format!("{} is ignored, because its name does not end in .toml", path.display()))
+            .collect()
     }
 
     /// Returns one merged section.

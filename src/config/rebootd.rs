@@ -68,6 +68,8 @@ pub struct RebootdFragment {
     pub tls: Option<ListenerTlsFragment>,
     pub check_interval: Option<HumanDuration>,
     pub keep_quorum: Option<bool>,
+    pub detect_new_kernel: Option<bool>,
+    pub patch_driver: Option<PathBuf>,
 }
 
 /// An unvalidated reboot window.
@@ -159,6 +161,17 @@ pub struct RebootdSettings {
     pub check_interval: Duration,
     /// Whether a reboot is postponed if the store would lose quorum.
     pub keep_quorum: bool,
+    /// Whether a newer installed kernel triggers a reboot; `None` does so if `/run/reboot-required` would.
+    pub detect_new_kernel: Option<bool>,
+    /// Program that installs updates; `None` selects a shipped one by the package manager.
+    pub patch_driver: Option<PathBuf>,
+}
+
+impl RebootdSettings {
+    pub fn detects_new_kernel(&self) -> bool {
+        self.detect_new_kernel
+            .unwrap_or_else(|| self.sentinel_files.contains(&DEFAULT_SENTINEL_FILES[0].into()))
+    }
 }
 
 impl TryFrom<RebootdFragment> for RebootdSettings {
@@ -200,7 +213,12 @@ impl TryFrom<RebootdFragment> for RebootdSettings {
                 .drain
                 .unwrap_or(true)
                 .then(|| duration_or_default(fragment.drain_timeout, 5 * 60)),
-            hooks_dir: validate_hooks_dir(fragment.hooks)?,
+            hooks_dir: require_absolute("hooks", fragment.hooks.unwrap_or_else(|| "/etc/muster".into()))?,
+            patch_driver: fragment
+                .patch_driver
+                .map(|path| require_absolute("patch_driver", path))
+                .transpose()?,
+            detect_new_kernel: fragment.detect_new_kernel,
             health_command: validate_command("health_command", fragment.health_command)?,
             health_timeout: duration_or_default(fragment.health_timeout, 10 * 60),
             settle_time: duration_or_default(fragment.settle, 0),
@@ -226,11 +244,10 @@ fn duration_or_default(given: Option<HumanDuration>, seconds: u64) -> Duration {
     given.map_or(Duration::from_secs(seconds), |span| span.0)
 }
 
-fn validate_hooks_dir(path: Option<PathBuf>) -> Result<PathBuf, ConfigError> {
-    let path = path.unwrap_or_else(|| "/etc/muster".into());
+fn require_absolute(key: &str, path: PathBuf) -> Result<PathBuf, ConfigError> {
     match path.is_absolute() {
         true => Ok(path),
-        false => Err(setting_error("hooks", format!("expected an absolute path, not {}", path.display()))),
+        false => Err(setting_error(key, format!("expected an absolute path, not {}", path.display()))),
     }
 }
 

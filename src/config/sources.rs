@@ -26,6 +26,10 @@ impl SettingSources {
         }
     }
 
+    pub fn source_of(&self, key: &str) -> Option<&str> {
+        self.0.get(key).map(String::as_str)
+    }
+
     /// Returns the files or environment variables that set `key`, as text for an error message. If nothing sets `key`,
     /// returns the sources of the table that contains it.
     pub fn describe(&self, key: &str) -> Option<String> {

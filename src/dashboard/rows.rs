@@ -10,7 +10,7 @@ use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::machine::effective_metadata;
 use crate::model::records::unit::DesiredUnitState;
 use crate::model::{RecordTime, replicas};
-use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
+use crate::reboot::overview::{MachineRebootStatus, PatchSummary, RebootGroupStatus};
 use crate::status::machines::{claimed_amounts, machine_needs_attention, machine_note};
 use crate::status::members::{MemberRow, unhealthy_members_problem};
 use crate::status::{self, ClusterView, problems};
@@ -81,6 +81,7 @@ pub struct RebootGroupRow {
     paused: Option<String>,
     paused_until: Option<RecordTime>,
     pub machines: Vec<MachineRebootStatus>,
+    pub patch: Option<PatchSummary>,
     required: BTreeMap<MachineId, String>,
 }
 
@@ -235,7 +236,10 @@ pub fn member_rows(statuses: &MemberStatuses) -> (Table<MemberRow>, Vec<Dashboar
 pub fn reboot_rows(groups: Vec<RebootGroupStatus>) -> (Table<RebootGroupRow>, Vec<DashboardProblem>) {
     let advice = "Repair the machine, or free its slot of the lock so that the others continue.";
     let stuck = groups.iter().flat_map(problems::stuck_reboot_problems);
-    let stuck = stuck.map(|text| DashboardProblem { kind: "reboot", text, advice }).collect();
+    let stuck = stuck.map(|text| DashboardProblem { kind: "reboot", text, advice });
+    let advice = "Repair the machine and resume the rollout, skip the machine, or cancel the rollout.";
+    let stopped = groups.iter().filter_map(problems::stopped_patch_problem);
+    let stuck = stuck.chain(stopped.map(|text| DashboardProblem { kind: "reboot", text, advice })).collect();
     let row = |group: RebootGroupStatus| {
         let row = RebootGroupRow {
             id: group.group.clone(),
@@ -244,6 +248,7 @@ pub fn reboot_rows(groups: Vec<RebootGroupStatus>) -> (Table<RebootGroupRow>, Ve
             paused: group.pause_reason,
             paused_until: group.paused_until,
             machines: group.machines,
+            patch: group.patch,
             required: group
                 .required_reboots
                 .into_iter()

@@ -12,8 +12,10 @@ use url::Url;
 use super::{Finding, SettingsSource, records};
 use crate::client::{Client, MemberInfo};
 use crate::clock::wall_time;
+use crate::cluster::patch::child_names;
 use crate::enrollment::certificates::{indicates_machine_removed, is_rejected_by_members};
 use crate::model::REBOOT_DIR;
+use crate::model::records::patch::PATCH_DIR;
 use crate::model::records::reboot::{RebootGroup, RebootdInfo, parse_group_from_key, parse_rebootd_info_key};
 use crate::status::ClusterView;
 use crate::status::problems::reboot_request_command_line;
@@ -71,7 +73,7 @@ pub(super) async fn check_cluster(source: &impl SettingsSource) -> Vec<Finding> 
         findings.push(check_versions(&view));
     }
     findings.extend(records::check_records(&client).await);
-    findings.extend(check_required_reboots(&client).await);
+    findings.extend(check_rebootd_reports(&client).await);
     let user_client = source.client_settings().ok().and_then(|settings| Client::new(&settings).ok());
     let problems = match &user_client {
         Some(user_client) => fetch_problems(user_client).await,
@@ -206,20 +208,45 @@ fn check_versions(view: &ClusterView) -> Finding {
     }
 }
 
-async fn check_required_reboots(client: &Client) -> Vec<Finding> {
+/// Finds needed reboots without a request, ignored hooks and other installers, in all reboot groups.
+async fn check_rebootd_reports(client: &Client) -> Vec<Finding> {
     let records = match client.read_tree(REBOOT_DIR).await {
         Ok(tree) => tree.files,
         Err(error) => return vec![Finding::unknown("reboot", format!("not checked: {error}"))],
     };
-    let findings = records.iter().filter_map(|(key, file)| {
-        let (id, group) = (parse_rebootd_info_key(key)?, parse_group_from_key(key)?);
-        let member: RebootdInfo = serde_json::from_str(&file.value).ok()?;
-        let required = member.required_reboot.filter(|_| !records.contains_key(&group.request_key(&id)))?;
+    // The roles of version 0.2 deny this read, and allow no rollouts either.
+    let (patched_groups, _) = child_names(client, PATCH_DIR).await.unwrap_or_default();
+    let mut findings = Vec::new();
+    for (key, file) in &records {
+        let Some((id, group)) = parse_rebootd_info_key(key).zip(parse_group_from_key(key)) else { continue };
+        let Ok(member) = serde_json::from_str::<RebootdInfo>(&file.value) else { continue };
         let name = format!("{}/{}", member.hostname, id.short());
-        let message = format!("{name} needs a reboot: {}", required.reason);
-        Some(Finding::failed("reboot", message, reboot_request_command_line(group.as_str(), &name)))
-    });
-    findings.collect()
+        if let Some(required) =
+            member.required_reboot.filter(|_| !records.contains_key(&group.request_key(&id)))
+        {
+            let message = format!("{name} needs a reboot: {}", required.reason);
+            findings.push(Finding::failed(
+                "reboot",
+                message,
+                reboot_request_command_line(group.as_str(), &name),
+            ));
+        }
+        for path in member.ignored_hooks {
+            findings.push(Finding::failed(
+                "reboot",
+                format!("{name} ignores a hook that is not executable"),
+                format!("chmod +x {path}"),
+            ));
+        }
+        for installer in member.other_installers {
+            let message = format!("{name} gets updates from {installer}, which bypasses `muster patch`");
+            findings.push(match patched_groups.contains(&group.key_component()) {
+                true => Finding::failed("patch", message, "switch it off"),
+                false => Finding::ok("patch", message),
+            });
+        }
+    }
+    findings
 }
 
 /// Returns one sentence per cluster problem, or `None` if access is denied.

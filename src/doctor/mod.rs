@@ -71,6 +71,7 @@ impl Finding {
 
 /// The configuration to check, with the caller's flags applied. An error describes an invalid setting.
 pub trait SettingsSource {
+    fn ignored_file_warnings(&self) -> Vec<String>;
     fn section<T: ConfigSection>(&self) -> Result<T, String>;
     fn client_settings(&self) -> Result<ClientSettings, String>;
     fn machine_client_settings(&self) -> Result<ClientSettings, String>;
@@ -80,6 +81,12 @@ pub trait SettingsSource {
 
 pub async fn check_all(source: &impl SettingsSource) -> Vec<Finding> {
     let mut all = check_configuration(source);
+    all.extend(
+        source
+            .ignored_file_warnings()
+            .into_iter()
+            .map(|it| Finding::failed("configuration", it, "rename or remove it")),
+    );
     all.extend(check_announced_address(source));
     let setup_fault = check_machine_id_and_setup(source).await;
     all.extend(setup_fault.clone());

@@ -6,6 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::records::patch::PATCH_DIR;
 use super::{
     ASSIGNMENTS_DIR, CA_RECORD_KEY, CERTIFICATES_DIR, HEARTBEATS_DIR, LEASE_GUARDS_DIR, LOCKSMITH_DIR,
     MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, REBOOT_DIR,
@@ -124,6 +125,7 @@ fn shared_machine_role() -> BuiltinRole {
         LEASE_GUARDS_DIR,
         REBALANCE_DIR,
         REBOOT_DIR,
+        PATCH_DIR,
         BUDGETS_DIR,
         HEARTBEATS_DIR,
         RUNS_DIR,
@@ -148,6 +150,7 @@ fn shared_machine_role() -> BuiltinRole {
             descendants_pattern(ASSIGNMENTS_DIR),
             descendants_pattern(BUDGETS_DIR),
             REBALANCE_REQUEST_KEY.into(),
+            format!("{PATCH_DIR}/*/progress"),
             SCHEDULER_LEASE_KEY.into(),
         ]
         .into_iter()
@@ -166,6 +169,8 @@ pub fn machine_role(id: &MachineId) -> BuiltinRole {
         format!("{HEARTBEATS_DIR}/*/{id}"),
         format!("{LEASE_GUARDS_DIR}/{id}"),
         format!("{RUNS_DIR}/*/machines/{id}"),
+        format!("{PATCH_DIR}/*/machines/{id}"),
+        format!("{PATCH_DIR}/*/packages/{id}"),
     ];
     // Read access comes from the role common to all machines.
     BuiltinRole::new(machine_user_name(id), [], presence.into_iter().chain(other_keys).chain(reboots))
@@ -181,6 +186,9 @@ fn operator_role() -> BuiltinRole {
         REBALANCE_REQUEST_KEY.into(),
         format!("{REBOOT_DIR}/*/requests/*"),
         format!("{REBOOT_DIR}/*/share"),
+        format!("{REBOOT_DIR}/*/policy"),
+        format!("{PATCH_DIR}/*/rollout"),
+        format!("{PATCH_DIR}/*/schedule"),
         format!("{REBOOT_DIR}/*/pause"),
         format!("{REBOOT_DIR}/*/pauses/*"),
         // Lets operators clear the reboot records of machines that will not return.
@@ -205,6 +213,7 @@ fn viewer_role() -> BuiltinRole {
         REBALANCE_DIR,
         HEARTBEATS_DIR,
         REBOOT_DIR,
+        PATCH_DIR,
         BUDGETS_DIR,
         CERTIFICATES_DIR,
         RUNS_DIR,

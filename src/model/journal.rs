@@ -264,6 +264,11 @@ pub enum TimelineKey<'a> {
         machine: Option<&'a str>,
     },
     RebootLock,
+    /// The value is the reboot group.
+    PatchOrder(&'a str),
+    PatchProgress(&'a str),
+    /// The value is the machine.
+    PatchReport(&'a str),
     SchedulerLease,
     /// Any other record, such as a budget or a join token. The values are the record's kind and name, for display.
     Record(&'static str, &'a str),
@@ -291,6 +296,11 @@ impl<'a> TimelineKey<'a> {
             ["reboot", _, "holders", id] => Self::Reboot(id),
             ["reboot", group, "pause"] => Self::RebootPause { group, machine: None },
             ["reboot", group, "pauses", id] => Self::RebootPause { group, machine: Some(id) },
+            ["reboot", group, "policy"] => Self::Record("reboot policy of group", group),
+            ["patch", group, "schedule"] => Self::Record("patch schedule of group", group),
+            ["patch", group, "rollout"] => Self::PatchOrder(group),
+            ["patch", group, "progress"] => Self::PatchProgress(group),
+            ["patch", _, "machines", id] => Self::PatchReport(id),
             ["lease", "engine"] => Self::SchedulerLease,
             ["budgets", name] => Self::Record("budget", name),
             ["runs", id, "run"] => Self::Record("command run", id),
@@ -337,9 +347,14 @@ pub fn journal_topics_for_key(key: &str, values: [&[u8]; 2]) -> Vec<String> {
         | TimelineKey::MachineSettings(id)
         | TimelineKey::RebootRequest(id)
         | TimelineKey::Reboot(id)
+        | TimelineKey::PatchReport(id)
         | TimelineKey::RebootPause { machine: Some(id), .. } => topics.push(machine_topic(id)),
         TimelineKey::RebootLock => topics.extend(referenced().map(|id| machine_topic(&id))),
-        TimelineKey::RebootPause { .. } | TimelineKey::SchedulerLease | TimelineKey::Record(..) => {}
+        TimelineKey::RebootPause { .. }
+        | TimelineKey::PatchOrder(_)
+        | TimelineKey::PatchProgress(_)
+        | TimelineKey::SchedulerLease
+        | TimelineKey::Record(..) => {}
     }
     topics
 }

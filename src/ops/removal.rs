@@ -11,6 +11,7 @@ use crate::client::{Client, ClientError};
 use crate::cluster::EnrolledMachines;
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::partition;
+use crate::model::records::patch::PATCH_DIR;
 use crate::model::records::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodes};
 use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
 use crate::model::{
@@ -64,7 +65,7 @@ pub async fn revoked_machines(client: &Client) -> Result<BTreeMap<MachineId, Opt
 async fn delete_machine_keys(client: &Client, id: &MachineId) -> Result<(), OpsError> {
     client.delete_if_present(&model::lease_guard_key(id), true).await?;
     let write_patterns = builtin_roles::machine_role(id).permissions.write;
-    for directory in [MACHINES_DIR, REFUSED_MACHINES_DIR, HEARTBEATS_DIR, REBOOT_DIR] {
+    for directory in [MACHINES_DIR, REFUSED_MACHINES_DIR, HEARTBEATS_DIR, REBOOT_DIR, PATCH_DIR] {
         let files = client.read_tree(directory).await?.files;
         let writable_prefix = |key: &String| {
             write_patterns

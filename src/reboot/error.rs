@@ -4,6 +4,7 @@ use super::policy::lifecycle::InvalidTransition;
 use super::policy::semaphore::SemaphoreError;
 use crate::client::{ClientError, RecordError};
 use crate::cluster::id_claim::DuplicateMachineId;
+use crate::cluster::patch::PatchRecordError;
 use crate::model::ParseRecordError;
 use crate::model::records::reboot::RebootGroup;
 use crate::systemd::BusError;
@@ -31,6 +32,8 @@ pub enum RebootError {
     /// A record is malformed, possibly after a manual edit.
     #[error("cannot parse the value of {key}: {cause}")]
     Record { key: String, cause: serde_json::Error },
+    #[error(transparent)]
+    Patch(#[from] PatchRecordError),
     /// A call to systemd or logind failed.
     #[error("{}", format_error_chain(.0))]
     Bus(#[from] BusError),

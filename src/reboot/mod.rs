@@ -19,6 +19,7 @@ pub mod lock;
 pub mod member_probe;
 pub mod metrics;
 pub mod overview;
+pub mod patch;
 pub mod policy;
 mod rebootd;
 pub mod records;

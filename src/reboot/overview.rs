@@ -10,9 +10,12 @@ use super::lock::RebootLock;
 use super::policy::semaphore::RebootSemaphore;
 use super::records::{RebootRecords, WithStoreIndex};
 use crate::client::{Client, GetOptions};
+use crate::cluster::patch::{PatchRecordError, PatchRecords};
 use crate::ids::MachineId;
+use crate::model::records::patch::RolloutProgress;
 use crate::model::records::reboot::{
-    HandledTriggers, PendingManualReboot, RebootGroup, RebootPhase, RebootRecord, RebootRequest,
+    HandledTriggers, PendingManualReboot, PolicyStatus, RebootGroup, RebootPhase, RebootRecord,
+    RebootRequest, RebootdInfo,
 };
 use crate::model::{MACHINES_DIR, RecordTime};
 
@@ -77,6 +80,18 @@ pub struct RebootGroupStatus {
     /// Machines that hold the reboot lock, have a pending reboot or ignore a reboot trigger. Lock holders come first,
     /// followed by the others in order of request time.
     pub machines: Vec<MachineRebootStatus>,
+    /// Remarks about each machine's configuration, worded to follow its name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub notes: BTreeMap<MachineId, Vec<String>>,
+    /// The patch rollout in progress.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub patch: Option<PatchSummary>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct PatchSummary {
+    pub text: String,
+    pub stopped: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -163,6 +178,8 @@ impl RebootGroupStatus {
         let paused_until = paused.as_ref().and_then(|pause| pause.until);
         let pauses_until =
             pauses.iter().filter_map(|(id, (pause, _))| Some((id.clone(), pause.until?))).collect();
+        let (notes, patch) =
+            tokio::try_join!(read_notes(client, group, &infos), read_patch_summary(client, group))?;
         let other_reboot_managers = infos.into_iter().map(|(id, (info, _))| (id, info.other_reboot_managers));
         let other_reboot_managers = other_reboot_managers
             .filter(|(_, other_reboot_managers)| !other_reboot_managers.is_empty())
@@ -178,6 +195,8 @@ impl RebootGroupStatus {
             required_reboots: required,
             external_holders: external,
             other_reboot_managers,
+            notes,
+            patch,
             ..overview
         })
     }
@@ -200,7 +219,7 @@ impl RebootGroupStatus {
             let request = requests.get(id).map(|(request, _)| request);
             let holds_lock = semaphore.is_held_by(id);
             let phase = match (record, request) {
-                (Some(record), _) => record.phase.to_string(),
+                (Some(record), _) => record.phase_name(),
                 (None, Some(_)) => PHASE_REQUESTED.into(),
                 (None, None) if holds_lock => PHASE_LOCKED.into(),
                 (None, None) => PHASE_TRIGGER_IGNORED.into(),
@@ -294,6 +313,47 @@ fn displayed_reason<'a>(
     latest_request.map(|request| request.reason.as_str()).or(record.map(|record| record.reason.as_str()))
 }
 
+async fn read_patch_summary(
+    client: &Client,
+    group: &RebootGroup,
+) -> Result<Option<PatchSummary>, RebootError> {
+    let records = PatchRecords::new(client, group);
+    match records.read::<RolloutProgress>(&records.progress_key()).await {
+        Ok(read) => Ok(read
+            .filter(|(it, _)| it.is_active())
+            .map(|(it, _)| PatchSummary { text: it.describe(), stopped: it.stop.is_some() })),
+        // The roles of version 0.2 allow no rollouts.
+        Err(error) if error.is_denied() => Ok(None),
+        Err(PatchRecordError::Store(cause)) => {
+            Err(RebootError::Store { doing: "read the patch rollout", cause })
+        }
+        Err(invalid) => Ok(Some(PatchSummary { text: invalid.to_string(), stopped: true })),
+    }
+}
+
+async fn read_notes(
+    client: &Client,
+    group: &RebootGroup,
+    infos: &BTreeMap<MachineId, WithStoreIndex<RebootdInfo>>,
+) -> Result<BTreeMap<MachineId, Vec<String>>, RebootError> {
+    let policy =
+        client.read_value(&group.policy_key()).await.map_err(RebootError::store("read the reboot policy"))?;
+    let notes = infos.iter().map(|(id, (info, _))| {
+        let deviation = policy.as_ref().and_then(|_| match &info.policy {
+            None => Some("ignores the reboot policy, because it runs an older Muster".into()),
+            Some(PolicyStatus { error: Some(error), .. }) => Some(format!("does not reboot: {error}")),
+            Some(status) if status.overridden.is_empty() => None,
+            Some(status) => Some(format!(
+                "overrides the reboot policy with local settings: {}",
+                status.overridden.join(", ")
+            )),
+        });
+        let hooks =
+            info.ignored_hooks.iter().map(|path| format!("ignores the hook {path}, which is not executable"));
+        (id.clone(), deviation.into_iter().chain(hooks).collect::<Vec<_>>())
+    });
+    Ok(notes.filter(|(_, notes)| !notes.is_empty()).collect())
+}
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,7 +2,7 @@
 //! [`plan`](super::plan()) never rebalances.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::cluster::ClusterState;
 use super::plan::{PlacementAction, plan};
@@ -13,6 +13,32 @@ use crate::model::records::unit::{DesiredUnitState, PartitionPolicy};
 /// Returns the next move that improves the balance, if any.
 pub fn next_move(cluster: &ClusterState) -> Option<PlacementAction> {
     Balancer::new(cluster).next_move()
+}
+
+/// Returns the next move of a unit back to its machine in `returns`, within the rules of rebalancing.
+pub(super) fn next_return(
+    cluster: &ClusterState,
+    returns: &BTreeMap<UnitName, MachineId>,
+) -> Option<PlacementAction> {
+    let Balancer { mut planner, movable_units, .. } = Balancer::new(cluster);
+    let mut movable = movable_units
+        .iter()
+        .enumerate()
+        .flat_map(|(from, units)| units.iter().map(move |unit| (from, *unit)));
+    movable.find_map(|(from, number)| {
+        let (unit, machine) = returns.get_key_value(planner.units[number].name)?;
+        let target = planner
+            .machines
+            .schedulable
+            .iter()
+            .find(|to| *to != from && planner.machines.ids[*to] == machine)?;
+        planner.rebalance_target(number, from, &[target].into_iter().collect())?;
+        Some(PlacementAction::Place {
+            unit: unit.clone(),
+            machine: machine.clone(),
+            reason: "returned to its patched machine".into(),
+        })
+    })
 }
 
 /// Simulates rebalancing to completion and returns the moves. Each unit moves at most once.

@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::select_all;
 
+use super::budget;
+use super::cluster::RawClusterEntries;
+use super::engine::writer::{ModifiedIndexByKey, key_and_modified_index};
+use super::workloads::runs::RunsSnapshot;
 use crate::client::{Client, Mirror};
-use crate::ids::MachineId;
+use crate::ids::{MachineId, UnitName};
 use crate::model::records::budget::{BUDGETS_DIR, Budget, parse_budget_key};
+use crate::model::records::patch::ReturnRequest;
 use crate::model::records::reboot;
 use crate::model::records::run::{RUNS_DIR, RunProgress, parse_failure_notice_key, parse_run_assignment_key};
 use crate::model::{
     self, ASSIGNMENTS_DIR, LEASE_GUARDS_DIR, LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey,
     PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, REBOOT_DIR, UNITS_DIR,
 };
-
-use super::budget;
-use super::cluster::RawClusterEntries;
-use super::engine::writer::{ModifiedIndexByKey, key_and_modified_index};
-use super::workloads::runs::RunsSnapshot;
 
 /// The disruption budgets and `muster run` commands, as read for one scheduling round.
 #[derive(Default)]
@@ -117,6 +117,14 @@ impl StoreMirrors {
     pub fn all(&self) -> Vec<&Mirror> {
         let Self { units, settings, guards, balance, reboots, budgets, locks, runs } = self;
         units.all().into_iter().chain([settings, guards, balance, reboots, budgets, locks, runs]).collect()
+    }
+
+    /// Returns the moves that a patch rollout has requested in place of rebalancing.
+    pub fn units_to_return(&self) -> Option<BTreeMap<UnitName, MachineId>> {
+        let request = self.balance.read(|tree| {
+            serde_json::from_str::<ReturnRequest>(&tree.files.get(REBALANCE_REQUEST_KEY)?.value).ok()
+        });
+        Some(request??.returns)
     }
 
     /// Returns the store index at which a user requested rebalancing, or `None` if no request is pending.

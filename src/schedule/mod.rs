@@ -21,6 +21,7 @@ mod forecast;
 pub mod fuzz_test;
 pub mod incremental;
 mod mirrors;
+mod patching;
 mod placement;
 pub mod plan;
 pub mod planner;

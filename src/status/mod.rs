@@ -13,6 +13,7 @@ pub mod log_entry;
 pub mod logs;
 pub mod machines;
 pub mod members;
+pub mod patch;
 pub mod problems;
 pub mod progress;
 pub mod report;

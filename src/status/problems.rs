@@ -4,7 +4,7 @@ use super::machines::machine_needs_attention;
 use super::unit_rows::UnitRow;
 use super::view::ClusterView;
 use crate::client::{MemberStatus, MemberStatuses};
-use crate::model::records::reboot::RebootGroup;
+use crate::model::records::reboot::group_flag;
 use crate::model::records::unit::DesiredUnitState;
 use crate::reboot::overview::RebootGroupStatus;
 
@@ -43,6 +43,11 @@ pub fn unknown_units_problem(view: &ClusterView) -> Option<String> {
             view.states.len()
         )
     })
+}
+
+pub fn stopped_patch_problem(group: &RebootGroupStatus) -> Option<String> {
+    let patch = group.patch.as_ref().filter(|patch| patch.stopped)?;
+    Some(format!("{}; see `muster patch status{}`", patch.text, group_flag(&group.group)))
 }
 
 pub fn stuck_reboot_problems(group: &RebootGroupStatus) -> impl Iterator<Item = String> {
@@ -96,11 +101,7 @@ fn slow_link_warnings(statuses: &MemberStatuses) -> Vec<String> {
 
 /// The command line that requests a reboot of `machine`.
 pub fn reboot_request_command_line(group: &str, machine: &str) -> String {
-    let group = if group == RebootGroup::default().as_str() {
-        String::new()
-    } else {
-        format!(" --group '{}'", group.replace('\'', r"'\''"))
-    };
+    let group = group_flag(group);
     format!("muster reboot request{group} --machine {machine}")
 }
 

@@ -335,6 +335,8 @@ fn used_permissions() -> Vec<(String, String, PermissionKind)> {
     };
     // m1 uses no reboot permissions, and m2 uses only those.
     let is_used = |(role, pattern, _): &(String, String, PermissionKind)| match role.as_str() {
+        // Rollouts need real machines; `tests/lab/patching.rs` runs them under these roles.
+        _ if pattern.starts_with(model::records::patch::PATCH_DIR) => false,
         "machine:m1" => !pattern.starts_with(model::REBOOT_DIR),
         "machine:m2" => pattern.starts_with(model::REBOOT_DIR),
         _ => true,

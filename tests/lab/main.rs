@@ -37,6 +37,7 @@ mod locks;
 mod logs;
 mod monitoring;
 mod package;
+mod patching;
 mod placement;
 mod reboot_waits;
 mod reboots;

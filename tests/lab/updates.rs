@@ -19,7 +19,7 @@ const SLOT_OBSERVATION_TIME: Duration = Duration::from_secs(4);
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Answers every request with its second argument.
-const SERVER: &str = r#"#!/usr/bin/perl
+pub const SERVER: &str = r#"#!/usr/bin/perl
 use IO::Socket::INET;
 $SIG{PIPE} = 'IGNORE';
 my $listener = IO::Socket::INET->new(LocalPort => $ARGV[0], Listen => 128, ReuseAddr => 1) or die $!;
@@ -30,7 +30,7 @@ while (1) {
 }"#;
 
 /// HAProxy neither checks servers nor retries, so a copy that stops while it is listed causes failed requests.
-const HAPROXY_TEMPLATE: &str = "\
+pub const HAPROXY_TEMPLATE: &str = "\
 defaults
     mode http
     retries 0

@@ -8,6 +8,7 @@ use muster::model::records::adoption::{self, AdoptedUnitReport};
 use muster::model::records::budget::{BUDGETS_DIR, Budget};
 use muster::model::records::heartbeat::parse_heartbeat_key;
 use muster::model::records::machine::{MachineInfo, MachineSettings};
+use muster::model::records::patch::DesiredRolloutState;
 use muster::model::records::reboot::RebootGroup;
 use muster::model::records::run::{ExecutionRecord, RUNS_DIR, RunId};
 use muster::model::records::unit::{
@@ -88,6 +89,9 @@ impl World {
             ensure!(stray.is_empty(), "L1: m{number} still runs {stray:?}");
             self.check_reports(number)?;
         }
+        let rollout =
+            self.rollout().filter(|it| !it.is_at_rest() && it.order.desired != DesiredRolloutState::Paused);
+        ensure!(rollout.is_none(), "L3: the patch rollout is at {rollout:?}");
         self.check_nothing_pending()
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use muster::ids::MachineId;
 
+use crate::packages::Packages;
 use crate::process::{Process, Role};
 use crate::systemd::bus::BusState;
 use crate::systemd::{JobKind, LOCAL_UNIT, Manager, Origin, guard_unit, name};
@@ -58,6 +59,7 @@ pub struct Machine {
     pub bus: BusState,
     pub daemons: BTreeMap<Role, Process>,
     pub hook_ends_at: Duration,
+    pub packages: Packages,
     pub partition_ends_at: Duration,
     pub clock_error: SignedDuration,
     /// Time for which logind delays the next shutdown.

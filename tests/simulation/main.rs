@@ -21,6 +21,8 @@ mod liveness;
 mod machine;
 mod network;
 mod operations;
+mod packages;
+mod patching;
 mod process;
 mod random;
 mod safety;

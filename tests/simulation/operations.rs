@@ -4,12 +4,17 @@ use std::collections::BTreeMap;
 use std::error::Error;
 
 use muster::client::{Client, DeleteOptions, PutOptions};
+use muster::cluster::patch::PatchRecords;
+use muster::config::RebootPolicy;
 use muster::ids::UnitName;
 use muster::model::records::reboot::{RebootGroup, RebootRequest};
 use muster::model::records::run::RunId;
 use muster::model::records::{adoption, budget};
+use muster::model::time::calendar::CalendarSpec;
 use muster::model::{self, RecordTime};
 use muster::ops;
+use muster::ops::patch::{PatchChange, RolloutOverrides, change_rollout, set_schedule};
+use muster::ops::reboot_policy::set_policy;
 use muster::ops::{ChangeOrigin, ChangeRequest, MachineChange, Plan, Replaces, UnitCommand};
 use muster::reboot::lock::RebootLock;
 use muster::reboot::records::RebootRecords;
@@ -52,6 +57,24 @@ pub enum Operation {
     Rebalance,
     /// `muster run` on all machines, optionally within the budgets.
     RunCommand(bool),
+    /// Puts the next version into the package repository.
+    Publish,
+    Patch(PatchChange),
+    /// A calendar expression, and the soak in seconds.
+    SchedulePatching(&'static str, u64),
+    SetPolicy(&'static str),
+    /// `muster kv set`
+    Write(&'static str, String),
+}
+
+impl Operation {
+    pub fn soak(seconds: u64) -> RolloutOverrides {
+        RolloutOverrides { soak: Some(crate::world::seconds(seconds)), ..Default::default() }
+    }
+
+    pub fn start_patching(soak_seconds: u64) -> Self {
+        Self::Patch(PatchChange::Start(Self::soak(soak_seconds), None))
+    }
 }
 
 #[derive(Default)]
@@ -93,6 +116,7 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
     let set = async |number: usize, change: MachineChange| change.apply(client, &id(number)).await.map(drop);
     let reboots = RebootRecords::new(client.clone(), RebootGroup::default());
     let adoption_key = |number| adoption::record_key(&id(number), &name(LOCAL_UNIT));
+    let patches = PatchRecords::new(client, &RebootGroup::default());
     match *operation {
         Operation::Unit(ref unit, operation) => change_unit(client, unit, operation, serial).await?,
         Operation::Drain(number, is_on) => set(number, MachineChange::Drain(is_on)).await?,
@@ -121,6 +145,20 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
             )
             .await?;
         }
+        Operation::Publish => with(|world| world.machines.iter_mut().for_each(|it| it.packages.offered += 1)),
+        Operation::Patch(ref change) => drop(change_rollout(&patches, change).await?),
+        Operation::SchedulePatching(times, soak) => {
+            let calendar = CalendarSpec::parse(times, jiff::tz::TimeZone::UTC, |_| None)?;
+            set_schedule(&patches, &calendar, &Operation::soak(soak)).await?;
+        }
+        Operation::SetPolicy(text) => {
+            set_policy(client, &patches.group, &RebootPolicy::from_toml(text)?).await?
+        }
+        Operation::Write(key, ref value) => drop(
+            client
+                .put(key, &muster::client::PutOptions { value: Some(value.clone()), ..Default::default() })
+                .await?,
+        ),
         Operation::Rebalance => put(model::REBALANCE_REQUEST_KEY, json!({ "since": since })).await?,
         Operation::RunCommand(is_disruptive) => {
             let machines: Vec<_> = (0..with(|world| world.machines.len())).map(id).collect();

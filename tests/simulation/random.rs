@@ -15,6 +15,8 @@ use crate::systemd::{LOCAL_UNIT, name};
 use crate::workloads::{GROUPS, PLAIN, QUICK, Workload};
 use crate::world::{Outcome, Setup, millis, now, seconds, simulate, with};
 
+use muster::ops::patch::PatchChange;
+
 const ACTIVE_TIME: Duration = seconds(180);
 
 /// Calls at which a trigger can strike.
@@ -25,6 +27,7 @@ const CALLS: &[&str] = &[
     "write /muster/budgets",
     "write /muster/units",
     "write /muster/reboot",
+    "/muster/patch",
     "write /muster/guards",
     "write /muster/runs",
     "write /coreos.com",
@@ -54,6 +57,7 @@ const MACHINE_EVENTS: &[&str] = &[
     " is Dead",
     " boots",
     " runs its hook",
+    " runs its driver",
     " shuts down",
 ];
 
@@ -120,6 +124,14 @@ const OPERATIONS: &[Draw<Vec<Operation>>] = &[
         let count =
             if std::mem::replace(&mut it.has_rollout, true) { 0 } else { 2 + it.rng.below(it.machines - 1) };
         (0..count).map(Operation::Reboot).collect()
+    },
+    |it| match it.rng.below(8) {
+        _ if !std::mem::replace(&mut it.has_rollout, true) => {
+            [vec![Operation::Publish; 1 + it.rng.below(2)], vec![Operation::start_patching(15)]].concat()
+        }
+        0 => vec![Operation::Patch(it.rng.pick(&[PatchChange::Pause, PatchChange::Cancel]).clone())],
+        1 => vec![Operation::Publish, Operation::start_patching(15)],
+        _ => vec![Operation::Patch(PatchChange::Resume([].into()))],
     },
     |_| vec![Operation::Rebalance],
     |it| vec![Operation::RunCommand(it.rng.percent(50))],

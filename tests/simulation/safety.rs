@@ -13,6 +13,7 @@ use muster::model::records::unit::{
     AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord, UnitState,
 };
 use muster::model::{self, replicas};
+use muster::reboot::patch::driver::DriverVerb;
 use serde::de::DeserializeOwned;
 
 use crate::machine::{Power, id, number_of};
@@ -290,6 +291,10 @@ impl World {
     }
 
     pub fn check_shutdown(&mut self, number: usize) {
+        require!(
+            self.running_verb(number) != Some(DriverVerb::Install),
+            "S8: m{number} shuts down while it installs"
+        );
         require!(
             self.lock_holders().contains(&number),
             "S6: m{number} shuts down without a slot of the lock"

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -20,6 +21,7 @@ use muster::systemd::transient::TransientUnitOutcome;
 use serde_json::json;
 
 use crate::machine::{Power, address, endpoint, id};
+use crate::packages::PackageManager;
 use crate::process::{Process, Role};
 use crate::systemd::bus;
 use crate::world::{World, now, seconds, with};
@@ -104,14 +106,17 @@ async fn run_rebootd(number: usize) {
     let fragment = with(|world| RebootdFragment {
         strategy: Some("lock".into()),
         sentinels: Some(Vec::new()),
+        notify_command: Some(vec!["/root/notify".into()]),
         drain: Some(world.setup.drains_before_reboot),
         method: world.setup.soft_reboots.then(|| "soft-reboot".into()),
         hooks: Some(world.machines[number].root.clone()),
         ..Default::default()
     });
-    let (client, settings) = (client(None), fragment.try_into().expect("valid rebootd settings"));
+    let (client, packages) = (client(None), Arc::new(PackageManager(number)));
     let _refresh = client.spawn_endpoint_refresh();
-    let Err(error) = RebootCoordinator::new(client, Host(number), id(number), settings).run().await;
+    let coordinator =
+        RebootCoordinator::with_policy(client, Host(number), id(number), fragment, Some(packages));
+    let Err(error) = coordinator.expect("valid rebootd settings").run().await;
     panic!("rebootd of m{number} exited: {error}");
 }
 
@@ -160,13 +165,19 @@ impl RebootHost for Host {
         Ok(BTreeSet::new())
     }
 
-    /// Runs the pre-reboot hook, which outlives rebootd.
+    /// Runs `notify_command`, or the pre-reboot hook, which outlives rebootd.
     async fn run(
         &self,
-        _: &'static str,
+        purpose: &'static str,
         _: &[String],
-        _: BTreeMap<String, String>,
+        mut environment: BTreeMap<String, String>,
     ) -> Result<TransientUnitOutcome, RebootError> {
+        if purpose == "notify" {
+            with(|world| {
+                world.machines[self.0].packages.notifications.extend(environment.remove("MUSTER_REASON"))
+            });
+            return Ok(TransientUnitOutcome::Exited(0));
+        }
         let time = with(|world| {
             world.announce(self.0, "runs its hook".into());
             let previous_end =

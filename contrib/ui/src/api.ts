@@ -177,6 +177,8 @@ export interface RebootGroup {
   machines: RebootStatus[];
   /** Machines that need a reboot that nobody has requested, with the reason. */
   required: Record<MachineId, string>;
+  /** The patch rollout in progress. */
+  patch: { text: string; stopped: boolean } | null;
 }
 
 export interface RebootStatus {

@@ -2,6 +2,7 @@
 
 mod certificate_check;
 mod clients;
+mod config;
 pub mod fleet;
 mod journal;
 mod server;
@@ -72,6 +73,10 @@ impl AgentApi {
                 }
                 if request.method() == Method::GET && request.uri().path() == "/muster/v1/usage" {
                     return api.usage_response(&request).await.map(HttpBody::from);
+                }
+                if request.method() == Method::GET && request.uri().path() == "/muster/v1/config" {
+                    let response = config::config_response(&api.clients, &request).await;
+                    return response.unwrap_or_else(|error| error.response()).map(HttpBody::from);
                 }
                 match journal::handle_request(&api, &request).await {
                     Some(response) => response,

@@ -60,6 +60,10 @@ fn render_findings(findings: &[Finding], colours: ColourMode) -> String {
 }
 
 impl SettingsSource for Context {
+    fn ignored_file_warnings(&self) -> Vec<String> {
+        self.config().ignored_file_warnings()
+    }
+
     fn section<T: ConfigSection>(&self) -> Result<T, String> {
         self.section().map_err(|failure| failure.message)
     }

@@ -7,12 +7,14 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::cli::terminal::this_machine;
 use crate::cli::{Context, Failure, block_on};
 use crate::client::Client;
-use crate::config::{ListenerKind, RebootdFragment, RebootdSettings};
+use crate::config::{ConfigError, ListenerKind, RebootdFragment, RebootdSettings};
 use crate::daemon::http::{HttpServer, HttpServerError};
 use crate::daemon::{instance, logging};
 use crate::ids::MachineId;
 use crate::model::records::reboot::RebootGroup;
-use crate::reboot::{RebootCoordinator, RebootError, fleetlock, host::SystemdRebootHost};
+use crate::reboot::host::SystemdRebootHost;
+use crate::reboot::host::patching::SystemdPatchHost;
+use crate::reboot::{RebootCoordinator, RebootError, fleetlock};
 use crate::setup::machine_id;
 use crate::systemd::{Bus, notify, watchdog};
 
@@ -36,7 +38,7 @@ pub struct Args {
 pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let mut fragment: RebootdFragment = context.section()?;
     fragment.group = args.group.or(fragment.group);
-    let settings = RebootdSettings::try_from(fragment)?;
+    let settings = RebootdSettings::try_from(fragment.clone())?;
     let id = this_machine::machine_id_or_local(args.machine)?;
     let client_settings = context.machine_client_settings()?;
     logging::init()?;
@@ -47,15 +49,20 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
         tracing::info!(machine = %id, group = %settings.group, "reboot coordinator started");
         let _endpoint_refresh = client.spawn_endpoint_refresh();
         let (listen, secret) = (settings.listen.clone(), settings.listen_secret.clone());
-        let coordinator = |settings| {
-            RebootCoordinator::new(
+        let coordinator = |group: &RebootGroup| {
+            let local = RebootdFragment { group: Some(group.to_string()), ..fragment.clone() };
+            let bus = Bus::system();
+            let patch_host = SystemdPatchHost::detect(bus.clone(), settings.patch_driver.clone())
+                .map(|host| Arc::new(host) as _);
+            RebootCoordinator::with_policy(
                 client.clone(),
-                SystemdRebootHost::new(Bus::system()),
+                SystemdRebootHost::new(bus),
                 id.clone(),
-                settings,
+                local,
+                patch_host,
             )
         };
-        let driver = Arc::new(coordinator(settings.clone()));
+        let driver = coordinator(&settings.group)?;
         let server = match &listen {
             Some((url, tls)) => {
                 tracing::info!(%url, "starting the FleetLock server");
@@ -74,10 +81,10 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
         tokio::spawn(watchdog::keep_alive(Vec::new()));
         notify::ready();
         tokio::select! {
-            error = run_coordinator(&driver, |group| coordinator(RebootdSettings { group, ..settings.clone() })) => Err(match error {
+            error = run_coordinator(&driver, coordinator) => Err(match error? {
                 // A restart cannot fix a duplicate machine ID, so exit with a status that systemd does not retry.
-                RebootError::Duplicate(_) => Failure::usage(error),
-                _ => Failure::new(error),
+                error @ RebootError::Duplicate(_) => Failure::usage(error),
+                error => Failure::new(error),
             }),
             signal = signals.recv() => {
                 // A reboot in progress resumes from its record when the coordinator restarts.
@@ -93,14 +100,14 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
 /// that reboot first.
 async fn run_coordinator(
     driver: &RebootCoordinator<SystemdRebootHost>,
-    coordinator_for: impl Fn(RebootGroup) -> RebootCoordinator<SystemdRebootHost>,
-) -> RebootError {
+    coordinator_for: impl Fn(&RebootGroup) -> Result<RebootCoordinator<SystemdRebootHost>, ConfigError>,
+) -> Result<RebootError, ConfigError> {
     loop {
         let Err(error) = driver.run().await;
-        let RebootError::Unfinished(group) = &error else { return error };
+        let RebootError::Unfinished(group) = &error else { return Ok(error) };
         tracing::info!(%error, "this machine has an unfinished reboot in its previous reboot group; finishing that reboot first");
-        if let Err(error) = coordinator_for(group.clone()).finish().await {
-            return error;
+        if let Err(error) = coordinator_for(group)?.finish().await {
+            return Ok(error);
         }
     }
 }

@@ -5,10 +5,13 @@ use clap::Command;
 const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     (
         "Cluster",
-        &["init", "join", "leave", "status", "ui", "timeline", "why", "doctor", "token", "cert", "install"],
+        &[
+            "init", "join", "leave", "status", "ui", "timeline", "why", "doctor", "config", "token", "cert",
+            "install",
+        ],
     ),
     ("Units and machines", &["unit", "apply", "machine", "heartbeat", "run", "ssh"]),
-    ("Reboots", &["reboot", "budget"]),
+    ("Reboots", &["reboot", "patch", "budget"]),
     ("Store", &["kv", "lock", "elect", "member", "user", "role", "backup", "restore"]),
     ("Services started by systemd", &["store", "agent", "rebootd", "dns", "guard", "watchdog"]),
     ("Other", &["demo", "completion", "help"]),

@@ -50,6 +50,7 @@ topics! {
     "network", "network";
     "production", "production";
     "reboots", "reboots";
+    "patching", "patching";
     "recipes", "recipes";
     "resources", "resources";
     "runs", "run";

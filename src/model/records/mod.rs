@@ -7,6 +7,7 @@ pub mod heartbeat;
 pub mod job;
 pub(super) mod key;
 pub mod machine;
+pub mod patch;
 pub mod reboot;
 pub mod run;
 pub mod store_nodes;

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::{ActiveReboot, RebootCoordinator};
 use crate::client::GetOptions;
 use crate::model::assignments_dir;
-use crate::model::records::reboot::RebootBlocker;
+use crate::model::records::reboot::{RebootBlocker, RebootPhase};
 use crate::model::records::run::{RunRecord, parse_run_assignment_key};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
@@ -48,6 +48,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(None);
         }
         let (request, _) = self.context.records.read_request(&self.context.id).await?;
+        // A patch request that arrives after the drain has installed nothing, so it is no reason to reboot.
+        let is_late = reboot.record.phase == RebootPhase::Leaving && reboot.record.patch.is_none();
+        let request = request.filter(|(request, _)| !(request.patch && is_late));
         if request.is_none() && self.triggers.due_trigger().await?.is_none() {
             return Ok(Some(RebootEvent::Withdrawn));
         }
@@ -58,12 +61,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
             RebootEvent::WindowClosed
         } else if let Some(reason) = self.describe_blocking_run().await? {
             return self
-                .postpone_reboot(reboot, reason, self.context.settings.check_interval)
+                .postpone_reboot(reboot, reason, self.context.settings().check_interval)
                 .await
                 .map(Some);
         } else if let Some(reason) = self.describe_stuck_machine(reboot, record_scope).await? {
             return self
-                .postpone_reboot(reboot, reason, self.context.settings.check_interval)
+                .postpone_reboot(reboot, reason, self.context.settings().check_interval)
                 .await
                 .map(Some);
         } else {
@@ -142,7 +145,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let wait_until_withdrawn = async {
             loop {
                 // Sleep first, so that a short wait needs no watch and store errors cannot cause a busy loop.
-                tokio::time::sleep(self.context.settings.check_interval).await;
+                tokio::time::sleep(self.context.settings().check_interval).await;
                 let Ok((request, index)) = self.context.records.read_request(&self.context.id).await else {
                     continue;
                 };

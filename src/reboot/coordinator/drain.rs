@@ -10,7 +10,7 @@ use super::{ActiveReboot, RebootCoordinator};
 use crate::client::GetOptions;
 use crate::ids::{MachineId, UnitName};
 use crate::model;
-use crate::model::records::reboot::{BlockerKind, RebootBlocker, RebootPhase, RebootRecord};
+use crate::model::records::reboot::{BlockerKind, PatchStep, RebootBlocker, RebootPhase, RebootRecord};
 use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
@@ -32,17 +32,22 @@ impl<H: RebootHost> RebootCoordinator<H> {
         // The machine with the later request releases its slot.
         let since = reboot.record.since;
         let goes_first = |id: &MachineId, record: &RebootRecord, _| {
-            record.phase == RebootPhase::Leaving || (record.since, id) < (since, &self.context.id)
+            record.phase == RebootPhase::Leaving
+                || record.is_installing()
+                || (record.since, id) < (since, &self.context.id)
         };
         if let Err(reason) = self.quorum.check_quorum(goes_first).await? {
-            return self.postpone_reboot(reboot, reason, self.context.settings.check_interval).await;
+            return self.postpone_reboot(reboot, reason, self.context.settings().check_interval).await;
         }
         self.record_reboot_causes(reboot).await?;
+        if let Some(event) = Box::pin(self.check_patch_request(reboot)).await? {
+            return Ok(event);
+        }
         // Reserve the machine in the disruption budgets first. Units that cannot move are reserved after the drain.
         if let Some(event) = self.reserve_budget(reboot, vec![self.context.id.to_string()]).await? {
             return Ok(event);
         }
-        if let Some(timeout) = self.context.settings.drain_timeout {
+        if let Some(timeout) = self.context.settings().drain_timeout {
             reboot.record.drains_units = true;
             self.write_record(reboot).await?;
             if let Some(event) = self.wait_for_evictions(reboot, timeout).await? {
@@ -64,13 +69,21 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(event) = self.reserve_budget(reboot, self.units_still_assigned().await?).await? {
             return Ok(event);
         }
-        match self.check_for_abort(reboot, StuckMachineSearchScope::Holders).await? {
+        if let Some(event) = self.check_for_abort(reboot, StuckMachineSearchScope::Holders).await? {
+            return Ok(event);
+        }
+        // New requests or triggers may have appeared during the drain.
+        self.record_reboot_causes(reboot).await?;
+        if reboot.record.patch.is_none() {
+            return Ok(RebootEvent::Drained);
+        }
+        // An installation may restart the store member.
+        if let Err(reason) = self.quorum.check_quorum(goes_first).await? {
+            return self.postpone_reboot(reboot, reason, self.context.settings().check_interval).await;
+        }
+        match Box::pin(self.check_patch_request(reboot)).await? {
             Some(event) => Ok(event),
-            None => {
-                // New requests or triggers may have appeared during the drain.
-                self.record_reboot_causes(reboot).await?;
-                Ok(RebootEvent::Drained)
-            }
+            None => Box::pin(self.install(reboot)).await,
         }
     }
 
@@ -80,6 +93,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let (request, _) = self.context.records.read_request(&self.context.id).await?;
         reboot.record.request_index = request.as_ref().map(|(_, index)| *index);
         reboot.record.via_fleetlock = request.as_ref().is_some_and(|(request, _)| request.via_fleetlock);
+        if reboot.record.phase == RebootPhase::Draining {
+            reboot.record.patch =
+                request.as_ref().filter(|(request, _)| request.patch).map(|_| PatchStep::Requested);
+        }
         if let Some((request, _)) = request {
             reboot.record.reason = request.reason;
         }
@@ -109,7 +126,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 return Ok(None);
             }
             self.set_wait_reason(reboot, format!("waiting for units to move: {names}")).await?;
-            if last_check.elapsed() >= self.context.settings.check_interval {
+            if last_check.elapsed() >= self.context.settings().check_interval {
                 last_check = Instant::now();
                 if let Some(event) = self.check_for_abort(reboot, StuckMachineSearchScope::Holders).await? {
                     return Ok(Some(event));
@@ -189,7 +206,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Warns logged-in users with wall(1) and waits up to `users_wait` for them to log out.
     async fn wait_for_logouts(&self, reboot: &mut ActiveReboot) -> Result<Option<RebootEvent>, RebootError> {
-        let timeout = self.context.settings.users_wait;
+        let timeout = self.context.settings().users_wait;
         let until = Instant::now() + timeout;
         let mut warned = false;
         while Instant::now() < until {
@@ -214,7 +231,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             if let Some(event) = self.check_for_abort(reboot, StuckMachineSearchScope::Holders).await? {
                 return Ok(Some(event));
             }
-            tokio::time::sleep(self.context.settings.check_interval).await;
+            tokio::time::sleep(self.context.settings().check_interval).await;
         }
         Ok(None)
     }

@@ -35,10 +35,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 continue;
             }
             let record = serde_json::from_str::<RebootRecord>(&file.value).ok();
-            if record
-                .as_ref()
-                .is_some_and(|record| record.phase >= RebootPhase::Leaving || record.pre_hooks_started)
-            {
+            if record.as_ref().is_some_and(|record| {
+                record.phase >= RebootPhase::Leaving || record.pre_hooks_started || record.is_installing()
+            }) {
                 return Err(RebootError::Unfinished(group.clone()));
             }
             if record.is_none_or(|record| record.took_lock) {

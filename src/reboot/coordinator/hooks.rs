@@ -24,7 +24,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             self.context.host.running_commands(&["hook", "method", "health"]).await?.iter().min()
         {
             self.set_wait_reason(reboot, format!("waiting for an earlier command to end: {unit}")).await?;
-            tokio::time::sleep(self.context.settings.check_interval).await;
+            tokio::time::sleep(self.context.settings().check_interval).await;
         }
         if reboot.record.blocker() != earlier_reason {
             reboot.record.set_blocker(earlier_reason);
@@ -52,7 +52,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Runs the `post-reboot.d` hooks, retrying until all succeed. While a hook fails, the group's other reboots are
     /// blocked.
     pub(super) async fn run_post_hooks(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
-        let is_aborted = reboot.record.pre_hooks_started;
+        let is_aborted = reboot.record.pre_hooks_started || !reboot.record.has_rebooted();
         loop {
             self.wait_for_earlier_commands(reboot).await?;
             let trigger = if is_aborted { self.triggers.due_trigger().await? } else { None };
@@ -68,7 +68,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     self.ensure_aborted_reboot_is_retried(reboot, &trigger.description).await
                 {
                     tracing::warn!(%error, "cannot reschedule the aborted reboot; retrying");
-                    tokio::time::sleep(self.context.settings.check_interval).await;
+                    tokio::time::sleep(self.context.settings().check_interval).await;
                 }
             }
             let Err(failure) = outcome else { return Ok(()) };
@@ -122,7 +122,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         // A shutdown may already be under way. Run the hooks only once systemd confirms that none is pending.
         while !self.context.no_shutdown_pending().await {
-            tokio::time::sleep(self.context.settings.check_interval).await;
+            tokio::time::sleep(self.context.settings().check_interval).await;
         }
         // Clear `took_lock` if the slot is already gone. Otherwise, if a hook fails later, the missing slot would look
         // as if an operator had released it to override the failure.
@@ -136,13 +136,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
         // Retry here instead of returning the error, because the next phase does not always release the slot.
         while let Err(error) = self.release_lock_and_clear_flag(reboot).await {
             tracing::warn!(%error, "cannot release the reboot lock; retrying");
-            tokio::time::sleep(self.context.settings.check_interval).await;
+            tokio::time::sleep(self.context.settings().check_interval).await;
         }
         self.write_record(reboot).await
     }
 
     fn list_hooks(&self, directory: &str) -> Result<Vec<PathBuf>, String> {
-        let directory = self.context.settings.hooks_dir.join(directory);
+        let directory = self.context.settings().hooks_dir.join(directory);
         hooks::list_executables(&directory)
             .map_err(|error| format!("cannot list {}: {error}", directory.display()))
     }

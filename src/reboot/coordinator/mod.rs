@@ -8,6 +8,7 @@ mod checks;
 mod drain;
 mod groups;
 mod hooks;
+mod install;
 mod post_reboot;
 mod shutdown;
 mod wait;
@@ -16,11 +17,15 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::time::Instant;
 
 use super::RebootError;
 use super::fleetlock::grants::FleetLockGrants;
 use super::host::RebootHost;
+use super::patch::driver::PatchHost;
+use super::patch::installer::PatchInstaller;
+use super::patch::worker::follow_rollouts;
 use super::policy::lifecycle::{self, RebootEvent};
 use super::policy::queue::RebootQueuePosition;
 use super::rebootd::context::{MAX_RETRY_DELAY, RebootdContext};
@@ -33,11 +38,11 @@ use super::rebootd::triggers::TriggerDetector;
 use crate::client::{Client, jitter};
 use crate::clock::wall_time;
 use crate::cluster::id_claim;
-use crate::config::RebootdSettings;
+use crate::config::{ConfigError, RebootdFragment, RebootdSettings};
 use crate::ids::MachineId;
 use crate::model::RecordTime;
 use crate::model::records::machine::RefusedMachineRecord;
-use crate::model::records::reboot::{RebootBlocker, RebootPhase, RebootRecord};
+use crate::model::records::reboot::{PatchStep, RebootBlocker, RebootPhase, RebootRecord};
 use crate::systemd::notify;
 
 /// Delay before a reboot is retried after a failure of a hook, of the shutdown request or of a check such as
@@ -52,6 +57,8 @@ pub struct RebootCoordinator<H> {
     quorum: QuorumCheck<H>,
     health: MachineHealthCheck<H>,
     info: InfoPublisher<H>,
+    /// `None` if the machine has no patch driver.
+    installer: Option<PatchInstaller<H>>,
 }
 
 /// In-memory state of this machine's reboot in progress, including a copy of its record in the store.
@@ -87,8 +94,27 @@ impl ActiveReboot {
 }
 
 impl<H: RebootHost> RebootCoordinator<H> {
+    /// Creates a coordinator with fixed settings, which takes no part in patch rollouts.
     pub fn new(client: Client, host: H, id: MachineId, settings: RebootdSettings) -> Self {
-        let context = Arc::new(RebootdContext::new(client, host, id, settings));
+        Self::assemble(RebootdContext::new(client, host, id, settings, None), None)
+    }
+
+    /// Creates a coordinator that completes its `local` settings from the group's policy.
+    pub fn with_policy(
+        client: Client,
+        host: H,
+        id: MachineId,
+        local: RebootdFragment,
+        patch_host: Option<Arc<dyn PatchHost>>,
+    ) -> Result<Self, ConfigError> {
+        Ok(Self::assemble(
+            RebootdContext::new(client, host, id, local.clone().try_into()?, Some(local)),
+            patch_host,
+        ))
+    }
+
+    fn assemble(context: RebootdContext<H>, patch_host: Option<Arc<dyn PatchHost>>) -> Self {
+        let context = Arc::new(context);
         let triggers = Arc::new(TriggerDetector::new(context.clone()));
         let reaper = Arc::new(LostHolderReaper::new(context.clone()));
         let machines = Arc::new(KnownMachineCache::new(context.clone()));
@@ -96,7 +122,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             grants: Arc::new(FleetLockGrants::new(context.clone(), machines.clone(), reaper.clone())),
             quorum: QuorumCheck::new(context.clone(), machines),
             health: MachineHealthCheck::new(context.clone()),
-            info: InfoPublisher::new(context.clone(), triggers.clone()),
+            info: InfoPublisher::new(context.clone(), triggers.clone(), patch_host.clone()),
+            installer: patch_host.map(|host| PatchInstaller::new(context.clone(), host, triggers.clone())),
             context,
             triggers,
             reaper,
@@ -115,9 +142,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ///   coordinator for that group first.
     /// - `Machine`, `InvalidTransition`: unrecoverable local errors.
     pub async fn run(&self) -> Result<Infallible, RebootError> {
+        let worker = self.installer.as_ref().map(|installer| Box::pin(follow_rollouts(installer)));
         let outcome = tokio::select! {
             ended = async { loop { if let Err(error) = self.run_phase_loop(true).await { break Err(error) } } } => ended,
             never = self.info.keep_current() => match never {},
+            never = self.context.follow_policy() => match never {},
+            Some(never) = OptionFuture::from(worker) => match never {},
         };
         if let Err(RebootError::Duplicate(_)) = &outcome {
             let addresses = self.context.host.addresses()?;
@@ -145,7 +175,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let boot_id = self.context.host.boot_id()?;
         // Wait while another machine uses this id, or until the registration from the previous boot has expired.
         id_claim::wait_until_id_available(&self.context.client, &self.context.id, &boot_id).await?;
-        let mut retry_delay = self.context.settings.check_interval;
+        let mut retry_delay = self.context.settings().check_interval;
         let mut is_initialized = false;
         let mut reboot = None;
         loop {
@@ -158,7 +188,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 Ok(next) => {
                     reboot = next;
                     is_initialized = true;
-                    retry_delay = self.context.settings.check_interval;
+                    retry_delay = self.context.settings().check_interval;
                     if reboot.is_none() && !is_current_group {
                         return Ok(());
                     }
@@ -190,6 +220,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         is_current_group: bool,
     ) -> Result<Option<ActiveReboot>, RebootError> {
         self.context.lock.create().await?;
+        self.context.live_settings.refresh(&self.context.client).await?;
         if is_current_group {
             self.leave_other_groups().await?;
         }
@@ -199,7 +230,6 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 managers = %info.other_reboot_managers.join(", "), "other software also reboots this machine; disable either that software or rebootd"
             );
         }
-        self.triggers.set_schedule(info.schedule).await;
         let Some((record, index)) = self.context.records.read_reboot_record(&self.context.id).await? else {
             return Ok(None);
         };
@@ -237,6 +267,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             RebootPhase::Idle => RebootEvent::Requested,
             RebootPhase::WaitingForWindow => self.wait_for_window(active).await?,
             RebootPhase::WaitingForLock => self.wait_for_lock(active).await?,
+            RebootPhase::Draining if active.record.is_installing() => Box::pin(self.install(active)).await?,
             RebootPhase::Draining => self.drain(active).await?,
             RebootPhase::Leaving => self.shut_down(active).await?,
             RebootPhase::Back => self.run_post_boot_phase(active).await?,
@@ -267,13 +298,18 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot.record.leaving_index.take_if(|_| !matches!(to, RebootPhase::Back | RebootPhase::Checking));
         reboot.record.set_blocker(reboot.backoff.as_ref().map(|(_, reason)| reason.clone()));
         reboot.record.rebooted |= event == RebootEvent::Booted;
-        reboot.record.pre_hooks_started &= event != RebootEvent::Booted;
+        reboot.record.pre_hooks_started &= to != RebootPhase::Back;
+        reboot.record.patch = match event {
+            RebootEvent::RebootSkipped => Some(PatchStep::RebootSkipped),
+            _ => reboot.record.patch.filter(|_| to >= RebootPhase::Draining),
+        };
         // A waiting machine holds no slot, unless it still has to undo its pre-reboot hooks.
         reboot.record.took_lock &= to >= RebootPhase::Draining || reboot.record.pre_hooks_started;
         reboot.record.external_lock &= to >= RebootPhase::Draining;
         (reboot.record.checks_passed, reboot.record.health_timed_out) = (false, false);
         reboot.record.drains_units &= to == RebootPhase::Leaving;
-        if to < RebootPhase::Draining || event == RebootEvent::Withdrawn {
+        if to < RebootPhase::Draining || matches!(event, RebootEvent::Withdrawn | RebootEvent::RebootSkipped)
+        {
             // No reboot happened, so the triggers remain unhandled.
             reboot.record.triggers.clear();
             reboot.record.shutdown_started_at = None;

@@ -32,21 +32,24 @@ impl<H: RebootHost> RebootCoordinator<H> {
             match self.health.find_problem(&reboot.record).await? {
                 None => {
                     let healthy_for = healthy_since.get_or_insert_with(Instant::now).elapsed();
-                    if healthy_for >= self.context.settings.settle_time {
+                    if healthy_for >= self.context.settings().settle_time {
+                        if let Some(installer) = &self.installer {
+                            Box::pin(installer.confirm_health(&reboot.record)).await?;
+                        }
                         return Ok(RebootEvent::Healthy);
                     }
-                    let remaining = self.context.settings.settle_time - healthy_for;
+                    let remaining = self.context.settings().settle_time.saturating_sub(healthy_for);
                     self.set_wait_reason(reboot, "healthy; waiting for the settle period to end").await?;
-                    tokio::time::sleep(remaining.min(self.context.settings.check_interval)).await;
+                    tokio::time::sleep(remaining.min(self.context.settings().check_interval)).await;
                 }
                 Some(HealthProblem { reason, is_permanent }) => {
                     healthy_since = None;
-                    if is_permanent || started_at.elapsed() >= self.context.settings.health_timeout {
+                    if is_permanent || started_at.elapsed() >= self.context.settings().health_timeout {
                         self.mark_stuck_and_notify(reboot, &reason).await?;
                     } else {
                         self.set_wait_reason(reboot, &reason).await?;
                     }
-                    tokio::time::sleep(self.context.settings.check_interval).await;
+                    tokio::time::sleep(self.context.settings().check_interval).await;
                 }
             }
         }
@@ -72,7 +75,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             reason = failure_reason,
             "this machine is unhealthy; the group's reboots are blocked until it recovers"
         );
-        if let Some(argv) = &self.context.settings.notify_command
+        if let Some(argv) = &self.context.settings().notify_command
             && let Err(failure) = self.context.run_configured_command("notify", argv, failure_reason).await
         {
             tracing::error!(error = %failure, "notify_command failed; this machine blocks its group's reboots, but no alert was sent");

@@ -72,7 +72,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             {
                 if !reboot.is_shutdown_requested {
                     return self
-                        .postpone_reboot(reboot, inhibitor, self.context.settings.check_interval)
+                        .postpone_reboot(reboot, inhibitor, self.context.settings().check_interval)
                         .await;
                 }
                 // Keep the slot, because the earlier request may still take effect.
@@ -97,7 +97,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reason: RebootBlocker,
     ) -> Result<(), RebootError> {
         self.set_wait_reason(reboot, reason).await?;
-        tokio::time::sleep(self.context.settings.check_interval).await;
+        tokio::time::sleep(self.context.settings().check_interval).await;
         Ok(())
     }
 
@@ -110,13 +110,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
         tracing::info!(%method, reason = %reboot.record.reason, "shutting down this machine");
         if let Err(refusal) = self.request_shutdown(method, reboot).await {
             // The shutdown may have begun anyway and stopped D-Bus before the reply arrived. Wait, then check.
-            tokio::time::sleep(self.context.settings.check_interval).await;
+            tokio::time::sleep(self.context.settings().check_interval).await;
             if self.context.no_shutdown_pending().await {
                 // After an inhibitor blocked the shutdown, retry soon: the machine does not take the reboot lock
                 // again while the inhibitor exists.
                 let is_inhibited = matches!(self.describe_inhibitors().await, Ok(Some(_)));
                 let delay =
-                    if is_inhibited { self.context.settings.check_interval } else { BLOCKED_RETRY_DELAY };
+                    if is_inhibited { self.context.settings().check_interval } else { BLOCKED_RETRY_DELAY };
                 return self.postpone_reboot(reboot, refusal, delay).await.map(Some);
             }
         }
@@ -173,7 +173,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             tokio::select! {
                 () = self.context.wait_for_change(self.context.client.watch(&request, false, Some(index))) => {}
                 () = self.context.wait_for_change(self.context.client.watch(self.context.lock.key(), false, Some(index))) => {}
-                () = tokio::time::sleep(self.context.settings.check_interval) => {}
+                () = tokio::time::sleep(self.context.settings().check_interval) => {}
             }
         }
     }
@@ -196,7 +196,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 .unwrap_or_default(),
         };
         let (method, why) = match method::choose_reboot_method(
-            self.context.settings.method,
+            self.context.settings().method,
             scope,
             self.context.host.capabilities().await,
         ) {
@@ -224,7 +224,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 self.context
                     .run_configured_command(
                         "method",
-                        &self.context.settings.method_command,
+                        &self.context.settings().method_command,
                         &reboot.record.reason,
                     )
                     .await

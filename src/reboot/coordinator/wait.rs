@@ -104,6 +104,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 return Ok(RebootEvent::Withdrawn);
             }
             reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
+            let was_open = self.context.check_window().is_ok();
             let (reason, delay) = match self.context.check_pause_and_window(&reboot.record).await? {
                 Ok(()) => return Ok(RebootEvent::WindowOpened),
                 Err(closed) => closed,
@@ -116,24 +117,26 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     .await?;
             }
             let max_wait =
-                self.context.settings.lost_after.map_or(MAX_WATCH_WAIT_WHILE_PAUSED, |lost_after| {
+                self.context.settings().lost_after.map_or(MAX_WATCH_WAIT_WHILE_PAUSED, |lost_after| {
                     (lost_after / POLLS_BETWEEN_OFFLINE_CHECKS)
                         .clamp(MAX_WATCH_WAIT, MAX_WATCH_WAIT_WHILE_PAUSED)
                 });
             tokio::select! {
                 () = self.wait_for_request_change(index) => {}
                 () = self.wait_for_pause_change(index) => {}
-                () = self.wait_for_window_change() => {}
+                () = self.wait_for_window_change(was_open) => {}
                 () = tokio::time::sleep(delay.min(max_wait)) => {}
             }
         }
     }
 
-    /// Waits until the reboot window opens or closes. It polls instead of sleeping, because the wall clock may jump.
-    async fn wait_for_window_change(&self) {
-        let was_open = self.context.check_window().is_ok();
+    /// Waits until the reboot window opens or closes, or the policy changes. It polls, because the wall clock may jump.
+    async fn wait_for_window_change(&self, was_open: bool) {
+        let mut settings = self.context.live_settings.subscribe();
         while self.context.check_window().is_ok() == was_open {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            if tokio::time::timeout(POLL_INTERVAL, settings.changed()).await.is_ok() {
+                return;
+            }
         }
     }
 
@@ -316,7 +319,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 () = self.wait_for_request_change(index) => {}
                 () = self.wait_for_predecessor(predecessor.as_ref(), index) => {}
                 () = self.wait_for_pause_change(index), if is_near_front => {}
-                () = self.wait_for_window_change() => {}
+                () = self.wait_for_window_change(self.context.check_window().is_ok()) => {}
             }
         });
         for poll in 0_u32.. {
@@ -377,7 +380,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Frees a slot of a full reboot lock by evicting a holder that has been offline for longer than `lost_after`.
     /// Called while this machine waits for its reboot window.
     async fn evict_offline_holder_if_lock_full(&self) -> Result<(), RebootError> {
-        if self.needs_lock() && self.context.settings.lost_after.is_some() {
+        if self.needs_lock() && self.context.settings().lost_after.is_some() {
             let semaphore = self.context.lock.read().await?.semaphore;
             if semaphore.clone().acquire(&self.context.id).is_err() {
                 self.reaper.evict_offline_lock_holder(&semaphore).await?;
@@ -400,7 +403,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     pub(super) fn needs_lock(&self) -> bool {
-        self.context.settings.strategy != RebootStrategy::Reboot
+        self.context.settings().strategy != RebootStrategy::Reboot
     }
 
     /// Checks the preconditions of a reboot before the reboot lock is taken. Also saves systemd's system state and the
@@ -409,7 +412,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         &self,
         reboot: &mut ActiveReboot,
     ) -> Result<Result<(), BlockReasonAndDelay>, RebootError> {
-        let retry_delay = self.context.settings.check_interval;
+        let retry_delay = self.context.settings().check_interval;
         let state = match self.context.host.system_state().await {
             Ok(state) => state,
             Err(error) => return Ok(Err((error.to_string().into(), retry_delay))),
@@ -422,7 +425,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         // Do not drain if the configured method is unavailable.
         if let Err(reason) = method::choose_reboot_method(
-            self.context.settings.method,
+            self.context.settings().method,
             RebootScope::All,
             self.context.host.capabilities().await,
         ) {
@@ -453,8 +456,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let is_watching = queue.is_near_front() || queue.has_free_slot();
         let max_wait = if !is_watching {
             queue.poll_interval()
-        } else if self.context.settings.lost_after.is_some() && !queue.has_free_slot() {
-            self.context.settings.check_interval.max(POLL_INTERVAL)
+        } else if self.context.settings().lost_after.is_some() && !queue.has_free_slot() {
+            self.context.settings().check_interval.max(POLL_INTERVAL)
         } else {
             MAX_WATCH_WAIT
         };

@@ -235,7 +235,7 @@ impl<H: RebootHost> FleetLockGrants<H> {
 
     /// Returns the Prometheus metrics, or `None` if they are disabled.
     pub async fn metrics(&self) -> Option<Result<String, RebootError>> {
-        if !self.context.settings.serves_metrics {
+        if !self.context.settings().serves_metrics {
             return None;
         }
         let now = wall_time();
@@ -306,6 +306,7 @@ impl<H: RebootHost> FleetLockGrants<H> {
                     since,
                     reason: FLEETLOCK_REBOOT_REASON.into(),
                     via_fleetlock: true,
+                    patch: false,
                     ignore_windows: false,
                 };
                 self.context
@@ -391,6 +392,7 @@ impl<H: RebootHost> FleetLockGrants<H> {
         if let Some(pause) = records.effective_pause(id).await? {
             return Ok(Some(format!("reboots are paused: {}", pause.reason)));
         }
+        self.context.live_settings.refresh(&self.context.client).await?;
         if let Err((reason, _)) = self.context.check_window() {
             return Ok(Some(reason));
         }

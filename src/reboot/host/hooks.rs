@@ -4,6 +4,8 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use crate::config::is_deliberately_unused;
+
 pub const PRE_REBOOT_DIR: &str = "pre-reboot.d";
 pub const POST_REBOOT_DIR: &str = "post-reboot.d";
 
@@ -20,14 +22,32 @@ pub fn list_executables(directory: &Path) -> io::Result<Vec<PathBuf>> {
     programs.retain(|path| {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or(".");
         let is_backup = [".dpkg-", ".rpm", "~", ".bak", ".swp"].iter().any(|end| name.contains(end));
-        let is_executable = std::fs::metadata(path)
-            .is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0);
-        !name.starts_with('.') && !is_backup && is_executable
+        !name.starts_with('.') && !is_backup && is_executable(path)
     });
     programs.sort();
     Ok(programs)
 }
 
+/// Returns the files in both hook directories below `parent` that look like hooks but are not executable.
+pub fn list_ignored(parent: &Path) -> Vec<String> {
+    // A directory that cannot be listed fails the reboot, with a message of its own.
+    let entries = [PRE_REBOOT_DIR, POST_REBOOT_DIR]
+        .into_iter()
+        .flat_map(|name| std::fs::read_dir(parent.join(name)))
+        .flatten()
+        .flatten();
+    let ignored = entries
+        .map(|entry| entry.path())
+        .filter(|path| !is_executable(path) && !is_deliberately_unused(path));
+    let mut paths: Vec<String> = ignored.map(|path| path.display().to_string()).collect();
+    paths.sort();
+    paths
+}
+
+fn is_executable(path: &Path) -> bool {
+    std::fs::metadata(path)
+        .is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
+}
 #[cfg(test)]
 mod tests {
     use super::*;

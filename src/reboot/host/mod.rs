@@ -1,9 +1,11 @@
 //! The coordinator's interface to the local machine.
 
 pub mod hooks;
+pub mod kernel;
 pub mod other_managers;
 pub mod outdated;
 pub(super) mod package_locks;
+pub mod patching;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 /// systemd units of other software that can reboot the machine, such as locksmithd and Zincati.
-pub const REBOOT_MANAGER_UNITS: [&str; 7] = [
+pub const REBOOT_MANAGER_UNITS: [&str; 8] = [
+    BOOTC_UNIT,
     LOCKSMITH_UNIT,
     ZINCATI_UNIT,
     REBOOTMGR_UNIT,
@@ -12,6 +13,7 @@ pub const REBOOT_MANAGER_UNITS: [&str; 7] = [
     "dnf-automatic-install.timer",
     "dnf5-automatic.timer",
 ];
+const BOOTC_UNIT: &str = "bootc-fetch-apply-updates.timer";
 const LOCKSMITH_UNIT: &str = "locksmithd.service";
 const ZINCATI_UNIT: &str = "zincati.service";
 const REBOOTMGR_UNIT: &str = "rebootmgr.service";
@@ -48,8 +50,31 @@ pub fn find_reboot_managers(active: &BTreeSet<String>, read_config: impl Fn(&str
             is_active("apt-daily-upgrade.timer") && is_apt_reboot_enabled(&apt),
         ),
         ("dnf-automatic (reboot)", is_dnf_active && (reboots(&dnf) || reboots(&dnf5))),
+        (BOOTC_UNIT, is_active(BOOTC_UNIT)),
     ];
     found.into_iter().filter(|(_, reboots)| *reboots).map(|(name, _)| name.into()).collect()
+}
+
+/// Returns the names of other programs that install updates, with the arguments of [`find_reboot_managers`].
+pub fn find_installers(active: &BTreeSet<String>, read_config: impl Fn(&str) -> String) -> Vec<String> {
+    let [_, _, apt, dnf, dnf5] = REBOOT_MANAGER_CONFIG_PATHS.map(read_config);
+    let applies = |text: &str| {
+        last_config_value(text, "apply_updates")
+            .is_some_and(|it| ["yes", "true", "1", "on"].contains(&it.to_lowercase().as_str()))
+    };
+    let is_dnf_active = active.iter().any(|unit| unit.starts_with("dnf"));
+    let is_apt_enabled =
+        last_apt_value(&apt, "APT::Periodic::Unattended-Upgrade ").is_some_and(|days| days != "0");
+    let found = [
+        ("unattended-upgrades", active.contains("apt-daily-upgrade.timer") && is_apt_enabled),
+        (
+            "dnf-automatic",
+            active.contains("dnf-automatic-install.timer")
+                || is_dnf_active && (applies(&dnf) || applies(&dnf5)),
+        ),
+        (BOOTC_UNIT, active.contains(BOOTC_UNIT)),
+    ];
+    found.into_iter().filter(|(_, installs)| *installs).map(|(name, _)| name.into()).collect()
 }
 
 /// The last value of a key in lines such as `key = "value"`.
@@ -60,12 +85,15 @@ fn last_config_value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
 
 /// Whether the apt.conf(5) text enables reboots by unattended-upgrades. The last setting wins.
 fn is_apt_reboot_enabled(text: &str) -> bool {
-    let lines = text.lines().map(str::trim).filter(|line| !line.starts_with("//") && !line.starts_with('#'));
-    let mut words = lines.filter_map(|line| line.strip_prefix("Unattended-Upgrade::Automatic-Reboot "));
-    let last = words.next_back().map(|word| word.trim().trim_matches([';', '"', ' ']).to_lowercase());
+    let last = last_apt_value(text, "Unattended-Upgrade::Automatic-Reboot ");
     last.is_some_and(|word| ["true", "1", "yes", "on", "with", "enable"].contains(&word.as_str()))
 }
 
+fn last_apt_value(text: &str, prefix: &str) -> Option<String> {
+    let lines = text.lines().map(str::trim).filter(|line| !line.starts_with("//") && !line.starts_with('#'));
+    let mut words = lines.filter_map(|line| line.strip_prefix(prefix));
+    words.next_back().map(|word| word.trim().trim_matches([';', '"', ' ']).to_lowercase())
+}
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -21,6 +21,8 @@ pub enum RebootEvent {
     WindowClosed,
     /// The drain and the pre-reboot hooks have completed.
     Drained,
+    /// An installation has ended, and no reboot follows it.
+    RebootSkipped,
     /// The machine has rebooted: its boot id or userspace start time differs from the one in the reboot record.
     Booted,
     /// The post-reboot hooks have succeeded.
@@ -46,6 +48,7 @@ pub fn next_phase(phase: RebootPhase, event: RebootEvent) -> Result<RebootPhase,
         (RebootPhase::WaitingForWindow, RebootEvent::WindowOpened) => Ok(RebootPhase::WaitingForLock),
         (RebootPhase::WaitingForLock, RebootEvent::Granted) => Ok(RebootPhase::Draining),
         (RebootPhase::Draining, RebootEvent::Drained) => Ok(RebootPhase::Leaving),
+        (RebootPhase::Draining, RebootEvent::RebootSkipped) => Ok(RebootPhase::Back),
         (RebootPhase::Draining | RebootPhase::Leaving, RebootEvent::LockLost) => {
             Ok(RebootPhase::WaitingForLock)
         }

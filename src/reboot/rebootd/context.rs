@@ -1,15 +1,17 @@
 //! What all parts of rebootd share: the store, the machine and the settings.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::client::prometheus;
-use crate::client::{Client, ClientError, GetOptions, KeyWatch};
+use super::live_settings::{EffectiveSettings, LiveSettings};
+use crate::client::{Client, ClientError, GetOptions, KeyWatch, jitter, prometheus};
 use crate::clock::wall_time;
 use crate::cluster::id_claim;
-use crate::config::RebootdSettings;
+use crate::config::{RebootdFragment, RebootdSettings};
 use crate::ids::MachineId;
 use crate::model::duplicate_id::MachineIdOwner;
 use crate::model::records::budget::{BudgetSlot, DisruptionCause};
@@ -28,6 +30,7 @@ use crate::systemd::transient::TransientUnitOutcome;
 const WINDOW_RECHECK_DELAY: Duration = Duration::from_secs(60 * 60);
 /// Maximum delay before the reboot coordinator retries after an error.
 pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+const POLICY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub struct RebootdContext<H> {
     pub client: Client,
@@ -35,16 +38,49 @@ pub struct RebootdContext<H> {
     pub records: RebootRecords,
     pub host: H,
     pub id: MachineId,
-    pub settings: RebootdSettings,
+    pub live_settings: LiveSettings,
     /// Time at which rebootd started. The machine has been up at least since then.
     pub started_at: Instant,
 }
 
 impl<H: RebootHost> RebootdContext<H> {
-    pub fn new(client: Client, host: H, id: MachineId, settings: RebootdSettings) -> Self {
+    pub fn new(
+        client: Client,
+        host: H,
+        id: MachineId,
+        settings: RebootdSettings,
+        local: Option<RebootdFragment>,
+    ) -> Self {
         let lock = RebootLock::new(client.clone(), &settings.group);
         let records = RebootRecords::new(client.clone(), settings.group.clone());
-        Self { client, lock, records, host, id, settings, started_at: Instant::now() }
+        Self {
+            client,
+            lock,
+            records,
+            host,
+            id,
+            live_settings: LiveSettings::new(settings, local),
+            started_at: Instant::now(),
+        }
+    }
+
+    pub fn settings(&self) -> Arc<RebootdSettings> {
+        self.live_settings.get().settings
+    }
+
+    /// Applies each change of the group's reboot policy.
+    pub async fn follow_policy(&self) -> Infallible {
+        let key = self.records.group().policy_key();
+        loop {
+            match self.live_settings.refresh(&self.client).await {
+                Ok(Some(index)) => self.wait_for_change(self.client.watch(&key, false, Some(index))).await,
+                Ok(None) => return std::future::pending().await,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot refresh the reboot policy; retrying");
+                    tokio::time::sleep(jitter(POLICY_RETRY_DELAY)).await;
+                }
+            }
+        }
     }
 
     /// Checks that reboots are not paused and that a reboot window is open. Otherwise returns `Ok(Err(_))` with the
@@ -66,10 +102,14 @@ impl<H: RebootHost> RebootdContext<H> {
     /// delay until the next check.
     pub fn check_window(&self) -> Result<(), (String, Duration)> {
         let now = wall_time();
-        let blackouts = &self.settings.blackout_dates;
+        let EffectiveSettings { settings, policy, .. } = self.live_settings.get();
+        if let Some(error) = policy.and_then(|policy| policy.error) {
+            return Err((error, WINDOW_RECHECK_DELAY));
+        }
+        let blackouts = &settings.blackout_dates;
         let today = blackouts.iter().find(|dates| dates.end_of_matching_day(now).is_some());
         let blackout = today.map(|dates| format!("today is a blackout date ({dates}); ")).unwrap_or_default();
-        match window::next_allowed_time(&self.settings.windows, blackouts, now) {
+        match window::next_allowed_time(&settings.windows, blackouts, now) {
             Some(opens) if opens == now => Ok(()),
             Some(opens) => {
                 let delay = Duration::try_from(opens.duration_since(now)).unwrap_or_default();
@@ -81,7 +121,7 @@ impl<H: RebootHost> RebootdContext<H> {
 
     /// Runs the configured Prometheus query and `block_command`. The error says why the reboot is blocked.
     pub async fn check_configured_blockers(&self, reason: &str) -> Result<(), String> {
-        if let Some((server, query)) = &self.settings.prometheus {
+        if let Some((server, query)) = &self.settings().prometheus {
             // Fail closed: an unreachable Prometheus blocks the reboot.
             match prometheus::count_matching_series(server, query).await {
                 Ok(0) => {}
@@ -89,7 +129,7 @@ impl<H: RebootHost> RebootdContext<H> {
                 Err(error) => return Err(format!("cannot query {server}: {error}")),
             }
         }
-        match &self.settings.block_command {
+        match &self.settings().block_command {
             Some(argv) => self.run_configured_command("block", argv, reason).await,
             None => Ok(()),
         }
@@ -168,10 +208,12 @@ impl<H: RebootHost> RebootdContext<H> {
         match outcome {
             Ok(_) => {}
             // Sleep to avoid a busy loop if the store's event history is so short that every watch fails.
-            Err(ClientError::HistoryCleared { .. }) => tokio::time::sleep(self.settings.check_interval).await,
+            Err(ClientError::HistoryCleared { .. }) => {
+                tokio::time::sleep(self.settings().check_interval).await
+            }
             Err(error) => {
                 tracing::warn!(%error, "cannot watch the reboot keys; polling instead");
-                tokio::time::sleep(self.settings.check_interval).await;
+                tokio::time::sleep(self.settings().check_interval).await;
             }
         }
     }

@@ -66,7 +66,7 @@ impl<H: RebootHost> MachineHealthCheck<H> {
         if let Some(reason) = self.describe_unhealthy_adopted_unit(reboot).await? {
             return Ok(Some(reason.into()));
         }
-        if let Some(argv) = &self.context.settings.health_command
+        if let Some(argv) = &self.context.settings().health_command
             && let Err(reason) = self.context.run_configured_command("health", argv, &reboot.reason).await
         {
             tokio::time::sleep(Duration::from_secs(1)).await;

@@ -16,7 +16,8 @@ use crate::model::RecordTime;
 use crate::model::records::reboot::{PendingManualReboot, RebootSchedule, RebootdInfo};
 use crate::model::time::calendar::CalendarSpec;
 use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
+use crate::reboot::host::{RebootHost, hooks};
+use crate::reboot::patch::driver::PatchHost;
 
 /// Interval for refreshing this machine's `RebootdInfo` record, including its list of other reboot managers.
 const INFO_REFRESH_INTERVAL: Duration = Duration::from_secs(10 * 60);
@@ -27,26 +28,34 @@ const AGENT_DETECTION_PERIOD: Duration = Duration::from_secs(120);
 pub struct InfoPublisher<H> {
     context: Arc<RebootdContext<H>>,
     triggers: Arc<TriggerDetector<H>>,
+    patch_host: Option<Arc<dyn PatchHost>>,
     /// The record as last written; `None` before the first write.
     published_info: Mutex<Option<RebootdInfo>>,
 }
 
 impl<H: RebootHost> InfoPublisher<H> {
-    pub fn new(context: Arc<RebootdContext<H>>, triggers: Arc<TriggerDetector<H>>) -> Self {
-        Self { context, triggers, published_info: Mutex::default() }
+    pub fn new(
+        context: Arc<RebootdContext<H>>,
+        triggers: Arc<TriggerDetector<H>>,
+        patch_host: Option<Arc<dyn PatchHost>>,
+    ) -> Self {
+        Self { context, triggers, patch_host, published_info: Mutex::default() }
     }
 
     /// Keeps this machine's `RebootdInfo` record current, so that the reboot status is accurate.
     ///
     /// The record is rewritten every [`INFO_REFRESH_INTERVAL`]. It is rewritten sooner if the need for a manual reboot
-    /// changes. It is also rewritten if the agent registers shortly after rebootd starts.
+    /// or the policy changes. It is also rewritten if the agent registers shortly after rebootd starts.
     pub async fn keep_current(&self) -> Infallible {
-        let mut refreshed = Instant::now();
+        let (mut refreshed, mut settings) = (Instant::now(), self.context.live_settings.subscribe());
         loop {
-            tokio::time::sleep(self.context.settings.check_interval).await;
+            tokio::time::sleep(self.context.settings().check_interval).await;
             let Some(published) = self.published_info.lock().await.clone() else { continue };
-            let is_current = published.required_reboot.map(|required| required.reason)
-                == self.triggers.manual_reboot_reason().await;
+            let has_new_settings = settings.borrow_and_update().has_changed();
+            let is_current = !has_new_settings
+                && published.ignored_hooks == hooks::list_ignored(&self.context.settings().hooks_dir)
+                && published.required_reboot.map(|required| required.reason)
+                    == self.triggers.manual_reboot_reason().await;
             let has_agent_started = !published.has_agent
                 && self.context.started_at.elapsed() < AGENT_DETECTION_PERIOD
                 && self
@@ -63,6 +72,7 @@ impl<H: RebootHost> InfoPublisher<H> {
                 self.publish(None).await
             };
             if let Err(error) = refresh.await {
+                settings.mark_changed();
                 tracing::warn!(%error, "cannot publish rebootd's settings and state; reboot status may be stale");
                 tokio::time::sleep(jitter(MAX_RETRY_DELAY)).await;
             }
@@ -72,20 +82,37 @@ impl<H: RebootHost> InfoPublisher<H> {
     /// Writes this machine's `RebootdInfo` record to the store. `reboot_seconds` is the duration of the last reboot;
     /// `None` keeps the stored duration.
     pub async fn publish(&self, reboot_seconds: Option<u64>) -> Result<RebootdInfo, RebootError> {
-        let strategy = match self.context.settings.strategy {
+        let mut published = self.published_info.lock().await;
+        let strategy = match self.context.settings().strategy {
             RebootStrategy::Off => "off",
             RebootStrategy::Lock => "lock",
             RebootStrategy::Reboot => "reboot",
         };
-        let mut published = self.published_info.lock().await;
         let now = RecordTime::new(wall_time());
+        let ignored_hooks = hooks::list_ignored(&self.context.settings().hooks_dir);
+        if !ignored_hooks.is_empty() && published.as_ref().is_none_or(|it| it.ignored_hooks != ignored_hooks)
+        {
+            tracing::warn!(
+                hooks = ignored_hooks.join(", "),
+                "reboot hooks are not executable and will not run"
+            );
+        }
+        let other_installers = match &self.patch_host {
+            Some(host) => host.other_installers().await,
+            None => Vec::new(),
+        };
         let info = RebootdInfo {
+            ignored_hooks,
+            other_installers,
+            policy: self.context.live_settings.get().policy,
+            can_patch: self.patch_host.is_some(),
+            can_notify: self.context.settings().notify_command.is_some(),
             hostname: self.context.host.hostname(),
             strategy: strategy.into(),
-            windows: self.context.settings.windows.iter().map(Into::into).collect(),
+            windows: self.context.settings().windows.iter().map(Into::into).collect(),
             schedule: self
                 .context
-                .settings
+                .settings()
                 .schedule
                 .as_ref()
                 .map(|calendar| RebootSchedule::new(calendar, now)),
@@ -93,12 +120,12 @@ impl<H: RebootHost> InfoPublisher<H> {
             last_reboot_seconds: reboot_seconds,
             blackout_dates: self
                 .context
-                .settings
+                .settings()
                 .blackout_dates
                 .iter()
                 .map(CalendarSpec::to_zoned_string)
                 .collect(),
-            keep_quorum: self.context.settings.keep_quorum,
+            keep_quorum: self.context.settings().keep_quorum,
             has_agent: self.context.is_machine_registered(&self.context.id).await?,
             required_reboot: self
                 .triggers
@@ -106,6 +133,8 @@ impl<H: RebootHost> InfoPublisher<H> {
                 .await
                 .map(|reason| PendingManualReboot { since: now, reason }),
         };
-        Ok(published.insert(self.context.records.put_rebootd_info(&self.context.id, &info).await?).clone())
+        let info = published.insert(self.context.records.put_rebootd_info(&self.context.id, &info).await?);
+        self.triggers.set_schedule(info.schedule.clone()).await;
+        Ok(info.clone())
     }
 }

@@ -39,7 +39,7 @@ impl<H: RebootHost> LostHolderReaper<H> {
     /// Takes the reboot lock away from one holder that has been offline for longer than the `lost_after` setting.
     /// Returns whether there was such a holder.
     pub async fn evict_offline_lock_holder(&self, semaphore: &RebootSemaphore) -> Result<bool, RebootError> {
-        let Some(offline_timeout) = self.context.settings.lost_after else { return Ok(false) };
+        let Some(offline_timeout) = self.context.settings().lost_after else { return Ok(false) };
         let mut offline_holders = Vec::new();
         for id in semaphore.holders().filter(|id| **id != self.context.id) {
             if !self.context.is_machine_registered(id).await? {

@@ -36,7 +36,7 @@ impl<H: RebootHost> QuorumCheck<H> {
         &self,
         counts_as_down: impl Fn(&MachineId, &RebootRecord, u64) -> bool,
     ) -> Result<Result<(), RebootBlocker>, RebootError> {
-        if !self.context.settings.keep_quorum {
+        if !self.context.settings().keep_quorum {
             return Ok(Ok(()));
         }
         let voters = self.probe_voters().await?;
@@ -53,7 +53,7 @@ impl<H: RebootHost> QuorumCheck<H> {
         &self,
         id: &MachineId,
     ) -> Result<Result<(), String>, RebootError> {
-        if !self.context.settings.keep_quorum {
+        if !self.context.settings().keep_quorum {
             return Ok(Ok(()));
         }
         let member_ids = self.store_members_on_machines(&BTreeSet::from([id.clone()])).await?;

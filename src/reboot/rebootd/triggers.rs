@@ -17,6 +17,7 @@ use crate::model::records::reboot::{HandledTriggers, RebootRecord, RebootSchedul
 use crate::model::{RecordTime, unitfile};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
+use crate::reboot::host::kernel::newer_installed_kernel;
 use crate::reboot::policy::method::{self, RebootScope};
 use crate::reboot::policy::trigger_policy::{TriggerDecision, decide_on_trigger};
 use crate::systemd::transient::TransientUnitOutcome;
@@ -25,6 +26,8 @@ use crate::systemd::transient::TransientUnitOutcome;
 const MAX_SENTINEL_FILE_BYTES: u64 = 64 * 1024;
 /// Maximum number of characters from a sentinel file that are quoted in the reason for a reboot.
 const MAX_REASON_CHARS: usize = 120;
+const BOOTC: &str = "/usr/bin/bootc";
+const BOOTC_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 /// Suffix of Debian's `/run/reboot-required.pkgs`, the file that lists the packages that need a reboot.
 const PACKAGE_LIST_FILE_SUFFIX: &str = ".pkgs";
@@ -69,7 +72,7 @@ impl<H: RebootHost> TriggerDetector<H> {
     /// Returns all local conditions that currently ask for a reboot, such as a sentinel file. The list is unfiltered: it
     /// includes conditions that already caused a reboot or that the rate limit postpones.
     pub async fn current_triggers(&self) -> Vec<RebootTrigger> {
-        if self.context.settings.strategy == RebootStrategy::Off {
+        if self.context.settings().strategy == RebootStrategy::Off {
             return Vec::new();
         }
         let mut triggers = self.file_and_command_triggers().await;
@@ -80,33 +83,48 @@ impl<H: RebootHost> TriggerDetector<H> {
     /// Returns why this machine needs a reboot while automatic reboots are off. Returns `None` if no reboot is needed or
     /// automatic reboots are on.
     pub async fn manual_reboot_reason(&self) -> Option<String> {
-        if self.context.settings.strategy != RebootStrategy::Off {
+        if self.context.settings().strategy != RebootStrategy::Off {
             return None;
         }
         self.file_and_command_triggers().await.into_iter().next().map(|trigger| trigger.description)
     }
 
-    /// Returns the sentinel files and the trigger command that currently ask for a reboot.
-    async fn file_and_command_triggers(&self) -> Vec<RebootTrigger> {
+    /// Returns the sentinel files, the new kernel and the trigger command that currently ask for a reboot.
+    pub async fn file_and_command_triggers(&self) -> Vec<RebootTrigger> {
         let (mut triggers, mut seen) = (Vec::new(), BTreeSet::new());
-        for path in &self.context.settings.sentinel_files {
+        for path in &self.context.settings().sentinel_files {
             // Sentinel paths often resolve to the same file.
             let canonical = tokio::fs::canonicalize(path).await.unwrap_or_else(|_| path.clone());
             if seen.insert(canonical)
                 && let Some(trigger) = sentinel_file_trigger(path).await
+                && !self.is_download_only_sentinel(path).await
             {
                 triggers.push(trigger);
             }
         }
+        if self.context.settings().detects_new_kernel() {
+            triggers.extend(kernel_trigger());
+        }
         triggers.extend(self.command_trigger().await);
         // A userspace update needs no reboot if no process uses the old files.
         let is_userspace_only = |trigger: &RebootTrigger| {
-            self.context.settings.method.is_none() && trigger.scope == RebootScope::Userspace
+            self.context.settings().method.is_none() && trigger.scope == RebootScope::Userspace
         };
         if triggers.iter().any(is_userspace_only) && !self.has_outdated_processes().await {
             triggers.retain(|trigger| !is_userspace_only(trigger));
         }
         triggers
+    }
+
+    /// Returns whether `bootc upgrade --download-only` has written the sentinel. A reboot would discard that update.
+    async fn is_download_only_sentinel(&self, path: &Path) -> bool {
+        let script = format!("{BOOTC} status --format=json | grep -Eq '\"downloadOnly\": *true'");
+        path.ends_with("run/reboot-required")
+            && Path::new(BOOTC).exists()
+            && self
+                .cached_exit_status("bootc", &["/bin/sh".into(), "-c".into(), script], BOOTC_CHECK_INTERVAL)
+                .await
+                == Some(0)
     }
 
     /// Returns whether any process still uses an executable or library that an update has replaced.
@@ -163,7 +181,8 @@ impl<H: RebootHost> TriggerDetector<H> {
 
     /// Returns a trigger if the trigger command exits with the configured status.
     async fn command_trigger(&self) -> Option<RebootTrigger> {
-        let (argv, status, interval) = self.context.settings.trigger.as_ref()?;
+        let settings = self.context.settings();
+        let (argv, status, interval) = settings.trigger.as_ref()?;
         let is_triggered = self.cached_exit_status("trigger", argv, *interval).await == Some(*status);
         let name = format!("triggered by {}", argv.join(" "));
         // Stored fingerprints contain the hash of this text, so the text must not change.
@@ -206,9 +225,8 @@ impl<H: RebootHost> TriggerDetector<H> {
     /// Waits until a local trigger, such as a sentinel file, should cause a reboot. If a trigger is present but ignored,
     /// writes the reason to the store.
     pub async fn wait_for_trigger(&self) -> Result<(), RebootError> {
-        if self.context.settings.strategy == RebootStrategy::Off {
-            return std::future::pending().await;
-        }
+        let mut changes = self.context.live_settings.subscribe();
+        while self.context.settings().strategy == RebootStrategy::Off && changes.changed().await.is_ok() {}
         let mut last = self.context.records.handled_triggers(&self.context.id).await?;
         loop {
             let (triggers, mut ignore_reason) = (self.current_triggers().await, None);
@@ -233,7 +251,10 @@ impl<H: RebootHost> TriggerDetector<H> {
                 };
                 ignore_reason.get_or_insert(why);
             }
-            if let Some(handled) = &mut last {
+            // A policy that switches reboots off hides the triggers, but they have not disappeared.
+            if let Some(handled) =
+                last.as_mut().filter(|_| self.context.settings().strategy != RebootStrategy::Off)
+            {
                 // Forget handled triggers that have disappeared or changed; they count as new next time.
                 let is_active = |surviving: &&TriggerFingerprint| {
                     triggers.iter().any(|trigger| trigger.fingerprint == **surviving)
@@ -249,7 +270,7 @@ impl<H: RebootHost> TriggerDetector<H> {
                     self.context.records.put_handled_triggers(&self.context.id, handled).await?;
                 }
             }
-            tokio::time::sleep(self.context.settings.check_interval).await;
+            tokio::time::sleep(self.context.settings().check_interval).await;
         }
     }
 
@@ -261,7 +282,7 @@ impl<H: RebootHost> TriggerDetector<H> {
             _ => return std::future::pending().await,
         }
         while !self.current_triggers().await.is_empty() {
-            tokio::time::sleep(self.context.settings.check_interval).await;
+            tokio::time::sleep(self.context.settings().check_interval).await;
         }
     }
 
@@ -329,4 +350,13 @@ async fn sentinel_file_trigger(path: &Path) -> Option<RebootTrigger> {
         mtime_nanos: metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec()),
     };
     Some(RebootTrigger { fingerprint, description: name, scope: method::parse_reboot_scope(description) })
+}
+
+fn kernel_trigger() -> Option<RebootTrigger> {
+    let release = newer_installed_kernel()?;
+    Some(RebootTrigger {
+        fingerprint: TriggerFingerprint { content_hash: unitfile::hash(&release), mtime_nanos: 0 },
+        description: format!("the newer kernel {release} is installed"),
+        scope: RebootScope::Kernel,
+    })
 }

@@ -1,7 +1,7 @@
 //! Derives the outcome of one machine's reboot from the changes to its records.
 
 use crate::clock::wall_time;
-use crate::model::records::reboot::RebootRecord;
+use crate::model::records::reboot::{PatchStep, RebootRecord};
 use crate::reboot::overview::MachineRebootStatus;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl MachineRebootTracker {
         self.in_progress = record.is_some();
         self.rebooted |= record.is_some_and(|record| {
             let matches_request = self.request_index == 0 || record.request_index >= Some(self.request_index);
-            record.has_rebooted() && matches_request
+            (record.has_rebooted() || record.patch == Some(PatchStep::RebootSkipped)) && matches_request
         });
         self.update_outcome();
     }

@@ -37,6 +37,7 @@ use super::cluster_cache::{ChangeScope, ClusterCache};
 use super::first_seen::FirstSeenTracker;
 use super::incremental::IncrementalPlanner;
 use super::mirrors::StoreMirrors;
+use super::patching;
 use super::placement::{add_job_steps, log_placement, placement_record};
 use super::plan::{PlacementAction, plan};
 use super::workloads::retry;
@@ -96,9 +97,11 @@ impl Scheduler {
                 let (scheduler, lease_watch) = (self.clone(), lease_watch.clone());
                 let schedule = async move |client| {
                     let scheduler = Self { client, ..scheduler };
-                    ActiveScheduler::new(&scheduler, lease_watch, held_lease.term)
-                        .schedule_until_lease_lost()
-                        .await;
+                    let mut active = ActiveScheduler::new(&scheduler, lease_watch, held_lease.term);
+                    tokio::select! {
+                        () = active.schedule_until_lease_lost() => {}
+                        never = Box::pin(patching::drive_rollouts(&scheduler.client)) => match never {},
+                    }
                 };
                 if let Err(error) = run_on_own_thread(&self.client, schedule).await {
                     tracing::error!(%error, "cannot start the scheduler thread; retrying");
@@ -326,12 +329,20 @@ impl<'a> ActiveScheduler<'a> {
     ) -> (Option<PlacementAction>, Option<Instant>) {
         let request = self.mirrors.rebalance_request_index();
         let delay = if request.is_some() { Some(Duration::ZERO) } else { self.scheduler.rebalance_interval };
-        let Some(delay) = delay
-            .filter(|_| cluster.may_declare_dead && balance::starting_or_moving_units(cluster).is_empty())
-        else {
+        let returns = self.mirrors.units_to_return();
+        let must_settle = |unit: &UnitName| {
+            returns
+                .as_ref()
+                .is_none_or(|returns| returns.contains_key(unit) && !cluster.job_states.contains_key(unit))
+        };
+        let Some(delay) = delay.filter(|_| {
+            cluster.may_declare_dead && !balance::starting_or_moving_units(cluster).iter().any(must_settle)
+        }) else {
             return (None, None);
         };
-        let Some(action) = balance::next_move(cluster) else {
+        let action =
+            returns.map_or_else(|| balance::next_move(cluster), |it| balance::next_return(cluster, &it));
+        let Some(action) = action else {
             if let Some(index) = request {
                 // Delete the request key, which tells the waiting client that rebalancing has ended.
                 let mut read_indexes = ModifiedIndexByKey::from([(REBALANCE_REQUEST_KEY.into(), index)]);

@@ -21,7 +21,10 @@ macro_rules! embed {
 }
 
 /// Relative path and content of each installed file except the binary.
-const EMBEDDED_FILES: [(&str, &str); 13] = [
+const EMBEDDED_FILES: [(&str, &str); 16] = [
+    embed!("usr/lib/muster/", "patch-drivers/apt"),
+    embed!("usr/lib/muster/", "patch-drivers/dnf"),
+    embed!("usr/lib/muster/", "run-patch-driver"),
     embed!("usr/lib/systemd/system/", "muster-agent.service"),
     embed!("usr/lib/systemd/system/", "muster-dns.service"),
     embed!("usr/lib/systemd/system/", "muster-fleet.socket"),
@@ -50,7 +53,8 @@ pub(super) fn read_manifest(root: &Path) -> Result<BTreeSet<String>, SetupError>
 /// Installs `binary` and the embedded files below `root`. Returns whether any of them changed.
 pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, SetupError> {
     let mut manifest = read_manifest(root)?;
-    let embedded = EMBEDDED_FILES.map(|(name, text)| (name, text.as_bytes(), 0o644));
+    let embedded = EMBEDDED_FILES
+        .map(|(name, text)| (name, text.as_bytes(), if text.starts_with("#!") { 0o755 } else { 0o644 }));
     let mut outdated = Vec::new();
     for (name, content, mode) in [(BINARY_PATH, binary, 0o755)].into_iter().chain(embedded) {
         let path = root.join(name);
@@ -113,6 +117,7 @@ pub(super) fn remove(root: &Path) -> Result<(), SetupError> {
         }
     }
     // Removing the manifest's directory fails harmlessly if it still holds a vendor's configuration files.
+    let _ = fs::remove_dir(manifest.with_file_name("patch-drivers"));
     let _ = manifest.parent().map(fs::remove_dir);
     Ok(())
 }

@@ -7,7 +7,8 @@ use super::{ReportPart, StatusReport};
 use crate::enrollment::certificates::MACHINE_REMOVED_MESSAGE;
 use crate::status::members::{member_name, unhealthy_members_problem};
 use crate::status::problems::{
-    stuck_reboot_problems, unavailable_machines_problem, units_not_running_problem, unknown_units_problem,
+    stopped_patch_problem, stuck_reboot_problems, unavailable_machines_problem, units_not_running_problem,
+    unknown_units_problem,
 };
 
 const NO_QUORUM_MESSAGE: &str = "the store responds but cannot serve reads: too few members are running or can reach each other; run `muster member \
@@ -64,7 +65,7 @@ pub fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHealth, V
         problems.extend(unknown_units_problem(&cluster.view));
     }
     if let ReportPart::Read(reboot) = &report.reboot {
-        problems.extend(stuck_reboot_problems(reboot));
+        problems.extend(stuck_reboot_problems(reboot).chain(stopped_patch_problem(reboot)));
     }
     let missing =
         [report.cluster.error(), report.reboot.error(), report.heartbeats.error(), report.members.error()];

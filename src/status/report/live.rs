@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 use super::{MachinesAndUnits, StatusReport, fetch};
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
 use crate::cluster::EnrolledMachines;
+use crate::cluster::patch::PatchRecords;
 use crate::enrollment::certificates::ca_warnings;
 use crate::heartbeat::HeartbeatError;
 use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
@@ -49,6 +50,8 @@ pub struct StatusWatcher<'a> {
     /// Store index at which the reboot lock was last modified, as of the previous report. The lock is polled instead of
     /// watched, because read-only users may not watch its directory.
     reboot_lock_index: Option<u64>,
+    /// Store index of the last change to the patch rollout, which is polled too.
+    patch_index: Option<u64>,
     enrolled_machines: CachedReportPart<EnrolledMachines>,
     ca_warnings: CachedReportPart<Vec<String>>,
     reboot: CachedReportPart<RebootGroupStatus>,
@@ -72,6 +75,7 @@ impl<'a> StatusWatcher<'a> {
             present_machines: BTreeSet::new(),
             running_agents: BTreeSet::new(),
             reboot_lock_index: None,
+            patch_index: None,
             enrolled_machines: CachedReportPart::new(certificates.clone()),
             ca_warnings: CachedReportPart::new(certificates),
             reboot: CachedReportPart::new(open(REBOOT_DIR)),
@@ -101,6 +105,12 @@ impl<'a> StatusWatcher<'a> {
         else {
             return fetch::fetch_report(client, group).await;
         };
+        // The reboot status reports a lasting error of this read.
+        let progress = client.read_value(&PatchRecords::new(client, group).progress_key()).await;
+        let index = progress.ok().flatten().map(|file| file.modified_index);
+        if std::mem::replace(&mut self.patch_index, index) != index {
+            self.reboot.value = None;
+        }
         let index = semaphore.files.values().next().map(|file| file.modified_index);
         if std::mem::replace(&mut self.reboot_lock_index, index) != index {
             self.reboot.value = None;

@@ -105,6 +105,10 @@ pub(super) fn reboot_phase_event(change: &RecordChange, id: &str) -> Option<Time
         let cancelled = event(EventKind::RebootCancelled, "called off its reboot");
         return match str_or_empty(&old["phase"]) {
             "releasing" | "" => None,
+            _ if old["patch"] == "reboot-skipped" => Some(
+                event(EventKind::RebootCancelled, "passed its health checks without a reboot")
+                    .with_state(State::Up),
+            ),
             "back" | "checking" => {
                 Some(event(EventKind::RebootDone, "completed its reboot").with_state(State::Up))
             }
@@ -129,6 +133,7 @@ pub(super) fn reboot_phase_event(change: &RecordChange, id: &str) -> Option<Time
         "leaving" => event(EventKind::RebootStarted, "began to reboot")
             .with_reason(reason)
             .with_state(State::Rebooting),
+        "checking" if new["patch"] == "reboot-skipped" => progress("began its health checks"),
         "checking" => progress("began its health checks after the reboot"),
         _ => return None,
     })

@@ -5,6 +5,7 @@
 
 mod change;
 mod machines;
+mod patching;
 mod units;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -95,6 +96,9 @@ impl JournalInterpreter {
             TimelineKey::RebootPause { group, machine } => {
                 Some(machines::reboot_pause_event(&change, group, machine))
             }
+            TimelineKey::PatchOrder(group) => patching::order_event(&change, group),
+            TimelineKey::PatchProgress(group) => patching::progress_event(&change, group),
+            TimelineKey::PatchReport(id) => patching::report_event(&change, id),
             TimelineKey::SchedulerLease => machines::scheduler_lease_event(&change),
             TimelineKey::Record(noun, name) => generic_record_event(&change, noun, name),
         };

@@ -26,6 +26,7 @@ export function GroupStatus({ group, isNamed }: { group: RebootGroup; isNamed?: 
       {isNamed && `Group ${group.id}: `}
       {group.available} of {group.max} {group.max === 1 ? "slot" : "slots"} free.{" "}
       {group.paused !== null && <State label={`Paused${until}: ${group.paused}`} tone="held" />}
+      {group.patch && <span> The {group.patch.text}.</span>}
     </p>
   );
 }

@@ -4,6 +4,7 @@ mod follow;
 mod outdated;
 mod pause;
 mod plan;
+mod policy;
 mod progress;
 mod queue_filter;
 mod render;
@@ -88,6 +89,9 @@ enum RebootSubcommand {
         #[arg(value_name = "MACHINE")]
         machine: Option<String>,
     },
+    /// Keep the group's strategy, schedule, windows and timeouts in the store
+    #[command(subcommand, arg_required_else_help = false)]
+    Policy(policy::PolicySubcommand),
     /// Set how many machines may reboot at once
     SetMax {
         /// A positive number, or a percentage of the group such as 25% (at least one machine)
@@ -108,6 +112,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
                 request::request_reboots(args, client, group, context.output).await
             }
             RebootSubcommand::Cancel(args) => request::cancel_reboots(args, client, group).await,
+            RebootSubcommand::Policy(command) => policy::run(command, &client, &group, context.output).await,
             RebootSubcommand::Status => print_status(&client, &group, context.output).await,
             RebootSubcommand::Outdated => outdated::run(context.output),
             RebootSubcommand::Watch => request::watch_reboots(client, group, context.output).await,
@@ -169,6 +174,13 @@ impl SelectedMachines {
             return Err(Failure::new(format!("no machine of group {group} is present")));
         }
         Ok(Self { lookup, machines })
+    }
+
+    /// Selects the machines that have a reboot request, including absent ones.
+    async fn all_requested(client: &Client, group: &RebootGroup) -> Result<Self, Failure> {
+        let lookup = load_machine_lookup(client, &RebootGroupStatus::read(client, group).await?).await?;
+        let requests = RebootRecords::new(client.clone(), group.clone()).list_requests().await?;
+        Ok(Self { lookup, machines: requests.into_keys().collect() })
     }
 
     /// Returns the id and display name of the single selected machine.

@@ -23,6 +23,9 @@ pub(super) fn format_group_status(overview: &RebootGroupStatus, lookup: &Machine
         text.push_str(&format_machine_table(overview, lookup, wall_time()));
     }
     text.push_str(&format_machine_pauses(overview, lookup));
+    for (id, notes) in &overview.notes {
+        text.extend(notes.iter().map(|note| format!("{} {note}\n", lookup.display_name(id))));
+    }
     for (id, other_managers) in &overview.other_reboot_managers {
         let (name, other_managers) = (lookup.display_name(id), other_managers.join(", "));
         text.push_str(&format!(
@@ -46,7 +49,8 @@ pub(in crate::cli) fn format_reboot_notices(overview: &RebootGroupStatus, known:
             reboot_request_command_line(&overview.group, &name)
         )
     });
-    paused.chain(required).collect()
+    let patch = overview.patch.iter().map(|patch| format!("{}\n", patch.text));
+    paused.chain(patch).chain(required).collect()
 }
 
 /// Returns ", until TIME" for a pause that has an end time, or an empty string otherwise.

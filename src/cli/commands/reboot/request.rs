@@ -41,6 +41,9 @@ pub(super) struct Args {
 pub(super) struct CancelArgs {
     #[command(flatten)]
     whom: RebootTargetArgs,
+    /// Cancel all requests of the group
+    #[arg(long, conflicts_with = "machines")]
+    all: bool,
 }
 
 #[derive(clap::Args, Debug)]
@@ -67,6 +70,7 @@ pub(super) async fn request_reboots(
         reason: args.reason,
         ignore_windows: args.now,
         via_fleetlock: false,
+        patch: false,
     };
     let reboot_watch =
         if args.wait { Some(GroupRebootWatcher::start(&client, &group, output).await?) } else { None };
@@ -113,13 +117,23 @@ pub(super) async fn cancel_reboots(
     client: Client,
     group: RebootGroup,
 ) -> Result<(), Failure> {
-    let selected = SelectedMachines::from_names(&client, &group, &args.whom.machines).await?;
+    let selected = match args.all {
+        true => SelectedMachines::all_requested(&client, &group).await?,
+        false => SelectedMachines::from_names(&client, &group, &args.whom.machines).await?,
+    };
+    if selected.machines.is_empty() {
+        outln!("group {group} has no reboot requests");
+    }
     let records = RebootRecords::new(client, group);
-    let mut not_requested = Vec::new();
+    let (mut not_requested, mut patching) = (Vec::new(), Vec::new());
     for id in &selected.machines {
         let name = selected.lookup.display_name(id);
-        if records.read_request(id).await?.0.is_none() {
+        let Some((request, _)) = records.read_request(id).await?.0 else {
             not_requested.push(name);
+            continue;
+        };
+        if request.patch {
+            patching.push(name);
             continue;
         }
         records.remove_request(id, None).await?;
@@ -128,7 +142,13 @@ pub(super) async fn cancel_reboots(
             record.filter(|it| it.phase != RebootPhase::Releasing || it.has_rebooted()).map(|it| it.phase);
         outln!("cancelled the reboot request for {name}{}", late_cancellation_warning(phase));
     }
-    if not_requested.is_empty() {
+    if !patching.is_empty() {
+        let names = patching.join(", ");
+        return Err(Failure::new(format!(
+            "a patch rollout has made the request for {names}; use `muster patch pause` or `cancel`"
+        )));
+    }
+    if args.all || not_requested.is_empty() {
         return Ok(());
     }
     Err(Failure::new(format!("no reboot request found for {}", not_requested.join(", "))))

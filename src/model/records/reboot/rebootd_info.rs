@@ -43,6 +43,32 @@ pub struct RebootdInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "required")]
     pub required_reboot: Option<PendingManualReboot>,
+    /// `None` if rebootd is of version 0.2 or earlier, which knows neither policies nor patch rollouts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<PolicyStatus>,
+    /// Whether the machine has a patch driver.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_patch: bool,
+    /// Whether the machine has a `notify_command`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_notify: bool,
+    /// Other programs on the machine that install updates.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_installers: Vec<String>,
+    /// Paths of the hooks that do not run, because they are not executable.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ignored_hooks: Vec<String>,
+}
+
+/// How a machine deviates from its group's reboot policy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyStatus {
+    /// Keys of the policy that are also set locally.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overridden: Vec<String>,
+    /// Why the machine cannot apply the policy. Its reboot window stays closed meanwhile.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }
 
 /// A reboot that a machine needs and that only an operator can start.

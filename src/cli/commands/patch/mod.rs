@@ -1,0 +1,205 @@
+//! `muster patch`.
+
+mod follow;
+mod render;
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use jiff::tz::TimeZone;
+use serde_json::json;
+
+use crate::cli::{Context, Failure, Format, block_on};
+use crate::client::Client;
+use crate::cluster::MachineLookup;
+use crate::cluster::patch::PatchRecords;
+use crate::config::{RebootdFragment, RebootdSettings};
+use crate::model::records::budget::MaxUnavailable;
+use crate::model::records::patch::DesiredRolloutState;
+use crate::model::time::calendar::CalendarSpec;
+use crate::ops::patch::{
+    PatchChange, PatchError, RolloutOverrides, change_rollout, remove_schedule, set_schedule,
+};
+use crate::reboot::lock::RebootLock;
+use crate::status::patch::PatchStatus;
+
+/// Install operating system updates in waves.
+#[derive(clap::Args, Debug)]
+#[command(
+    arg_required_else_help = false,
+    after_help = "All machines first download their updates, so later waves get the same versions as the first. Each machine \
+    installs like a reboot: in its window, with the lock and drained. See `muster help patching`."
+)]
+pub struct Args {
+    /// Reboot group to patch [default: this machine's group]
+    #[arg(long, global = true, value_name = "NAME")]
+    group: Option<String>,
+    #[command(subcommand)]
+    command: PatchSubcommand,
+}
+
+#[derive(Subcommand, Debug)]
+enum PatchSubcommand {
+    /// Download the updates on all machines, and show the packages and waves; installs nothing
+    ///
+    /// Exit status: 0 no updates, 1 error, 2 updates exist.
+    Plan(RolloutArgs),
+    /// Start a rollout
+    Start {
+        #[command(flatten)]
+        options: RolloutArgs,
+        /// Install exactly what this plan has shown, by default with its options
+        #[arg(long, value_name = "NUMBER")]
+        if_plan: Option<u64>,
+        /// Show progress until the rollout ends or stops, like `watch`
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Start a rollout at regular times
+    Schedule {
+        /// systemd calendar expression, such as "Tue 03:00", in this machine's time zone unless it names one
+        #[arg(value_name = "CALENDAR", required_unless_present = "remove")]
+        calendar: Option<String>,
+        #[command(flatten)]
+        options: RolloutArgs,
+        /// Remove the schedule
+        #[arg(long, conflicts_with_all = ["calendar", "waves", "soak", "canary"])]
+        remove: bool,
+    },
+    /// Show the latest rollout and the schedule; `-o extended` adds the packages
+    Status,
+    /// Show progress until the rollout ends or stops
+    ///
+    /// Exit status: 0 done, 1 cancelled, 2 stopped. Waits while the store is unavailable.
+    Watch,
+    /// Begin no further installation or reboot until `resume`
+    Pause,
+    /// Continue a paused rollout, or retry a stopped one
+    Resume {
+        /// Continue without these machines
+        #[arg(long, value_name = "MACHINE", value_delimiter = ',')]
+        skip: Vec<String>,
+    },
+    /// End the rollout; running installations finish
+    Cancel,
+}
+
+#[derive(clap::Args, Debug)]
+struct RolloutArgs {
+    /// Number or share of the machines that are patched after each wave [default: 1,10%,100%]
+    #[arg(long, value_name = "SIZES", value_delimiter = ',')]
+    waves: Option<Vec<MaxUnavailable>>,
+    /// Time for which the patched machines must stay healthy before the next wave [default: 1h]
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    soak: Option<Duration>,
+    /// Metadata of the machines that go first, such as role=staging
+    #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',', value_parser = parse_metadata)]
+    canary: Vec<(String, String)>,
+}
+
+fn parse_metadata(text: &str) -> Result<(String, String), &'static str> {
+    text.split_once('=').map(|(key, value)| (key.into(), value.into())).ok_or("expected KEY=VALUE")
+}
+
+impl From<RolloutArgs> for RolloutOverrides {
+    fn from(args: RolloutArgs) -> Self {
+        Self { waves: args.waves, soak: args.soak, canary: args.canary.into_iter().collect() }
+    }
+}
+
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    let mut fragment: RebootdFragment = context.section()?;
+    fragment.group = args.group.or(fragment.group);
+    let group = RebootdSettings::try_from(fragment)?.group;
+    let (client, output) = (Client::new(&context.client_settings()?)?, context.output);
+    let records = &PatchRecords::new(&client, &group);
+    block_on(async {
+        RebootLock::new(client.clone(), &group).require_group_exists().await?;
+        match args.command {
+            PatchSubcommand::Plan(options) => {
+                let order =
+                    change_rollout(records, &PatchChange::Plan(options.into())).await.map_err(to_failure)?;
+                follow::print_plan(records, order.number, output).await
+            }
+            PatchSubcommand::Start { options, if_plan, wait } => {
+                apply_and_print(records, PatchChange::Start(options.into(), if_plan), "started", output)
+                    .await?;
+                if wait {
+                    return follow::watch_rollout(records, output).await;
+                }
+                errln!("Next: {}", render::command_line(group.as_str(), "watch"));
+                Ok(())
+            }
+            PatchSubcommand::Schedule { calendar, options, .. } => {
+                change_schedule(records, calendar, options.into(), output).await
+            }
+            PatchSubcommand::Status => {
+                render::print_status(&PatchStatus::read(records).await?.with_packages(records).await?, output)
+            }
+            PatchSubcommand::Watch => follow::watch_rollout(records, output).await,
+            PatchSubcommand::Pause => apply_and_print(records, PatchChange::Pause, "paused", output).await,
+            PatchSubcommand::Cancel => {
+                apply_and_print(records, PatchChange::Cancel, "cancelled", output).await
+            }
+            PatchSubcommand::Resume { skip } => {
+                let rows = PatchStatus::read(records).await?.machines;
+                let lookup =
+                    MachineLookup::load(&client, rows.into_iter().map(|it| (it.machine, Some(it.hostname))))
+                        .await?;
+                let skip = skip.iter().map(|name| lookup.find(name)).collect::<Result<_, _>>()?;
+                apply_and_print(records, PatchChange::Resume(skip), "resumed", output).await
+            }
+        }
+    })
+}
+
+async fn apply_and_print(
+    records: &PatchRecords,
+    change: PatchChange,
+    verb: &str,
+    output: Format,
+) -> Result<(), Failure> {
+    let order = change_rollout(records, &change).await.map_err(to_failure)?;
+    let detail = match order.desired {
+        DesiredRolloutState::Running => render::format_options(&order.options),
+        _ => "running installations finish".into(),
+    };
+    match output {
+        Format::Json => jsonln!(json!(order)),
+        _ => outln!("{verb} patch rollout {} of group {}: {detail}", order.number, records.group),
+    }
+    Ok(())
+}
+
+async fn change_schedule(
+    records: &PatchRecords,
+    calendar: Option<String>,
+    overrides: RolloutOverrides,
+    output: Format,
+) -> Result<(), Failure> {
+    if let Some(text) = calendar {
+        let calendar = CalendarSpec::parse(&text, TimeZone::system(), |name| TimeZone::get(name).ok())
+            .map_err(Failure::usage)?;
+        set_schedule(records, &calendar, &overrides).await.map_err(to_failure)?;
+    } else if !remove_schedule(records).await? {
+        return Err(Failure::new(format!("group {} has no patch schedule", records.group)));
+    }
+    let status = PatchStatus::read(records).await?;
+    match output {
+        Format::Json => {
+            jsonln!(json!({ "schedule": status.schedule, "next_scheduled": status.next_scheduled }))
+        }
+        _ => outln!(
+            "{}",
+            render::format_schedule(&status).unwrap_or_else(|| "removed the patch schedule".into())
+        ),
+    }
+    Ok(())
+}
+
+fn to_failure(error: PatchError) -> Failure {
+    match error {
+        PatchError::InvalidWaves | PatchError::NeverDue => Failure::usage(error),
+        _ => Failure::new(error),
+    }
+}

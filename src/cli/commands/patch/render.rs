@@ -1,0 +1,127 @@
+//! Formats patch plans and rollouts.
+
+use serde_json::json;
+
+use crate::cli::terminal::table;
+use crate::cli::{Failure, Format};
+use crate::clock::wall_time;
+use crate::model::records::patch::{PatchSchedule, RolloutOptions, RolloutProgress};
+use crate::model::records::reboot::group_flag;
+use crate::status::patch::{PatchMachineRow, PatchStatus};
+
+pub(super) const NO_SCHEDULER_NOTE: &str = "no scheduler has taken up the rollout yet; it needs a muster-agent of this version that holds the scheduler lease";
+/// Number of failed machines whose output is printed. A broken repository fails all machines alike.
+const MAX_DETAILED_FAILURES: usize = 3;
+
+pub(super) fn print_status(status: &PatchStatus, output: Format) -> Result<(), Failure> {
+    if output == Format::Json {
+        jsonln!(json!(status));
+        return Ok(());
+    }
+    let schedule = format_schedule(status).map(|line| line + "\n").unwrap_or_default();
+    let Some(rollout) = &status.rollout else {
+        out!("group {} has had no patch rollout\n{schedule}", status.group);
+        return Ok(());
+    };
+    let age = table::format_duration(rollout.stage_since.age_seconds(wall_time()));
+    outln!(
+        "{}\n{}; in this stage for {age}\n{schedule}",
+        rollout.describe(),
+        format_options(&rollout.order.options)
+    );
+    if status.awaits_scheduler {
+        outln!("{NO_SCHEDULER_NOTE}\n");
+    }
+    if !status.packages.is_empty() && (rollout.is_plan() || output == Format::Extended) {
+        let rows = status.packages.iter().map(|it| {
+            let note = if it.has_canary { "" } else { "no canary has it" };
+            vec![
+                it.name.clone(),
+                it.version.clone(),
+                it.platform.clone(),
+                it.machines.len().to_string(),
+                note.into(),
+            ]
+        });
+        outln!(
+            "{}",
+            table::render(&["PACKAGE", "VERSION", "PLATFORM", "MACHINES", "NOTE"], &Vec::from_iter(rows))
+        );
+    }
+    let rows = status.machines.iter().map(|row| {
+        let wave = row.wave.map(|wave| wave.to_string()).unwrap_or_default();
+        vec![machine_name(row), wave, row.state.clone(), note_with_names(status, row)]
+    });
+    out!("{}", table::render(&["MACHINE", "WAVE", "STATE", "NOTE"], &Vec::from_iter(rows)));
+    for row in status.machines.iter().filter(|row| !row.other_installers.is_empty()) {
+        outln!(
+            "{} also gets updates from {}, which bypasses the waves",
+            machine_name(row),
+            row.other_installers.join(", ")
+        );
+    }
+    out!("{}", format_failures(status, rollout));
+    if rollout.is_plan() && !rollout.waves.is_empty() {
+        outln!("\nNext: {} --if-plan {}", command_line(&status.group, "start"), rollout.order.number);
+    }
+    Ok(())
+}
+
+/// Formats the packages and last output of the failed machines, and what to do about a stopped rollout.
+pub(super) fn format_failures(status: &PatchStatus, rollout: &RolloutProgress) -> String {
+    let culprit = rollout.stop.as_ref().and_then(|stop| stop.machine.as_ref());
+    let failed = status.machines.iter().filter(|row| Some(&row.machine) == culprit || !row.output.is_empty());
+    let mut text = String::new();
+    for row in failed.take(MAX_DETAILED_FAILURES) {
+        let packages = status.packages.iter().filter(|it| it.machines.contains(&row.machine));
+        let packages: Vec<String> = packages.map(|it| format!("{} {}", it.name, it.version)).collect();
+        if !packages.is_empty() {
+            text += &format!("\nPackages of {}: {}\n", machine_name(row), packages.join(", "));
+        }
+        if !row.output.is_empty() {
+            text += &format!("\nLast output on {}:\n  {}\n", machine_name(row), row.output.join("\n  "));
+        }
+    }
+    if rollout.stop.is_some() && !rollout.is_plan() {
+        let [resume, cancel] = ["resume", "cancel"].map(|verb| command_line(&status.group, verb));
+        text += &format!(
+            "\nNext: `{resume}` retries, with `--skip MACHINE` without that machine; `{cancel}` gives up\n"
+        );
+    }
+    text
+}
+
+pub(super) fn format_options(options: &RolloutOptions) -> String {
+    let waves: Vec<String> = options.waves.iter().map(ToString::to_string).collect();
+    let canary: String =
+        options.canary.iter().map(|(key, value)| format!(", canary {key}={value}")).collect();
+    format!("waves {}, soak {}{canary}", waves.join(","), humantime::format_duration(options.soak()))
+}
+
+pub(super) fn format_schedule(status: &PatchStatus) -> Option<String> {
+    let PatchSchedule { times, options } = status.schedule.as_ref()?;
+    let next = match status.next_scheduled {
+        Some(time) => format!("next at {time}"),
+        None if status.rollout.as_ref().is_some_and(RolloutProgress::is_active) => {
+            "blocked by the current rollout".into()
+        }
+        None => "no further time".into(),
+    };
+    Some(format!("Schedule: {} ({}), {}; {next}", times.calendar, times.time_zone, format_options(options)))
+}
+
+pub(super) fn machine_name(row: &PatchMachineRow) -> String {
+    format!("{}/{}", row.hostname, row.machine.short())
+}
+
+pub(super) fn note_with_names(status: &PatchStatus, row: &PatchMachineRow) -> String {
+    let named = status
+        .machines
+        .iter()
+        .filter(|it| it.machine.as_str() != it.machine.short() && row.note.contains(it.machine.as_str()));
+    named.fold(row.note.clone(), |note, other| note.replace(other.machine.as_str(), &machine_name(other)))
+}
+
+pub(super) fn command_line(group: &str, verb: &str) -> String {
+    format!("muster patch {verb}{}", group_flag(group))
+}

@@ -1,0 +1,114 @@
+//! Lists the settings of a machine with their values and sources.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::Config;
+use super::reboot_policy::RebootPolicy;
+use super::store::urls::redact_userinfo;
+
+/// The source of the default values. `documented_test.rs` keeps it equal to the code.
+const SETTINGS_REFERENCE: &str = include_str!("../../contrib/doc/settings.md");
+const SECRET_KEYS: [&str; 3] = ["client.password", "rebootd.listen_secret", "store.discovery"];
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettingValue {
+    pub value: Value,
+    /// A file, an environment variable, the reboot policy or `default`.
+    pub source: String,
+}
+
+/// Settings by dotted key, without secrets and without those that have no value.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct SettingsListing {
+    pub settings: BTreeMap<String, SettingValue>,
+    pub warnings: Vec<String>,
+}
+
+impl SettingsListing {
+    /// Lists the defaults, overridden by `policy` and then by `config`.
+    pub fn new(config: &Config, policy: &RebootPolicy) -> Self {
+        let mut listing = Self { settings: documented_defaults(), warnings: config.ignored_file_warnings() };
+        listing.warnings.extend(config.errors.values().map(ToString::to_string));
+        let overridden = policy.overridden_keys(&config.section().unwrap_or_default());
+        for (key, value) in policy.values().iter().filter(|(key, _)| !overridden.contains(key)) {
+            listing.settings.insert(
+                format!("rebootd.{key}"),
+                SettingValue { value: json!(value), source: "reboot policy".into() },
+            );
+        }
+        for (section, value) in &config.merged {
+            listing.add(config, section, &json!(value));
+        }
+        listing
+    }
+
+    fn add(&mut self, config: &Config, key: &str, value: &Value) {
+        match value {
+            Value::Object(table) => {
+                // A table that is set in part keeps the defaults of its other keys.
+                if let Some(SettingValue { value: Value::Object(defaults), source }) =
+                    self.settings.remove(key)
+                {
+                    let entry = |(name, value)| {
+                        (format!("{key}.{name}"), SettingValue { value, source: source.clone() })
+                    };
+                    self.settings.extend(defaults.into_iter().map(entry));
+                }
+                table.iter().for_each(|(name, value)| self.add(config, &format!("{key}.{name}"), value));
+            }
+            _ => {
+                let value =
+                    if SECRET_KEYS.contains(&key) { "…".into() } else { without_passwords(key, value) };
+                self.settings.insert(
+                    key.into(),
+                    SettingValue { value, source: config.sources.source_of(key).unwrap_or_default().into() },
+                );
+            }
+        }
+    }
+}
+
+fn without_passwords(key: &str, value: &Value) -> Value {
+    match value {
+        Value::Array(items) => items.iter().map(|item| without_passwords(key, item)).collect(),
+        Value::String(text) if text.contains("://") || matches!(key, "client.endpoints" | "store.join") => {
+            redact_userinfo(text).into()
+        }
+        other => other.clone(),
+    }
+}
+
+fn documented_defaults() -> BTreeMap<String, SettingValue> {
+    let mut defaults = BTreeMap::new();
+    for (section, rows) in
+        SETTINGS_REFERENCE.split("\n## [").skip(1).filter_map(|part| part.split_once("]\n"))
+    {
+        for row in rows.lines() {
+            let ["| ", key, " | ", text, ..] = row.split('`').collect::<Vec<_>>()[..] else { continue };
+            let literal = toml::from_str::<toml::Table>(&format!("value = {text}"))
+                .ok()
+                .and_then(|mut it| it.remove("value"));
+            let value =
+                literal.filter(|it| !it.is_float()).map_or_else(|| text.into(), |literal| json!(literal));
+            defaults.insert(format!("{section}.{key}"), SettingValue { value, source: "default".into() });
+        }
+    }
+    defaults
+}
+
+/// Formats a value as one line of TOML.
+pub fn format_setting_value(value: &Value) -> String {
+    match value {
+        Value::Array(items) => {
+            format!("[{}]", items.iter().map(format_setting_value).collect::<Vec<_>>().join(", "))
+        }
+        Value::Object(table) => {
+            let entries = table.iter().map(|(key, value)| format!("{key} = {}", format_setting_value(value)));
+            format!("{{ {} }}", entries.collect::<Vec<_>>().join(", "))
+        }
+        scalar => scalar.to_string(),
+    }
+}

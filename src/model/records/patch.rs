@@ -1,0 +1,379 @@
+//! Records of patch rollouts, below `/muster/patch/GROUP`.
+//!
+//! Operators write the order and the schedule, the scheduler writes the progress, and each machine its own report and
+//! frozen updates. No record carries a command or a package source.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::budget::MaxUnavailable;
+use super::reboot::RebootSchedule;
+use crate::ids::{MachineId, UnitName};
+use crate::model::RecordTime;
+
+pub const PATCH_DIR: &str = "/muster/patch";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RolloutOptions {
+    /// Number or share of the machines that are patched at the end of each wave. The rest form a last wave.
+    pub waves: Vec<MaxUnavailable>,
+    pub soak_seconds: u64,
+    /// Metadata of the machines that go first.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub canary: BTreeMap<String, String>,
+}
+
+impl Default for RolloutOptions {
+    fn default() -> Self {
+        let waves = vec![MaxUnavailable::Count(1), MaxUnavailable::Percent(10), MaxUnavailable::Percent(100)];
+        Self { waves, soak_seconds: 60 * 60, canary: BTreeMap::new() }
+    }
+}
+
+impl RolloutOptions {
+    pub fn soak(&self) -> Duration {
+        Duration::from_secs(self.soak_seconds)
+    }
+
+    pub fn selects_canary(&self, metadata: &BTreeMap<String, String>) -> bool {
+        self.canary.iter().all(|(key, value)| metadata.get(key) == Some(value))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DesiredRolloutState {
+    /// Freeze the updates, but install nothing.
+    Planned,
+    Running,
+    Paused,
+    Cancelled,
+}
+
+/// `rollout`: an operator's order to patch the group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RolloutOrder {
+    pub number: u64,
+    /// Time of the order, or the time at which a scheduled rollout was due.
+    pub since: RecordTime,
+    pub desired: DesiredRolloutState,
+    /// Number of times that the rollout was resumed after a stop. Failures of earlier attempts no longer count.
+    #[serde(default)]
+    pub attempt: u32,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub skip: BTreeSet<MachineId>,
+    pub options: RolloutOptions,
+}
+
+impl RolloutOrder {
+    pub fn new(number: u64, since: Timestamp, desired: DesiredRolloutState, options: RolloutOptions) -> Self {
+        Self { number, since: RecordTime::new(since), desired, attempt: 0, skip: BTreeSet::new(), options }
+    }
+}
+
+/// `schedule`: an operator's standing order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PatchSchedule {
+    #[serde(flatten)]
+    pub times: RebootSchedule,
+    pub options: RolloutOptions,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RolloutStage {
+    Freezing,
+    Planned,
+    Installing,
+    /// Units move back to the machines of the wave.
+    Returning,
+    Soaking,
+    Done,
+    Cancelled,
+}
+
+/// Why a machine of the group is not patched.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "cause", rename_all = "kebab-case")]
+pub enum PatchExclusion {
+    Absent,
+    NoDriver,
+    Unresponsive,
+    Operator,
+    /// The machine has frozen another version than a machine that goes before it.
+    Held {
+        package: String,
+        version: String,
+        expected: String,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RolloutStop {
+    pub machine: Option<MachineId>,
+    /// Human-readable reason, which names the machine.
+    pub reason: String,
+    /// The machine that runs its `notify_command`.
+    pub notifier: Option<MachineId>,
+}
+
+/// `progress`: the state of the latest rollout. All machines watch it, so it changes only a few times per wave.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RolloutProgress {
+    /// The order as the scheduler last saw it, or as it derived it from the schedule.
+    pub order: RolloutOrder,
+    pub stage: RolloutStage,
+    pub stage_since: RecordTime,
+    /// Index of the current wave.
+    pub wave: usize,
+    pub waves: Vec<Vec<MachineId>>,
+    pub excluded: BTreeMap<MachineId, PatchExclusion>,
+    pub stop: Option<RolloutStop>,
+    /// End of the last rollout that was more than a plan. Scheduled times before it have lapsed.
+    pub last_ended: Option<RecordTime>,
+}
+
+impl RolloutProgress {
+    pub fn new(order: RolloutOrder, last_ended: Option<RecordTime>) -> Self {
+        let (stage, stage_since) = (RolloutStage::Freezing, order.since);
+        Self {
+            order,
+            stage,
+            stage_since,
+            wave: 0,
+            waves: Vec::new(),
+            excluded: BTreeMap::new(),
+            stop: None,
+            last_ended,
+        }
+    }
+
+    pub fn is_plan(&self) -> bool {
+        self.order.desired == DesiredRolloutState::Planned
+    }
+
+    pub fn has_ended(&self) -> bool {
+        matches!(self.stage, RolloutStage::Done | RolloutStage::Cancelled)
+    }
+
+    /// Returns whether the rollout keeps another one from starting.
+    pub fn is_active(&self) -> bool {
+        !self.has_ended() && !self.is_plan()
+    }
+
+    /// Returns whether the rollout changes only when an operator acts.
+    pub fn is_at_rest(&self) -> bool {
+        self.has_ended() || self.stop.is_some() || self.is_plan() && self.stage == RolloutStage::Planned
+    }
+
+    /// Returns the machines of the current and earlier waves, except the excluded ones.
+    pub fn admitted(&self) -> impl Iterator<Item = &MachineId> {
+        let machines = self.waves.iter().take(self.wave.saturating_add(1)).flatten();
+        machines.filter(|id| !self.excluded.contains_key(*id))
+    }
+
+    pub fn allows_installation(&self, id: &MachineId) -> bool {
+        self.order.desired == DesiredRolloutState::Running
+            && self.stage == RolloutStage::Installing
+            && self.stop.is_none()
+            && self.admitted().any(|admitted| admitted == id)
+    }
+
+    /// Identifies the current soak. A resumed rollout soaks again.
+    pub fn soak_id(&self) -> (usize, u32) {
+        (self.wave, self.order.attempt)
+    }
+
+    /// Takes over a changed order for the same rollout.
+    fn follow(&mut self, order: &RolloutOrder) {
+        if self.has_ended() {
+            return;
+        }
+        if order.attempt != self.order.attempt {
+            self.stop = None;
+        }
+        let (old, new) = (&self.order.options, &order.options);
+        if self.stage == RolloutStage::Planned && (&old.waves, &old.canary) != (&new.waves, &new.canary) {
+            // The machines keep what they have frozen, and the scheduler assigns the waves again.
+            self.stage = RolloutStage::Freezing;
+        }
+        let is_retry = (order.attempt, &order.skip) != (self.order.attempt, &self.order.skip);
+        if is_retry && matches!(self.stage, RolloutStage::Returning | RolloutStage::Soaking) {
+            self.stage = RolloutStage::Installing;
+        }
+        if order.desired == DesiredRolloutState::Cancelled {
+            (self.stage, self.stop) = (RolloutStage::Cancelled, None);
+        }
+        self.excluded.extend(order.skip.iter().map(|id| (id.clone(), PatchExclusion::Operator)));
+        self.order = order.clone();
+    }
+
+    /// Describes the state in one line, such as `patch rollout 3 is installing wave 1 of 2`.
+    pub fn describe(&self) -> String {
+        let wave = format!("wave {} of {}", self.wave.saturating_add(1), self.waves.len());
+        let state = match (&self.stop, self.stage) {
+            (Some(stop), _) => format!("has stopped: {}", stop.reason),
+            (_, RolloutStage::Cancelled) => "is cancelled".into(),
+            (_, RolloutStage::Done) => {
+                format!(
+                    "is done: {} patched, {} skipped or held",
+                    self.admitted().count(),
+                    self.excluded.len()
+                )
+            }
+            _ if self.order.desired == DesiredRolloutState::Paused => "is paused".into(),
+            (_, RolloutStage::Freezing) => "is freezing the updates".into(),
+            (_, RolloutStage::Planned) => "is ready".into(),
+            (_, RolloutStage::Installing) => format!("is installing {wave}"),
+            (_, RolloutStage::Returning) => format!("is moving units back to {wave}"),
+            (_, RolloutStage::Soaking) => {
+                format!("is soaking {wave} for {}", humantime::format_duration(self.order.options.soak()))
+            }
+        };
+        format!("patch {} {} {state}", if self.is_plan() { "plan" } else { "rollout" }, self.order.number)
+    }
+}
+
+/// The three records that steer a group's rollouts. An index is that of the key's last change.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RolloutRecords {
+    pub order: Option<RolloutOrder>,
+    pub order_index: Option<u64>,
+    pub schedule: Option<PatchSchedule>,
+    pub progress: Option<RolloutProgress>,
+    pub progress_index: Option<u64>,
+    /// Store index from which to watch the records.
+    pub index: u64,
+}
+
+/// Time by which the scheduler's clock may be ahead when it starts a scheduled rollout.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(15 * 60);
+
+impl RolloutRecords {
+    /// Returns the latest rollout with the operator's order applied, even if the scheduler has not seen that yet.
+    pub fn current(&self) -> Option<RolloutProgress> {
+        let Some(order) = &self.order else { return self.progress.clone() };
+        let mut progress = match &self.progress {
+            Some(progress) if progress.order.number > order.number => return Some(progress.clone()),
+            Some(progress) if progress.order.number == order.number => progress.clone(),
+            earlier => RolloutProgress::new(order.clone(), earlier.as_ref().and_then(|it| it.last_ended)),
+        };
+        progress.follow(order);
+        Some(progress)
+    }
+
+    /// Returns the latest rollout if an operator has ordered or scheduled it. Any machine can write the progress, so
+    /// that record alone permits nothing.
+    pub fn authorized(&self, now: Timestamp) -> Option<RolloutProgress> {
+        let current = self.current()?;
+        let due = Timestamp::from(current.order.since);
+        let is_scheduled = self.schedule.as_ref().is_some_and(|schedule| {
+            due.checked_sub(Duration::from_secs(1))
+                .is_ok_and(|before| schedule.times.next(before) == Some(due))
+                && now.checked_add(MAX_CLOCK_SKEW).is_ok_and(|latest| due <= latest)
+        });
+        let is_ordered = self.order.as_ref().is_some_and(|order| order.number == current.order.number);
+        (is_ordered || is_scheduled).then_some(current)
+    }
+
+    pub fn next_number(&self) -> u64 {
+        self.current().map_or(1, |current| current.order.number.saturating_add(1))
+    }
+
+    /// Returns when the next scheduled rollout is due. An active rollout blocks the schedule.
+    pub fn next_scheduled_time(&self) -> Option<Timestamp> {
+        let (times, current) = (&self.schedule.as_ref()?.times, self.current());
+        if current.iter().chain(&self.progress).any(RolloutProgress::is_active) {
+            return None;
+        }
+        times.next(current.and_then(|it| it.last_ended).unwrap_or(times.since).into())
+    }
+}
+
+/// A machine's steps through a rollout, in order. A failed installation returns to `Frozen`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MachinePatchState {
+    #[default]
+    Freezing,
+    Frozen,
+    Installing,
+    /// The packages are installed. The health checks, and perhaps a reboot, are still to come.
+    Installed,
+    Patched,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PatchFailure {
+    pub attempt: u32,
+    pub reason: String,
+    /// Last lines of the driver's output.
+    pub output: Vec<String>,
+}
+
+/// `machines/ID`: a machine's part in the latest rollout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PatchReport {
+    pub rollout: u64,
+    /// Start of the rollout. Numbers repeat after the records were deleted or restored from a backup.
+    pub rollout_since: Option<RecordTime>,
+    /// Attempt in which the machine last began to freeze or install.
+    pub attempt: u32,
+    pub state: MachinePatchState,
+    /// Release and architecture.
+    pub platform: String,
+    pub is_store_member: bool,
+    /// The driver's advice after an interrupted installation. Muster only prints it.
+    pub repair: Option<String>,
+    /// Units that ran on the machine before its drain.
+    pub units: BTreeSet<UnitName>,
+    /// Units that had failed before the installation.
+    pub failed_before: BTreeSet<String>,
+    /// Units that did not pass their health checks before the installation.
+    pub unhealthy_before: BTreeSet<String>,
+    /// Boot of the installation, and later the boot that last passed the health checks.
+    pub boot_id: Option<String>,
+    pub needs_reboot: bool,
+    /// Human-readable reason why the soak time does not count at present.
+    pub waits_for: Option<String>,
+    /// The [`RolloutProgress::soak_id`] that the machine has completed.
+    pub soaked: Option<(usize, u32)>,
+    pub failure: Option<PatchFailure>,
+    /// Attempt whose stop this machine has passed to its `notify_command`.
+    pub notified: Option<u32>,
+}
+
+impl PatchReport {
+    pub fn belongs_to(&self, order: &RolloutOrder) -> bool {
+        (self.rollout, self.rollout_since) == (order.number, Some(order.since))
+    }
+
+    pub fn failure_in(&self, order: &RolloutOrder) -> Option<&PatchFailure> {
+        self.failure.as_ref().filter(|failure| failure.attempt == order.attempt)
+    }
+
+    /// Returns whether the rollout may have changed the machine.
+    pub fn has_begun_installation(&self) -> bool {
+        self.boot_id.is_some()
+    }
+
+    /// Returns the end of a sentence about an interrupted installation.
+    pub fn repair_advice(&self) -> String {
+        self.repair.as_ref().map(|command| format!("; run `{command}` there")).unwrap_or_default()
+    }
+}
+
+/// `packages/ID`: the version of each package that a machine would install, by name.
+pub type FrozenPackages = BTreeMap<String, String>;
+
+/// Value of the rebalancing request while a rollout moves units back, instead of evening out their numbers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReturnRequest {
+    pub since: RecordTime,
+    pub group: String,
+    pub returns: BTreeMap<UnitName, MachineId>,
+}

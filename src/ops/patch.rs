@@ -1,0 +1,266 @@
+//! Plans, starts, schedules, pauses, resumes and cancels patch rollouts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use crate::clock::wall_time;
+use crate::cluster::patch::{PatchMember, PatchRecordError, PatchRecords, ROLE_ADVICE};
+use crate::ids::MachineId;
+use crate::model::records::budget::MaxUnavailable;
+use crate::model::records::machine::SchedulerLease;
+use crate::model::records::patch::{
+    DesiredRolloutState, PATCH_DIR, PatchSchedule, RolloutOptions, RolloutOrder, RolloutProgress,
+    RolloutRecords, RolloutStage,
+};
+use crate::model::records::reboot::{RebootGroup, RebootRecord, RebootSchedule};
+use crate::model::time::calendar::CalendarSpec;
+use crate::model::{RecordTime, SCHEDULER_LEASE_KEY};
+use crate::reboot::RebootError;
+use crate::reboot::lock::RebootLock;
+use crate::schedule::budget;
+
+/// Options as an operator gives them. Missing ones are the defaults, or those of the plan that is started.
+#[derive(Clone, Debug, Default)]
+pub struct RolloutOverrides {
+    pub waves: Option<Vec<MaxUnavailable>>,
+    pub soak: Option<Duration>,
+    pub canary: BTreeMap<String, String>,
+}
+
+impl RolloutOverrides {
+    fn apply(&self, base: RolloutOptions) -> Result<RolloutOptions, PatchError> {
+        let waves = self.waves.clone().unwrap_or(base.waves);
+        let (mut count, mut percent) = (0, 0);
+        let grows = |size: &MaxUnavailable| match *size {
+            MaxUnavailable::Count(size) => percent < 100 && std::mem::replace(&mut count, size) < size,
+            MaxUnavailable::Percent(size) => std::mem::replace(&mut percent, size) < size,
+        };
+        if !waves.iter().all(grows) {
+            return Err(PatchError::InvalidWaves);
+        }
+        Ok(RolloutOptions {
+            waves,
+            soak_seconds: self.soak.map_or(base.soak_seconds, |soak| soak.as_secs()),
+            canary: if self.canary.is_empty() { base.canary } else { self.canary.clone() },
+        })
+    }
+}
+
+#[derive(Clone, Debug)]
+pub enum PatchChange {
+    Plan(RolloutOverrides),
+    /// Starts a rollout, which installs what the plan with the given number has frozen, or else freezes anew.
+    Start(RolloutOverrides, Option<u64>),
+    Pause,
+    /// Retries or continues, without the given machines.
+    Resume(BTreeSet<MachineId>),
+    Cancel,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum PatchError {
+    #[error(
+        "invalid waves: each size includes the earlier waves, so the sizes must grow from at least 1, as in 1,10%,100%"
+    )]
+    InvalidWaves,
+    #[error("the schedule has no future time")]
+    NeverDue,
+    #[error("{0}; a group has one rollout at a time, so let it finish or run `muster patch cancel`")]
+    Active(String),
+    #[error("no patch rollout is in progress")]
+    NotActive,
+    #[error("{0}; it is neither paused nor stopped")]
+    NotResumable(String),
+    #[error("plan {0} is not the latest completed plan; run `muster patch plan` again")]
+    StalePlan(u64),
+    #[error("{0} is still installing; wait until `muster reboot status` no longer shows that")]
+    Installing(String),
+    #[error(
+        "no present machine of group {0} runs a muster-rebootd with a patch driver; see `muster help patching`"
+    )]
+    NoMachines(RebootGroup),
+    #[error("no present machine of the group has the metadata of --canary")]
+    NoCanary,
+    #[error("machine {0} is not in this reboot group")]
+    NotInGroup(MachineId),
+    #[error(
+        "the scheduler runs on {0}, whose Muster is too old for patch rollouts; upgrade it, or restart its muster-agent"
+    )]
+    OldScheduler(String),
+    #[error("the machines may not read {PATCH_DIR}{ROLE_ADVICE}")]
+    OldRoles,
+    #[error("another user has just changed the rollout; see `muster patch status`")]
+    Conflict,
+    #[error(transparent)]
+    Records(#[from] PatchRecordError),
+    #[error(transparent)]
+    Reboot(#[from] RebootError),
+}
+
+/// Returns the order that carries out `change`.
+fn plan_order(
+    stored: &RolloutRecords,
+    change: &PatchChange,
+    now: Timestamp,
+) -> Result<RolloutOrder, PatchError> {
+    use DesiredRolloutState as Desired;
+    let new = |desired, overrides: &RolloutOverrides| -> Result<RolloutOrder, PatchError> {
+        Ok(RolloutOrder::new(stored.next_number(), now, desired, overrides.apply(RolloutOptions::default())?))
+    };
+    match (change, stored.current().filter(RolloutProgress::is_active)) {
+        (PatchChange::Plan(_) | PatchChange::Start(..), Some(active)) => {
+            Err(PatchError::Active(active.describe()))
+        }
+        (PatchChange::Plan(overrides), None) => new(Desired::Planned, overrides),
+        (PatchChange::Start(overrides, None), None) => new(Desired::Running, overrides),
+        (PatchChange::Start(overrides, Some(number)), None) => {
+            let plan =
+                stored.current().filter(|it| it.order.number == *number && it.stage == RolloutStage::Planned);
+            let order = plan.ok_or(PatchError::StalePlan(*number))?.order;
+            Ok(RolloutOrder { desired: Desired::Running, options: overrides.apply(order.options)?, ..order })
+        }
+        (_, None) => Err(PatchError::NotActive),
+        (PatchChange::Pause, Some(active)) => Ok(RolloutOrder { desired: Desired::Paused, ..active.order }),
+        (PatchChange::Cancel, Some(active)) => {
+            Ok(RolloutOrder { desired: Desired::Cancelled, ..active.order })
+        }
+        (PatchChange::Resume(skip), Some(active)) => {
+            if active.stop.is_none() && active.order.desired == Desired::Running && skip.is_empty() {
+                return Err(PatchError::NotResumable(active.describe()));
+            }
+            let attempt = active.order.attempt.saturating_add(active.stop.is_some().into());
+            Ok(RolloutOrder {
+                desired: Desired::Running,
+                attempt,
+                skip: &active.order.skip | skip,
+                ..active.order
+            })
+        }
+    }
+}
+
+pub async fn change_rollout(
+    records: &PatchRecords,
+    change: &PatchChange,
+) -> Result<RolloutOrder, PatchError> {
+    let stored = records.read_rollout().await?;
+    let order = plan_order(&stored, change, wall_time())?;
+    let mut unlocked = Vec::new();
+    match change {
+        PatchChange::Plan(_) | PatchChange::Start(..) => {
+            let members = records.members(&order).await?;
+            members.values().try_for_each(require_not_installing)?;
+            check_group(records, &order.options, &members).await?;
+        }
+        PatchChange::Resume(skip) => {
+            let members = records.members(&order).await?;
+            for id in skip {
+                let member = members.get(id).ok_or_else(|| PatchError::NotInGroup(id.clone()))?;
+                require_not_installing(member)?;
+                // A lost or unhealthy machine keeps its slot, for which the others would wait.
+                if member
+                    .reboot
+                    .as_ref()
+                    .is_some_and(|it| it.took_lock && (it.health_timed_out || !member.is_present))
+                {
+                    unlocked.push(id);
+                }
+            }
+        }
+        PatchChange::Pause | PatchChange::Cancel => {}
+    }
+    write_order(records, &stored, &order).await?;
+    for id in unlocked {
+        RebootLock::new(records.client.clone(), &records.group).release(id).await?;
+    }
+    Ok(order)
+}
+
+pub async fn set_schedule(
+    records: &PatchRecords,
+    calendar: &CalendarSpec,
+    overrides: &RolloutOverrides,
+) -> Result<(), PatchError> {
+    let (now, options) = (wall_time(), overrides.apply(RolloutOptions::default())?);
+    let times = RebootSchedule::new(calendar, RecordTime::new(now));
+    let first = times.next(now).ok_or(PatchError::NeverDue)?;
+    let members =
+        records.members(&RolloutOrder::new(0, first, DesiredRolloutState::Running, options.clone())).await?;
+    check_group(records, &options, &members).await?;
+    confirm_active_rollout(records).await?;
+    records.put(&records.schedule_key(), &PatchSchedule { times, options }).await?;
+    Ok(())
+}
+
+/// Removes the schedule, and returns whether there was one. A rollout in progress continues.
+pub async fn remove_schedule(records: &PatchRecords) -> Result<bool, PatchError> {
+    confirm_active_rollout(records).await?;
+    Ok(records.remove(&records.schedule_key(), None).await?)
+}
+
+/// Gives a scheduled rollout an order of its own, because machines accept it only while its schedule exists.
+async fn confirm_active_rollout(records: &PatchRecords) -> Result<(), PatchError> {
+    let stored = records.read_rollout().await?;
+    match stored
+        .authorized(wall_time())
+        .filter(|it| it.is_active() && stored.order.as_ref() != Some(&it.order))
+    {
+        Some(active) => write_order(records, &stored, &active.order).await,
+        None => Ok(()),
+    }
+}
+
+async fn write_order(
+    records: &PatchRecords,
+    stored: &RolloutRecords,
+    order: &RolloutOrder,
+) -> Result<(), PatchError> {
+    records
+        .swap(&records.order_key(), stored.order_index, order)
+        .await?
+        .then_some(())
+        .ok_or(PatchError::Conflict)
+}
+
+fn require_not_installing(member: &PatchMember) -> Result<(), PatchError> {
+    match member.is_present && member.reboot.as_ref().is_some_and(RebootRecord::is_installing) {
+        true => Err(PatchError::Installing(member.info.hostname.clone())),
+        false => Ok(()),
+    }
+}
+
+/// Refuses a rollout that could not begin.
+async fn check_group(
+    records: &PatchRecords,
+    options: &RolloutOptions,
+    members: &BTreeMap<MachineId, PatchMember>,
+) -> Result<(), PatchError> {
+    let client = &records.client;
+    // Only root can read roles. Any other user with old roles has already been denied.
+    let covers =
+        |pattern: &String| pattern.strip_suffix('*').is_some_and(|prefix| PATCH_DIR.starts_with(prefix));
+    if client.role("machine").await.is_ok_and(|role| !role.permissions.read.iter().any(covers)) {
+        return Err(PatchError::OldRoles);
+    }
+    let able: Vec<&MachineId> =
+        members.iter().filter(|(_, it)| it.is_present && it.info.can_patch).map(|(id, _)| id).collect();
+    if able.is_empty() {
+        return Err(PatchError::NoMachines(records.group.clone()));
+    }
+    let lease = records.read::<SchedulerLease>(SCHEDULER_LEASE_KEY).await?;
+    if let Some(scheduler) =
+        lease.and_then(|(lease, _)| members.get(&lease.holder)).filter(|it| it.info.policy.is_none())
+    {
+        return Err(PatchError::OldScheduler(scheduler.info.hostname.clone()));
+    }
+    if !options.canary.is_empty() {
+        let machines = budget::read_cluster(client).await.map_err(PatchRecordError::from)?.machines;
+        if !able.into_iter().filter_map(|id| machines.get(id)).any(|it| options.selects_canary(&it.metadata))
+        {
+            return Err(PatchError::NoCanary);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,48 @@
+//! Installs a patch rollout's updates between the drain and the shutdown.
+
+use std::time::Duration;
+
+use super::{ActiveReboot, RebootCoordinator};
+use crate::model::records::reboot::PatchStep;
+use crate::reboot::RebootError;
+use crate::reboot::host::RebootHost;
+use crate::reboot::policy::lifecycle::RebootEvent;
+
+/// Delay before a patch request that the rollout does not allow is tried again. The request is usually gone by then.
+const REFUSAL_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+impl<H: RebootHost> RebootCoordinator<H> {
+    /// Returns the event that postpones a patch request, unless the rollout allows the installation now.
+    pub(super) async fn check_patch_request(
+        &self,
+        reboot: &mut ActiveReboot,
+    ) -> Result<Option<RebootEvent>, RebootError> {
+        let reason = match &self.installer {
+            _ if reboot.record.patch.is_none() => return Ok(None),
+            Some(installer) if installer.prepare().await? => return Ok(None),
+            Some(_) => "the patch rollout allows no installation",
+            None => {
+                self.context.records.remove_request(&self.context.id, reboot.record.request_index).await?;
+                "this machine has no patch driver"
+            }
+        };
+        self.postpone_reboot(reboot, reason, REFUSAL_RETRY_DELAY).await.map(Some)
+    }
+
+    /// Runs the installation, which nothing aborts. A reboot follows only if it is needed and still allowed; the
+    /// health checks follow in any case.
+    pub(super) async fn install(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
+        if !reboot.record.is_installing() || reboot.needs_write {
+            reboot.record.patch = Some(PatchStep::Installing);
+            reboot.record.set_blocker(None);
+            self.write_record(reboot).await?;
+        }
+        if let Some(installer) = &self.installer
+            && installer.install().await?
+            && self.context.check_pause_and_window(&reboot.record).await?.is_ok()
+        {
+            return Ok(RebootEvent::Drained);
+        }
+        Ok(RebootEvent::RebootSkipped)
+    }
+}

@@ -1,0 +1,131 @@
+//! The interface to a patch driver, the program that knows the machine's package manager.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::BoxFuture;
+use jiff::Timestamp;
+
+use crate::model::records::patch::{FrozenPackages, PatchReport};
+use crate::reboot::RebootError;
+
+/// Maximum size of what `freeze` prints, so that the frozen updates fit into one record.
+pub const MAX_FREEZE_OUTPUT_BYTES: usize = 256 << 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DriverVerb {
+    Freeze,
+    Install,
+    NeedsReboot,
+}
+
+impl DriverVerb {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Freeze => "freeze",
+            Self::Install => "install",
+            Self::NeedsReboot => "needs-reboot",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DriverCall {
+    pub verb: DriverVerb,
+    /// Name of the rollout, usable as a file name.
+    pub rollout: String,
+    pub attempt: u32,
+}
+
+impl DriverCall {
+    pub fn new(verb: DriverVerb, report: &PatchReport) -> Self {
+        let since = report.rollout_since.map_or(0, |since| Timestamp::from(since).as_second());
+        Self { verb, rollout: format!("{}-{since}", report.rollout), attempt: report.attempt }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct DriverOutcome {
+    /// Exit status; `None` if the driver was interrupted.
+    pub status: Option<i32>,
+    /// Standard output of `freeze`.
+    pub output: String,
+    /// Last lines of the remaining output.
+    pub log: Vec<String>,
+}
+
+impl DriverOutcome {
+    /// Describes an unsuccessful outcome of `step`, such as `the freeze`.
+    pub fn describe(&self, step: &str) -> String {
+        self.status.map_or_else(
+            || format!("{step} was interrupted"),
+            |status| format!("{step} failed with status {status}"),
+        )
+    }
+}
+
+/// What patching needs from the local machine.
+pub trait PatchHost: Send + Sync {
+    /// Runs the driver once per boot for each `call`, and never twice at a time. A repeated call, also by a later
+    /// rebootd, returns the outcome of the first. Dropping the future does not stop the driver.
+    fn run_driver(&self, call: DriverCall) -> BoxFuture<'_, Result<DriverOutcome, RebootError>>;
+
+    /// Returns the systemd units that have failed, including those that wait for an automatic restart.
+    fn failed_units(&self) -> BoxFuture<'_, Result<BTreeSet<String>, RebootError>>;
+
+    /// Returns the names of other software that installs updates by itself.
+    fn other_installers(&self) -> BoxFuture<'_, Vec<String>>;
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct FreezeOutput {
+    pub platform: String,
+    pub repair: Option<String>,
+    pub packages: FrozenPackages,
+}
+
+impl FreezeOutput {
+    /// Parses what `freeze` prints. The platform is required, so that a silent driver does not mean "up to date".
+    pub fn parse(text: &str) -> Result<Self, String> {
+        if text.len() > MAX_FREEZE_OUTPUT_BYTES {
+            return Err(format!("the driver printed more than {MAX_FREEZE_OUTPUT_BYTES} bytes"));
+        }
+        let mut output = Self::default();
+        for line in text.lines() {
+            match line.split_whitespace().collect::<Vec<_>>().as_slice() {
+                [] => {}
+                ["platform", words @ ..] => output.platform = words.join(" "),
+                ["repair", words @ ..] => output.repair = Some(words.join(" ")),
+                ["package", name, version] => {
+                    drop(output.packages.insert(name.to_string(), version.to_string()))
+                }
+                _ => {
+                    return Err(format!(
+                        "the driver printed \"{line:.100}\": expected platform, repair or package NAME VERSION"
+                    ));
+                }
+            }
+        }
+        if output.platform.is_empty() { Err("the driver printed no platform".into()) } else { Ok(output) }
+    }
+}
+
+/// Fuzz target for a driver's output; see [`crate::fuzzing`].
+#[cfg(any(test, fuzzing))]
+pub fn fuzz_freeze_output(input: &[u8]) {
+    let _ = FreezeOutput::parse(&String::from_utf8_lossy(input));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_complete_output_counts_as_a_freeze() {
+        let output = FreezeOutput::parse("platform debian 12\n\npackage a 1:2\n").unwrap();
+        assert_eq!((output.platform.as_str(), output.packages["a"].as_str()), ("debian 12", "1:2"));
+        let long = format!("platform a{}", "\n".repeat(MAX_FREEZE_OUTPUT_BYTES));
+        for text in ["", "package a 1", "platform a\npackage b", "platform a\nReading lists", &long] {
+            assert!(FreezeOutput::parse(text).is_err(), "{text:.30}");
+        }
+    }
+}

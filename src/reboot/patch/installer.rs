@@ -1,0 +1,256 @@
+//! Freezes and installs this machine's updates, and keeps its report.
+
+use std::sync::Arc;
+
+use tokio::sync::Notify;
+
+use super::driver::{DriverCall, DriverVerb, FreezeOutput, PatchHost};
+use super::unit_health::{BrokenUnits, launched_units};
+use crate::clock::wall_time;
+use crate::cluster::patch::{PatchRecordError, PatchRecords};
+use crate::ids::MachineId;
+use crate::model::Key;
+use crate::model::records::patch::{
+    MachinePatchState, PatchFailure, PatchReport, RolloutOrder, RolloutProgress,
+};
+use crate::model::records::reboot::RebootRecord;
+use crate::reboot::RebootError;
+use crate::reboot::host::RebootHost;
+use crate::reboot::member_probe::local_member_id;
+use crate::reboot::rebootd::context::RebootdContext;
+use crate::reboot::rebootd::triggers::TriggerDetector;
+
+pub struct PatchInstaller<H> {
+    pub(super) context: Arc<RebootdContext<H>>,
+    pub(super) host: Arc<dyn PatchHost>,
+    pub(super) records: PatchRecords,
+    /// Wakes the worker to withdraw a request that the rollout does not allow.
+    pub(super) request_refused: Notify,
+    triggers: Arc<TriggerDetector<H>>,
+}
+
+impl<H: RebootHost> PatchInstaller<H> {
+    pub fn new(
+        context: Arc<RebootdContext<H>>,
+        host: Arc<dyn PatchHost>,
+        triggers: Arc<TriggerDetector<H>>,
+    ) -> Self {
+        let records = PatchRecords::new(&context.client, context.records.group());
+        Self { context, host, records, request_refused: Notify::new(), triggers }
+    }
+
+    async fn read_report(&self) -> Result<PatchReport, RebootError> {
+        match self.records.read(&self.records.report_key(&self.context.id)).await {
+            // The roles of version 0.2 allow no rollouts, but must not hold up a reboot.
+            Err(error) if error.is_denied() => Ok(PatchReport::default()),
+            read => Ok(read?.map(|(report, _)| report).unwrap_or_default()),
+        }
+    }
+
+    /// Changes the report, unless another rollout, attempt or state has replaced the one in `seen`.
+    pub(super) async fn update(
+        &self,
+        seen: &PatchReport,
+        change: impl Fn(&mut PatchReport),
+    ) -> Result<PatchReport, RebootError> {
+        self.context.wait_until_machine_id_available().await?;
+        let mut report = PatchReport::default();
+        let update = |stored: Option<PatchReport>| {
+            let before = stored.unwrap_or_default();
+            report = before.clone();
+            if (report.rollout, report.attempt, report.state) == (seen.rollout, seen.attempt, seen.state) {
+                change(&mut report);
+            }
+            Ok::<_, PatchRecordError>((report != before).then(|| report.clone()))
+        };
+        self.context
+            .client
+            .update_record(&Key::new(self.records.report_key(&self.context.id)), update)
+            .await?;
+        Ok(report)
+    }
+
+    pub(super) async fn fail(
+        &self,
+        seen: &PatchReport,
+        attempt: u32,
+        reason: String,
+        output: Vec<String>,
+    ) -> Result<PatchReport, RebootError> {
+        tracing::error!(
+            rollout = seen.rollout,
+            reason,
+            "patching has failed on this machine; the rollout stops"
+        );
+        let failure = PatchFailure { attempt, reason, output };
+        self.update(seen, |report| {
+            (report.failure, report.waits_for) = (Some(failure.clone()), None);
+            if report.state == MachinePatchState::Installing {
+                report.state = MachinePatchState::Frozen;
+            }
+        })
+        .await
+    }
+
+    /// Returns the report, after recording the failure of an installation that a reboot has interrupted.
+    pub(super) async fn report(&self) -> Result<PatchReport, RebootError> {
+        let report = self.read_report().await?;
+        if report.state != MachinePatchState::Installing
+            || report.boot_id == Some(self.context.host.boot_id()?)
+        {
+            return Ok(report);
+        }
+        let reason = format!("the machine went down during the installation{}", report.repair_advice());
+        self.fail(&report, report.attempt, reason, Vec::new()).await
+    }
+
+    pub(super) async fn freeze(
+        &self,
+        order: &RolloutOrder,
+        mut report: PatchReport,
+    ) -> Result<(), RebootError> {
+        if !report.belongs_to(order) || report.attempt != order.attempt {
+            let new = PatchReport {
+                rollout: order.number,
+                rollout_since: Some(order.since),
+                attempt: order.attempt,
+                ..Default::default()
+            };
+            report = self.update(&report, |report| report.clone_from(&new)).await?;
+        }
+        if report.state != MachinePatchState::Freezing || report.failure.is_some() {
+            return Ok(());
+        }
+        let outcome = self.host.run_driver(DriverCall::new(DriverVerb::Freeze, &report)).await?;
+        let parsed = if outcome.status == Some(0) {
+            FreezeOutput::parse(&outcome.output)
+        } else {
+            Err(outcome.describe("the freeze"))
+        };
+        let frozen = match parsed {
+            Ok(frozen) => frozen,
+            Err(reason) => return self.fail(&report, report.attempt, reason, outcome.log).await.map(drop),
+        };
+        self.records.put(&self.records.packages_key(&self.context.id), &frozen.packages).await?;
+        let member = local_member_id(&self.context.client, &self.context.host.addresses()?).await;
+        let is_store_member = member.map_err(RebootError::store("list the store members"))?.is_some();
+        let units = launched_units(&self.context).await?;
+        let record_freeze = |report: &mut PatchReport| {
+            (report.state, report.is_store_member) = (MachinePatchState::Frozen, is_store_member);
+            (report.platform, report.repair, report.units) =
+                (frozen.platform.clone(), frozen.repair.clone(), units.clone());
+        };
+        self.update(&report, record_freeze).await.map(drop)
+    }
+
+    /// Returns the order that lets this machine install now, if any.
+    async fn permission(&self, report: &PatchReport) -> Result<Option<RolloutOrder>, RebootError> {
+        let rollout = self.records.read_rollout().await?.authorized(wall_time());
+        if let Some(rollout) = rollout.filter(|rollout| needs_request(rollout, report, &self.context.id)) {
+            // The scheduler may not have seen the failure of the machine that has just released the lock.
+            let reports = self.records.reports(&rollout.order).await?;
+            let has_failed =
+                |id: &MachineId| reports.get(id).is_some_and(|it| it.failure_in(&rollout.order).is_some());
+            if report.state > MachinePatchState::Frozen || !rollout.admitted().any(has_failed) {
+                return Ok(Some(rollout.order));
+            }
+        }
+        self.request_refused.notify_one();
+        Ok(None)
+    }
+
+    /// Returns whether the machine may drain for an installation. Notes the units that are unhealthy already.
+    pub async fn prepare(&self) -> Result<bool, RebootError> {
+        let report = self.report().await?;
+        let is_allowed = self.permission(&report).await?.is_some();
+        if is_allowed && !report.has_begun_installation() {
+            let health = BrokenUnits::read(&self.context, &*self.host).await?;
+            self.update(&report, |report| {
+                report.failed_before = &report.failed_before | &health.failed;
+                report.unhealthy_before = &report.unhealthy_before | &health.unhealthy;
+            })
+            .await?;
+        }
+        Ok(is_allowed)
+    }
+
+    /// Installs the frozen updates, or waits for an installation that has begun. Returns whether a reboot must follow.
+    pub async fn install(&self) -> Result<bool, RebootError> {
+        let (mut report, boot_id) = (self.report().await?, Some(self.context.host.boot_id()?));
+        if report.state == MachinePatchState::Frozen
+            && let Some(order) = self.permission(&report).await?
+        {
+            tracing::info!(rollout = order.number, "installing the frozen updates");
+            let begin = |report: &mut PatchReport| {
+                (report.state, report.attempt) = (MachinePatchState::Installing, order.attempt);
+                (report.boot_id, report.failure) = (boot_id.clone(), None);
+            };
+            report = self.update(&report, begin).await?;
+        }
+        if report.state == MachinePatchState::Installing {
+            report = self.complete_installation(&report).await?;
+        }
+        Ok(report.state == MachinePatchState::Installed
+            && report.needs_reboot
+            && report.boot_id == boot_id
+            && self.permission(&report).await?.is_some())
+    }
+
+    async fn complete_installation(&self, report: &PatchReport) -> Result<PatchReport, RebootError> {
+        let installed = self.host.run_driver(DriverCall::new(DriverVerb::Install, report)).await?;
+        if installed.status != Some(0) {
+            let advice = if installed.status.is_none() { report.repair_advice() } else { String::new() };
+            return self
+                .fail(report, report.attempt, installed.describe("the installation") + &advice, installed.log)
+                .await;
+        }
+        let checked = self.host.run_driver(DriverCall::new(DriverVerb::NeedsReboot, report)).await?;
+        if !matches!(checked.status, Some(0 | 1)) {
+            return self.fail(report, report.attempt, checked.describe("needs-reboot"), checked.log).await;
+        }
+        self.triggers.forget_check_results().await;
+        let needs_reboot =
+            checked.status == Some(1) || !self.triggers.file_and_command_triggers().await.is_empty();
+        self.update(report, |report| {
+            (report.state, report.needs_reboot) = (MachinePatchState::Installed, needs_reboot)
+        })
+        .await
+    }
+
+    /// Records that the machine has passed the health checks of `reboot`. Call this before the lock is released.
+    pub async fn confirm_health(&self, reboot: &RebootRecord) -> Result<(), RebootError> {
+        let (report, boot_id) = (self.report().await?, Some(self.context.host.boot_id()?));
+        match report.state {
+            // A soft-reboot has interrupted the driver.
+            MachinePatchState::Installing => self.complete_installation(&report).await.map(drop),
+            MachinePatchState::Installed => {
+                let failed =
+                    BrokenUnits::read(&self.context, &*self.host).await?.since(&report).describe_failure();
+                let attempt = self.records.read_rollout().await?.current().map_or(0, |it| it.order.attempt);
+                if let Some(reason) = failed {
+                    self.fail(&report, attempt, reason, Vec::new()).await?;
+                }
+                if !report.needs_reboot || reboot.rebooted || report.boot_id != boot_id {
+                    self.update(&report, |it| {
+                        (it.state, it.boot_id) = (MachinePatchState::Patched, boot_id.clone())
+                    })
+                    .await?;
+                }
+                Ok(())
+            }
+            MachinePatchState::Patched => {
+                self.update(&report, |it| it.boot_id.clone_from(&boot_id)).await.map(drop)
+            }
+            MachinePatchState::Freezing | MachinePatchState::Frozen => Ok(()),
+        }
+    }
+}
+
+/// Returns whether `rollout` calls for a reboot request of the machine `id`.
+pub(super) fn needs_request(rollout: &RolloutProgress, report: &PatchReport, id: &MachineId) -> bool {
+    let is_unfinished = (MachinePatchState::Frozen..MachinePatchState::Patched).contains(&report.state);
+    report.belongs_to(&rollout.order)
+        && is_unfinished
+        && report.failure_in(&rollout.order).is_none()
+        && rollout.allows_installation(id)
+}

@@ -1,0 +1,161 @@
+//! Watches a patched machine's health until the rollout ends, and measures its soak.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::installer::PatchInstaller;
+use super::unit_health::{BrokenUnits, describe_failed_unit, failed_cluster_unit};
+use crate::model;
+use crate::model::records::patch::{PatchReport, RolloutProgress, RolloutStage};
+use crate::model::records::reboot::RebootPhase;
+use crate::reboot::RebootError;
+use crate::reboot::host::RebootHost;
+use crate::reboot::policy::health;
+use crate::reboot::rebootd::context::RebootdContext;
+
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// Number of health checks in a soak, within the limits on their interval.
+const CHECKS_PER_SOAK: u32 = 60;
+/// Number of failures of `health_command` in a row that stop the rollout.
+const MAX_COMMAND_FAILURES: u32 = 3;
+
+enum SoakCheck {
+    Healthy,
+    /// The machine may recover, but the time does not count.
+    Unhealthy(String),
+    Rebooting,
+    Failed(String),
+}
+
+/// Healthy time in the current soak. It is kept in memory only, so a restart of rebootd begins the soak again.
+#[derive(Default)]
+pub(super) struct SoakMonitor {
+    /// Number of the rollout, and its `soak_id`.
+    soak: (u64, (usize, u32)),
+    healthy_for: Duration,
+    unhealthy_for: Duration,
+    command_failures: u32,
+}
+
+impl SoakMonitor {
+    /// Returns after reporting a failure. `index` is the store index at which `rollout` was read.
+    pub async fn watch<H: RebootHost>(
+        &mut self,
+        installer: &PatchInstaller<H>,
+        rollout: &RolloutProgress,
+        report: &PatchReport,
+        index: u64,
+    ) -> Result<(), RebootError> {
+        let soak = (rollout.order.number, rollout.soak_id());
+        if self.soak != soak {
+            *self = Self { soak, ..Self::default() };
+        }
+        let reason = tokio::select! {
+            reason = self.poll(installer, rollout, report.clone()) => reason?,
+            reason = next_unit_failure(&installer.context, report, index) => reason?,
+        };
+        let report = installer.fail(report, rollout.order.attempt, reason, Vec::new()).await?;
+        // An unexpected reboot stops only this attempt.
+        let boot_id = Some(installer.context.host.boot_id()?);
+        installer.update(&report, |report| report.boot_id.clone_from(&boot_id)).await.map(drop)
+    }
+
+    async fn poll<H: RebootHost>(
+        &mut self,
+        installer: &PatchInstaller<H>,
+        rollout: &RolloutProgress,
+        mut report: PatchReport,
+    ) -> Result<String, RebootError> {
+        let (soak, is_soaking) = (rollout.order.options.soak(), rollout.stage == RolloutStage::Soaking);
+        let interval = (soak / CHECKS_PER_SOAK).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
+        let mut last_healthy: Option<Instant> = None;
+        loop {
+            let previous = last_healthy.take();
+            let (mut soaked, mut waits_for) = (report.soaked, None);
+            match self.check(installer, rollout).await? {
+                SoakCheck::Healthy => {
+                    (last_healthy, self.unhealthy_for) = (Some(Instant::now()), Duration::ZERO);
+                    // A long gap between two checks, as in a store outage, proves nothing.
+                    self.healthy_for += previous
+                        .filter(|_| is_soaking)
+                        .map_or(Duration::ZERO, |at| at.elapsed().min(2 * interval));
+                    soaked = (is_soaking && self.healthy_for >= soak).then(|| rollout.soak_id()).or(soaked);
+                }
+                SoakCheck::Unhealthy(reason)
+                    if self.unhealthy_for < installer.context.settings().health_timeout =>
+                {
+                    self.unhealthy_for += interval;
+                    (soaked, waits_for) = (None, Some(reason));
+                }
+                SoakCheck::Unhealthy(reason) | SoakCheck::Failed(reason) => return Ok(reason),
+                SoakCheck::Rebooting => {}
+            }
+            if (soaked, &waits_for) != (report.soaked, &report.waits_for) {
+                report = installer
+                    .update(&report, |it| (it.soaked, it.waits_for) = (soaked, waits_for.clone()))
+                    .await?;
+            }
+            sleep(interval).await;
+        }
+    }
+
+    async fn check<H: RebootHost>(
+        &mut self,
+        installer: &PatchInstaller<H>,
+        rollout: &RolloutProgress,
+    ) -> Result<SoakCheck, RebootError> {
+        let context = &installer.context;
+        if is_rebooting(context).await? {
+            return Ok(SoakCheck::Rebooting);
+        }
+        let report = installer.report().await?;
+        if report.boot_id != Some(context.host.boot_id()?) {
+            return Ok(SoakCheck::Failed("the machine has rebooted unexpectedly".into()));
+        }
+        let units = BrokenUnits::read(context, &*installer.host).await?.since(&report);
+        if let Some(reason) = units.describe_failure() {
+            return Ok(SoakCheck::Failed(reason));
+        }
+        if let Some(argv) = &context.settings().health_command
+            && let Err(reason) = context.run_configured_command("health", argv, &rollout.describe()).await
+        {
+            self.command_failures += 1;
+            return Ok(if self.command_failures < MAX_COMMAND_FAILURES {
+                SoakCheck::Unhealthy(reason)
+            } else {
+                SoakCheck::Failed(reason)
+            });
+        }
+        self.command_failures = 0;
+        Ok(units
+            .unhealthy
+            .first()
+            .map_or(SoakCheck::Healthy, |unit| SoakCheck::Unhealthy(format!("{unit} is not healthy"))))
+    }
+}
+
+async fn is_rebooting<H: RebootHost>(context: &RebootdContext<H>) -> Result<bool, RebootError> {
+    let record = context.records.read_reboot_record(&context.id).await?;
+    Ok(record.is_some_and(|(record, _)| record.phase >= RebootPhase::Draining)
+        || health::is_starting_or_stopping(&context.host.system_state().await?))
+}
+
+/// Waits for a cluster unit to fail. Polling would miss a unit that is restarted or moved at once.
+async fn next_unit_failure<H: RebootHost>(
+    context: &RebootdContext<H>,
+    report: &PatchReport,
+    index: u64,
+) -> Result<String, RebootError> {
+    let mut changes = context.client.watch(&model::unit_states_dir(&context.id), true, Some(index));
+    loop {
+        let node = changes.next().await.map_err(RebootError::store("watch this machine's units"))?.node;
+        if let Some(unit) = failed_cluster_unit(&node.key, node.value.as_deref().unwrap_or_default())
+            && !report.failed_before.contains(&unit)
+            && !is_rebooting(context).await?
+        {
+            return Ok(describe_failed_unit(&unit));
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! Decides the next stage of a patch rollout from the machines' reports.
+//!
+//! Each machine measures its own soak. The timers here only skip machines or stop the rollout, so neither a new
+//! scheduler nor a wrong clock can shorten a soak.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::cluster::patch::PatchMember;
+use crate::ids::{MachineId, UnitName};
+use crate::model::records::patch::{
+    DesiredRolloutState, MachinePatchState, PatchExclusion, RolloutOrder, RolloutProgress, RolloutStage,
+    RolloutStop,
+};
+use crate::model::records::reboot::RebootPhase;
+use crate::schedule::first_seen::FirstSeenTracker;
+
+/// Time without a registration after which a machine that is not rebooting counts as lost.
+const ABSENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a rebooting machine may be absent.
+const REBOOT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// Time for rebootd to begin a freeze or to request its installation.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time for a freeze, for an installation and for each phase of the reboot that follows.
+const STEP_TIMEOUT: Duration = Duration::from_secs(2 * 60 * 60);
+/// Time for units to move back, and the time by which a soak may exceed twice its length.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+type Members = BTreeMap<MachineId, PatchMember>;
+type RolloutStep = (RolloutOrder, RolloutStage, usize);
+type MachineStep = (MachineId, bool, Option<RebootPhase>, Option<MachinePatchState>);
+
+enum Verdict {
+    Ready,
+    Waiting,
+    Exclude(PatchExclusion),
+    Stop(String),
+}
+
+/// Measures how long the rollout and its machines have been unchanged. Discard it when the store is unavailable.
+#[derive(Default)]
+pub struct RolloutTimers {
+    step: Option<(RolloutStep, Duration)>,
+    machines: FirstSeenTracker<MachineStep>,
+}
+
+impl RolloutTimers {
+    /// Returns the age of the rollout's step and of each machine's.
+    fn update(
+        &mut self,
+        progress: &RolloutProgress,
+        members: &Members,
+        now: Duration,
+    ) -> (Duration, BTreeMap<MachineId, Duration>) {
+        let step = (progress.order.clone(), progress.stage, progress.wave);
+        if self.step.as_ref().is_some_and(|(known, _)| *known != step) {
+            *self = Self::default();
+        }
+        let since = self.step.get_or_insert((step, now)).1;
+        let steps = members.iter().map(|(id, it)| {
+            (
+                id.clone(),
+                it.is_present,
+                it.reboot.as_ref().map(|it| it.phase),
+                it.report.as_ref().map(|it| it.state),
+            )
+        });
+        let ages = self.machines.update(steps.collect(), now);
+        (now.saturating_sub(since), ages.into_iter().map(|((id, ..), age)| (id, age)).collect())
+    }
+}
+
+/// Advances `progress` by at most one stage. The caller assigns the waves on `Planned`, and moves the units on
+/// `Returning`. `now` is monotonic.
+pub fn advance(
+    progress: &mut RolloutProgress,
+    members: &Members,
+    are_units_returning: bool,
+    timers: &mut RolloutTimers,
+    now: Duration,
+) {
+    let (stage_age, ages) = timers.update(progress, members, now);
+    let machines: Vec<MachineId> = match progress.stage {
+        RolloutStage::Freezing => {
+            members.keys().filter(|id| !progress.order.skip.contains(*id)).cloned().collect()
+        }
+        RolloutStage::Planned => Vec::new(),
+        _ => progress.admitted().cloned().collect(),
+    };
+    let (mut is_ready, mut excluded) = (true, Vec::new());
+    for id in &machines {
+        let verdict = match members.get(id).zip(ages.get(id)) {
+            // The machine has left the group or the cluster.
+            None => Verdict::Exclude(PatchExclusion::Absent),
+            Some((member, age)) if progress.stage == RolloutStage::Freezing => {
+                judge_freeze(progress, member, *age)
+            }
+            Some((member, age)) => judge_admitted(progress, member, *age),
+        };
+        match verdict {
+            Verdict::Ready => {}
+            Verdict::Waiting => is_ready = false,
+            Verdict::Exclude(cause) => excluded.push((id.clone(), cause)),
+            Verdict::Stop(reason) => return stop(progress, members, Some(id), &reason),
+        }
+    }
+    if progress.stage == RolloutStage::Freezing {
+        if is_ready && excluded.len() == machines.len() {
+            stop(progress, members, None, "no machine of the group has frozen its updates");
+        } else if is_ready {
+            progress.excluded.extend(excluded);
+            progress.stage = RolloutStage::Planned;
+        }
+        return;
+    }
+    progress.excluded.extend(excluded);
+    if progress.stage == RolloutStage::Returning && are_units_returning {
+        if stage_age >= SETTLE_TIMEOUT {
+            stop(
+                progress,
+                members,
+                None,
+                "units cannot move back to the patched machines; see `muster budget ls`",
+            );
+        }
+    } else if is_ready && progress.order.desired == DesiredRolloutState::Running {
+        enter_next_stage(progress, members);
+    }
+}
+
+fn enter_next_stage(progress: &mut RolloutProgress, members: &Members) {
+    if progress.stage == RolloutStage::Planned && !progress.waves.is_empty()
+        || replace_missing_canaries(progress, members)
+    {
+        progress.stage = RolloutStage::Installing;
+        return;
+    }
+    let mut later = progress.waves.iter().skip(progress.wave.saturating_add(1)).flatten();
+    progress.stage = match progress.stage {
+        _ if later.all(|id| progress.excluded.contains_key(id)) => RolloutStage::Done,
+        RolloutStage::Installing => RolloutStage::Returning,
+        RolloutStage::Returning => RolloutStage::Soaking,
+        _ => {
+            progress.wave += 1;
+            RolloutStage::Installing
+        }
+    };
+}
+
+/// Moves a machine into the current wave for each platform whose canaries were all skipped. Returns whether any moved.
+fn replace_missing_canaries(progress: &mut RolloutProgress, members: &Members) -> bool {
+    let platform = |id: &MachineId| Some(&members.get(id)?.report.as_ref()?.platform);
+    let mut tested: BTreeSet<&String> = progress.admitted().filter_map(platform).collect();
+    let Some([current, later @ ..]) = progress.waves.get_mut(progress.wave..) else { return false };
+    let size = current.len();
+    for wave in later {
+        current.extend(wave.extract_if(.., |id| {
+            !progress.excluded.contains_key(id) && platform(id).is_some_and(|it| tested.insert(it))
+        }));
+    }
+    let has_grown = current.len() > size;
+    progress.waves.retain(|wave| !wave.is_empty());
+    has_grown
+}
+
+fn judge_freeze(progress: &RolloutProgress, member: &PatchMember, age: Duration) -> Verdict {
+    let report = member.report.as_ref().filter(|report| report.attempt == progress.order.attempt);
+    if let Some(failure) = report.and_then(|report| report.failure_in(&progress.order)) {
+        return Verdict::Stop(failure.reason.clone());
+    }
+    match report {
+        Some(report) if report.state >= MachinePatchState::Frozen => Verdict::Ready,
+        _ if !member.is_present => Verdict::Exclude(PatchExclusion::Absent),
+        None if !member.info.can_patch => Verdict::Exclude(PatchExclusion::NoDriver),
+        None if age >= RESPONSE_TIMEOUT => Verdict::Exclude(PatchExclusion::Unresponsive),
+        _ if age >= STEP_TIMEOUT => Verdict::Stop("the freeze does not end".into()),
+        _ => Verdict::Waiting,
+    }
+}
+
+fn judge_admitted(progress: &RolloutProgress, member: &PatchMember, age: Duration) -> Verdict {
+    let Some(report) = &member.report else { return Verdict::Stop("its patch report is gone".into()) };
+    if let Some(failure) = report.failure_in(&progress.order) {
+        return Verdict::Stop(failure.reason.clone());
+    }
+    if let Some(reboot) = member.reboot.as_ref().filter(|reboot| reboot.health_timed_out) {
+        return Verdict::Stop(format!("unhealthy: {}", reboot.blocked_by.as_deref().unwrap_or_default()));
+    }
+    let phase = member.reboot.as_ref().map_or(RebootPhase::Idle, |reboot| reboot.phase);
+    let is_untouched = !report.has_begun_installation() && phase < RebootPhase::Draining;
+    if !member.is_present {
+        return match report.state {
+            _ if age < if phase >= RebootPhase::Leaving { REBOOT_TIMEOUT } else { ABSENCE_TIMEOUT } => {
+                Verdict::Waiting
+            }
+            _ if is_untouched => Verdict::Exclude(PatchExclusion::Absent),
+            MachinePatchState::Installing => {
+                Verdict::Stop(format!("unreachable since its installation began{}", report.repair_advice()))
+            }
+            _ => Verdict::Stop("unreachable".into()),
+        };
+    }
+    if report.state == MachinePatchState::Patched && phase < RebootPhase::Draining {
+        let soak_timeout = progress.order.options.soak().saturating_mul(2).saturating_add(SETTLE_TIMEOUT);
+        return match progress.stage == RolloutStage::Soaking && report.soaked != Some(progress.soak_id()) {
+            true if age >= soak_timeout => {
+                Verdict::Stop("the soak does not end; check muster-rebootd".into())
+            }
+            true => Verdict::Waiting,
+            false => Verdict::Ready,
+        };
+    }
+    let is_silent = phase == RebootPhase::Idle
+        && age >= RESPONSE_TIMEOUT
+        && progress.order.desired == DesiredRolloutState::Running;
+    match (is_silent, is_untouched) {
+        (true, true) => Verdict::Exclude(PatchExclusion::Unresponsive),
+        (true, false) => Verdict::Stop("muster-rebootd does not respond".into()),
+        _ if report.has_begun_installation() && phase >= RebootPhase::Draining && age >= STEP_TIMEOUT => {
+            Verdict::Stop(format!("no progress for {}", humantime::format_duration(STEP_TIMEOUT)))
+        }
+        _ => Verdict::Waiting,
+    }
+}
+
+fn stop(progress: &mut RolloutProgress, members: &Members, machine: Option<&MachineId>, reason: &str) {
+    let member = machine.and_then(|id| members.get(id));
+    // A machine that is stuck after its reboot has already run its `notify_command`.
+    let is_notified = member
+        .is_some_and(|it| it.info.can_notify && it.reboot.as_ref().is_some_and(|it| it.health_timed_out));
+    // A machine that has reported its own failure is alive; any other culprit may not be.
+    let has_reported = member.and_then(|it| it.report.as_ref()?.failure_in(&progress.order)).is_some();
+    let notifiers =
+        members.iter().filter(|(_, it)| it.is_present && it.info.can_notify && it.report.is_some());
+    let notifier = notifiers.map(|(id, _)| id).min_by_key(|id| (Some(*id) == machine) != has_reported);
+    progress.stop = Some(RolloutStop {
+        machine: machine.cloned(),
+        reason: member.map_or_else(|| reason.into(), |it| format!("{}: {reason}", it.info.hostname)),
+        notifier: notifier.filter(|_| !is_notified && !progress.is_plan()).cloned(),
+    });
+}
+
+/// Returns the machine of the current wave on which each unit ran before the drains.
+pub fn units_to_return(progress: &RolloutProgress, members: &Members) -> BTreeMap<UnitName, MachineId> {
+    let wave = progress
+        .waves
+        .get(progress.wave)
+        .into_iter()
+        .flatten()
+        .filter(|id| !progress.excluded.contains_key(*id));
+    let reports = wave.filter_map(|id| Some((id, members.get(id)?.report.as_ref()?)));
+    reports.flat_map(|(id, report)| report.units.iter().map(|unit| (unit.clone(), id.clone()))).collect()
+}

@@ -1,0 +1,190 @@
+//! Drives the patch rollouts of all reboot groups while this machine is the scheduler.
+//!
+//! `decide` and `waves` are pure. Each round reads the store anew and writes the progress by compare-and-swap. Without
+//! a running rollout or a schedule, the cost is one watch.
+
+mod decide;
+mod waves;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use self::decide::RolloutTimers;
+use self::waves::WaveCandidate;
+use super::budget;
+use crate::client::Client;
+use crate::clock::wall_time;
+use crate::cluster::patch::{PatchMember, PatchRecordError, PatchRecords, child_names};
+use crate::ids::MachineId;
+use crate::model::records::patch::{
+    DesiredRolloutState, PATCH_DIR, ReturnRequest, RolloutOptions, RolloutOrder, RolloutProgress,
+    RolloutRecords, RolloutStage,
+};
+use crate::model::records::reboot::RebootGroup;
+use crate::model::{REBALANCE_REQUEST_KEY, RecordTime};
+use crate::util::log_throttle::LogThrottle;
+
+const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A round reads three records per machine, so larger groups are polled less often.
+const POLL_INTERVAL_PER_MACHINE: Duration = Duration::from_millis(10);
+/// Longest sleep before a scheduled rollout, because the wall clock may jump.
+const MAX_SCHEDULE_WAIT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Delay after access was denied, as it is with the roles of version 0.2.
+const DENIED_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum NextRound {
+    /// The rollout is running, so changes are too frequent to wake for each.
+    After(Duration),
+    OnChangeOrAfter(Duration),
+    OnChange,
+}
+
+pub(super) async fn drive_rollouts(client: &Client) -> Infallible {
+    let (epoch, error_log) = (Instant::now(), LogThrottle::log_once_until_reset());
+    let mut timers: BTreeMap<RebootGroup, RolloutTimers> = BTreeMap::new();
+    loop {
+        let (names, index) = match child_names(client, PATCH_DIR).await {
+            Ok(listing) => listing,
+            Err(error) => {
+                tracing::debug!(%error, "cannot list the patch rollouts; retrying");
+                timers.clear();
+                sleep(if error.is_denied() { DENIED_RETRY_DELAY } else { RETRY_DELAY }).await;
+                continue;
+            }
+        };
+        let mut next = NextRound::OnChange;
+        for group in names.iter().filter_map(|name| RebootGroup::from_key_component(name)) {
+            let records = PatchRecords::new(client, &group);
+            let outcome = drive_group(&records, timers.entry(group.clone()).or_default(), epoch).await;
+            next = next.min(outcome.unwrap_or_else(|error| {
+                if error_log.should_log(&error.to_string()).is_some() {
+                    tracing::warn!(%group, %error, "cannot advance a patch rollout; retrying");
+                }
+                timers.remove(&group);
+                NextRound::After(RETRY_DELAY)
+            }));
+        }
+        let change = async {
+            if client.watch(PATCH_DIR, true, Some(index)).next().await.is_err() {
+                sleep(RETRY_DELAY).await;
+            }
+        };
+        match next {
+            NextRound::After(delay) => sleep(delay).await,
+            NextRound::OnChangeOrAfter(delay) => timeout(delay, change).await.unwrap_or_default(),
+            NextRound::OnChange => change.await,
+        }
+    }
+}
+
+async fn drive_group(
+    records: &PatchRecords,
+    timers: &mut RolloutTimers,
+    epoch: Instant,
+) -> Result<NextRound, PatchRecordError> {
+    let stored = records.read_rollout().await?;
+    let (now, due) = (wall_time(), stored.next_scheduled_time());
+    let mut next = due.map_or(NextRound::OnChange, |due| {
+        NextRound::OnChangeOrAfter(due.duration_since(now).unsigned_abs().min(MAX_SCHEDULE_WAIT))
+    });
+    let scheduled = due.filter(|due| *due <= now).zip(stored.schedule.as_ref()).map(|(due, schedule)| {
+        let order = RolloutOrder::new(
+            stored.next_number(),
+            due,
+            DesiredRolloutState::Running,
+            schedule.options.clone(),
+        );
+        RolloutProgress::new(order, Some(RecordTime::new(now)))
+    });
+    let Some(mut progress) = scheduled.or_else(|| stored.current()) else { return Ok(next) };
+    let returning = read_return_request(records).await?;
+    if !progress.is_at_rest() {
+        let (members, before) = (records.members(&progress.order).await?, progress.stage);
+        let size = u32::try_from(members.len()).unwrap_or(u32::MAX);
+        next = NextRound::After((POLL_INTERVAL_PER_MACHINE * size).max(MIN_POLL_INTERVAL));
+        decide::advance(&mut progress, &members, returning.is_some(), timers, epoch.elapsed());
+        match (before, progress.stage) {
+            (RolloutStage::Freezing, RolloutStage::Planned) => {
+                let candidates = read_candidates(records, &progress.order.options, &members).await?;
+                waves::assign_waves(&mut progress, candidates);
+            }
+            (RolloutStage::Installing, RolloutStage::Returning) => {
+                let returns = decide::units_to_return(&progress, &members);
+                let request =
+                    ReturnRequest { since: RecordTime::new(now), group: records.group.to_string(), returns };
+                // The write fails while an operator's rebalancing, or that of another group, is pending.
+                if !request.returns.is_empty()
+                    && !records.swap(REBALANCE_REQUEST_KEY, returning, &request).await?
+                {
+                    progress.stage = before;
+                }
+            }
+            _ => {}
+        }
+    }
+    if returning.is_some() && (progress.stage != RolloutStage::Returning || progress.stop.is_some()) {
+        records.remove(REBALANCE_REQUEST_KEY, returning).await?;
+    }
+    write_progress(records, &stored, progress, RecordTime::new(now)).await?;
+    Ok(next)
+}
+
+async fn write_progress(
+    records: &PatchRecords,
+    stored: &RolloutRecords,
+    mut progress: RolloutProgress,
+    now: RecordTime,
+) -> Result<(), PatchRecordError> {
+    let before = stored.progress.as_ref();
+    if before == Some(&progress) {
+        return Ok(());
+    }
+    if before.is_none_or(|before| before.stage != progress.stage) {
+        progress.stage_since = now;
+    }
+    if !progress.is_active() && before.is_some_and(RolloutProgress::is_active) {
+        progress.last_ended = progress.last_ended.max(Some(now));
+    }
+    if records.swap(&records.progress_key(), stored.progress_index, &progress).await? {
+        tracing::info!(group = %records.group, state = progress.describe(), "patch rollout has changed");
+    }
+    Ok(())
+}
+
+/// Returns the store index of the rebalancing request, if this group's rollout has made it.
+async fn read_return_request(records: &PatchRecords) -> Result<Option<u64>, PatchRecordError> {
+    match records.read::<ReturnRequest>(REBALANCE_REQUEST_KEY).await {
+        // An operator's request has other fields.
+        Err(PatchRecordError::Invalid { .. }) => Ok(None),
+        read => {
+            Ok(read?.filter(|(request, _)| request.group == records.group.as_str()).map(|(_, index)| index))
+        }
+    }
+}
+
+async fn read_candidates(
+    records: &PatchRecords,
+    options: &RolloutOptions,
+    members: &BTreeMap<MachineId, PatchMember>,
+) -> Result<Vec<WaveCandidate>, PatchRecordError> {
+    let mut packages = records.packages().await?;
+    let machines = budget::read_cluster(&records.client).await?.machines;
+    let candidate = |(id, member): (&MachineId, &PatchMember)| {
+        let report = member.report.as_ref()?;
+        let metadata = machines.get(id).map(|machine| machine.metadata.clone()).unwrap_or_default();
+        Some(WaveCandidate {
+            id: id.clone(),
+            platform: report.platform.clone(),
+            packages: packages.remove(id)?,
+            is_selected: options.selects_canary(&metadata),
+            runs_units: !report.units.is_empty(),
+            is_store_member: report.is_store_member,
+        })
+    };
+    Ok(members.iter().filter_map(candidate).collect())
+}

@@ -1,0 +1,116 @@
+//! Divides the machines that have updates into waves.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use crate::ids::MachineId;
+use crate::model::records::patch::{FrozenPackages, PatchExclusion, RolloutProgress};
+
+#[derive(Clone, Debug)]
+pub struct WaveCandidate {
+    pub id: MachineId,
+    pub platform: String,
+    pub packages: FrozenPackages,
+    /// Whether the machine has the metadata of `--canary`.
+    pub is_selected: bool,
+    pub runs_units: bool,
+    pub is_store_member: bool,
+}
+
+/// Fills in the waves, and holds each machine that would install another version than one before it.
+pub fn assign_waves(progress: &mut RolloutProgress, mut candidates: Vec<WaveCandidate>) {
+    candidates.retain(|it| !it.packages.is_empty() && !progress.excluded.contains_key(&it.id));
+    candidates
+        .sort_by_key(|it| (!it.is_selected, !it.runs_units, it.is_store_member, Reverse(it.packages.len())));
+    let mut versions: BTreeMap<&str, BTreeMap<&String, &String>> = BTreeMap::new();
+    let (mut canaries, mut others) = (Vec::new(), Vec::new());
+    for candidate in &candidates {
+        let known = versions.entry(&candidate.platform).or_default();
+        let difference = candidate.packages.iter().find_map(|(package, version)| {
+            let expected = known.get(package).filter(|expected| **expected != version)?.to_string();
+            Some(PatchExclusion::Held { package: package.clone(), version: version.clone(), expected })
+        });
+        if let Some(held) = difference {
+            progress.excluded.insert(candidate.id.clone(), held);
+            continue;
+        }
+        let list = if known.is_empty() { &mut canaries } else { &mut others };
+        list.push(candidate);
+        known.extend(&candidate.packages);
+    }
+    let (min_first, max_first) =
+        (canaries.len(), canaries.len() + others.iter().filter(|it| it.is_selected).count());
+    let machines: Vec<MachineId> = canaries.iter().chain(&others).map(|it| it.id.clone()).collect();
+    let total = machines.len();
+    let ends = progress.order.options.waves.iter().map(|size| size.to_count(total).min(total)).chain([total]);
+    let mut start = 0;
+    progress.waves.clear();
+    for end in ends {
+        let end = if start == 0 { end.clamp(min_first, max_first) } else { end };
+        if end > start {
+            progress.waves.push(machines[start..end].to_vec());
+            start = end;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::records::patch::{DesiredRolloutState, RolloutOptions, RolloutOrder};
+
+    /// Returns the waves of the machines `a` to `j`, and the number of held machines.
+    fn waves(sizes: &str, change: impl Fn(&mut [WaveCandidate])) -> (String, usize) {
+        let candidate = |name: char| WaveCandidate {
+            id: name.to_string().parse().unwrap(),
+            platform: "debian 12".into(),
+            packages: [("app".into(), "2".into())].into(),
+            is_selected: true,
+            runs_units: true,
+            is_store_member: false,
+        };
+        let mut candidates: Vec<_> = ('a'..='j').map(candidate).collect();
+        change(&mut candidates);
+        let options = RolloutOptions {
+            waves: sizes.split(',').map(|it| it.parse().unwrap()).collect(),
+            ..Default::default()
+        };
+        let order = RolloutOrder::new(1, jiff::Timestamp::UNIX_EPOCH, DesiredRolloutState::Running, options);
+        let mut progress = RolloutProgress::new(order, None);
+        assign_waves(&mut progress, candidates);
+        let names = progress.waves.iter().map(|wave| wave.iter().map(MachineId::as_str).collect::<String>());
+        (names.collect::<Vec<_>>().join(" "), progress.excluded.len())
+    }
+
+    #[test]
+    fn sizes_are_cumulative_and_the_rest_is_a_last_wave() {
+        assert_eq!(waves("1,10%,50%", |_| {}).0, "a bcde fghij");
+        assert_eq!(waves("99", |all| all[0].packages.clear()).0, "bcdefghij");
+        assert_eq!(waves("1", |all| all.iter_mut().for_each(|it| it.packages.clear())).0, "");
+    }
+
+    #[test]
+    fn each_platform_has_a_canary_that_runs_units_and_no_member() {
+        let change = |all: &mut [WaveCandidate]| {
+            (all[0].runs_units, all[1].is_store_member, all[9].platform) = (false, true, "debian 13".into());
+            all[9].packages.insert("app".into(), "3".into());
+        };
+        assert_eq!(waves("1", change), ("cj defghiba".into(), 0));
+    }
+
+    #[test]
+    fn the_first_wave_is_not_filled_with_unselected_machines() {
+        assert_eq!(
+            waves("5", |all| all[..8].iter_mut().for_each(|it| it.is_selected = false)).0,
+            "ij abcdefgh"
+        );
+    }
+
+    #[test]
+    fn a_machine_with_another_version_is_held() {
+        assert_eq!(
+            waves("1", |all| drop(all[1].packages.insert("app".into(), "3".into()))),
+            ("a cdefghij".into(), 1)
+        );
+    }
+}

@@ -1,0 +1,173 @@
+//! The state of a group's latest patch rollout, per machine and per package.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use crate::cluster::patch::{PatchMember, PatchRecordError, PatchRecords};
+use crate::ids::MachineId;
+use crate::model::RecordTime;
+use crate::model::records::patch::{
+    MachinePatchState, PatchExclusion, PatchSchedule, RolloutProgress, RolloutStage,
+};
+
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct PatchStatus {
+    pub group: String,
+    pub rollout: Option<RolloutProgress>,
+    /// Whether the scheduler has yet to see the rollout.
+    pub awaits_scheduler: bool,
+    pub schedule: Option<PatchSchedule>,
+    /// `None` also while a rollout blocks the schedule.
+    pub next_scheduled: Option<RecordTime>,
+    /// The machines in the order of their waves.
+    pub machines: Vec<PatchMachineRow>,
+    pub packages: Vec<PackageRow>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct PatchMachineRow {
+    pub machine: MachineId,
+    pub hostname: String,
+    /// Number of the machine's wave, from 1.
+    pub wave: Option<usize>,
+    pub state: String,
+    pub note: String,
+    /// Last lines of a failed driver.
+    pub output: Vec<String>,
+    pub other_installers: Vec<String>,
+    /// Set once the machine has frozen its updates.
+    pub platform: Option<String>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub struct PackageRow {
+    pub name: String,
+    pub version: String,
+    pub platform: String,
+    pub machines: Vec<MachineId>,
+    /// Whether a machine of the first wave installs this version.
+    pub has_canary: bool,
+}
+
+impl PatchStatus {
+    /// Reads everything but the packages.
+    pub async fn read(records: &PatchRecords) -> Result<Self, PatchRecordError> {
+        let stored = records.read_rollout().await?;
+        let mut status = Self {
+            group: records.group.to_string(),
+            rollout: stored.current(),
+            next_scheduled: stored.next_scheduled_time().map(RecordTime::new),
+            schedule: stored.schedule,
+            ..Self::default()
+        };
+        if let Some(rollout) = &status.rollout {
+            status.awaits_scheduler = !rollout.has_ended()
+                && stored.progress.is_none_or(|it| it.order.number != rollout.order.number);
+            let members = records.members(&rollout.order).await?;
+            status.machines =
+                members.into_iter().map(|(id, member)| machine_row(rollout, id, member)).collect();
+            status.machines.sort_by_cached_key(|row| (row.wave.is_none(), row.wave, row.hostname.clone()));
+        }
+        Ok(status)
+    }
+
+    /// Adds the packages of the machines that are in a wave.
+    pub async fn with_packages(mut self, records: &PatchRecords) -> Result<Self, PatchRecordError> {
+        let (frozen, mut rows) = (records.packages().await?, BTreeMap::new());
+        for machine in &self.machines {
+            let Some((wave, platform)) = machine.wave.zip(machine.platform.as_ref()) else { continue };
+            for (name, version) in frozen.get(&machine.machine).into_iter().flatten() {
+                let row = rows.entry((name, version, platform)).or_insert_with(|| PackageRow {
+                    name: name.clone(),
+                    version: version.clone(),
+                    platform: platform.clone(),
+                    machines: Vec::new(),
+                    has_canary: false,
+                });
+                row.machines.push(machine.machine.clone());
+                row.has_canary |= wave == 1;
+            }
+        }
+        self.packages = rows.into_values().collect();
+        Ok(self)
+    }
+}
+
+fn machine_row(rollout: &RolloutProgress, id: MachineId, member: PatchMember) -> PatchMachineRow {
+    let wave = rollout.waves.iter().position(|wave| wave.contains(&id));
+    let failure = member.report.as_ref().and_then(|report| report.failure_in(&rollout.order));
+    let is_culprit = rollout.stop.as_ref().is_some_and(|stop| stop.machine.as_ref() == Some(&id));
+    let (state, note) = match (rollout.excluded.get(&id), failure) {
+        (Some(cause), _) => describe_exclusion(cause),
+        (None, Some(failure)) => ("failed".into(), failure.reason.clone()),
+        (None, None) if is_culprit => ("failed".into(), String::new()),
+        (None, None) => describe_step(rollout, &member, wave),
+    };
+    PatchMachineRow {
+        machine: id,
+        wave: wave.map(|index| index + 1),
+        state,
+        note,
+        output: failure.map(|failure| failure.output.clone()).unwrap_or_default(),
+        platform: member.report.filter(|it| it.state >= MachinePatchState::Frozen).map(|it| it.platform),
+        hostname: member.info.hostname,
+        other_installers: member.info.other_installers,
+    }
+}
+
+fn describe_exclusion(cause: &PatchExclusion) -> (String, String) {
+    let note = match cause {
+        PatchExclusion::Held { package, version, expected } => {
+            return ("held".into(), format!("would get {package} {version} instead of {expected}"));
+        }
+        PatchExclusion::Absent => "absent",
+        PatchExclusion::NoDriver => "no patch driver, or an older Muster",
+        PatchExclusion::Unresponsive => "no response; see the log of its muster-rebootd",
+        PatchExclusion::Operator => "by an operator",
+    };
+    ("skipped".into(), note.into())
+}
+
+fn describe_step(rollout: &RolloutProgress, member: &PatchMember, wave: Option<usize>) -> (String, String) {
+    let Some(report) = &member.report else {
+        let (state, note) = if rollout.stage == RolloutStage::Freezing {
+            ("pending", "")
+        } else {
+            ("skipped", "took no part in the freeze")
+        };
+        return (state.into(), note.into());
+    };
+    let is_due = !rollout.has_ended() && !rollout.is_plan() && wave.is_some_and(|wave| wave <= rollout.wave);
+    if let Some(reboot) = member
+        .reboot
+        .as_ref()
+        .filter(|it| report.state < MachinePatchState::Patched && (is_due || it.patch.is_some()))
+    {
+        return (reboot.phase_name(), reboot.blocked_by.clone().unwrap_or_default());
+    }
+    let is_soaking = rollout.stage == RolloutStage::Soaking
+        && rollout.stop.is_none()
+        && report.soaked != Some(rollout.soak_id());
+    let (state, note) = match report.state {
+        MachinePatchState::Freezing => ("freezing", ""),
+        MachinePatchState::Frozen if wave.is_some() => {
+            (if rollout.has_ended() { "not patched" } else { "pending" }, "")
+        }
+        MachinePatchState::Frozen
+            if matches!(rollout.stage, RolloutStage::Freezing | RolloutStage::Cancelled) =>
+        {
+            ("frozen", "")
+        }
+        MachinePatchState::Frozen => ("up to date", ""),
+        MachinePatchState::Installing => ("installing", ""),
+        MachinePatchState::Installed => {
+            ("installed", if report.needs_reboot { "needs a reboot" } else { "" })
+        }
+        MachinePatchState::Patched if is_soaking => {
+            ("soaking", report.waits_for.as_deref().unwrap_or_default())
+        }
+        MachinePatchState::Patched => ("patched", if report.needs_reboot { "rebooted" } else { "" }),
+    };
+    (state.into(), note.into())
+}

@@ -1,0 +1,158 @@
+//! A package manager with one package, and the properties of patch rollouts.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use muster::model::records::patch::{RolloutProgress, RolloutStage};
+use muster::model::records::reboot::{RebootGroup, RebootRecord};
+use muster::reboot::RebootError;
+use muster::reboot::patch::driver::{DriverCall, DriverOutcome, DriverVerb, PatchHost};
+
+use crate::machine::{id, number_of};
+use crate::world::{World, after, now, seconds, with};
+
+const INSTALL_TIME: Duration = seconds(8);
+
+#[derive(Default)]
+pub struct Packages {
+    /// The version in the repository as this machine sees it. Odd versions need a reboot.
+    pub offered: u32,
+    pub installed: u32,
+    pub installed_at: Duration,
+    pub installations: u32,
+    pub failing_verb: Option<DriverVerb>,
+    pub failed_units: BTreeSet<String>,
+    /// The reasons that `notify_command` has received.
+    pub notifications: Vec<String>,
+    frozen: u32,
+    runs: Vec<DriverRun>,
+}
+
+struct DriverRun {
+    call: DriverCall,
+    boot_id: String,
+    boot: u64,
+    outcome: Option<DriverOutcome>,
+}
+
+pub struct PackageManager(pub usize);
+
+impl PatchHost for PackageManager {
+    fn run_driver(&self, call: DriverCall) -> BoxFuture<'_, Result<DriverOutcome, RebootError>> {
+        Box::pin(async move {
+            loop {
+                if let Some(outcome) = with(|world| world.poll_driver(self.0, &call)) {
+                    return Ok(outcome);
+                }
+                tokio::time::sleep(seconds(1)).await;
+            }
+        })
+    }
+
+    fn failed_units(&self) -> BoxFuture<'_, Result<BTreeSet<String>, RebootError>> {
+        Box::pin(async { Ok(with(|world| world.machines[self.0].packages.failed_units.clone())) })
+    }
+
+    fn other_installers(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async { Vec::new() })
+    }
+}
+
+impl World {
+    pub fn rollout(&self) -> Option<RolloutProgress> {
+        self.store.read("/muster/patch/default/progress")
+    }
+
+    pub fn running_verb(&self, number: usize) -> Option<DriverVerb> {
+        let machine = &self.machines[number];
+        machine
+            .packages
+            .runs
+            .last()
+            .filter(|run| run.outcome.is_none() && machine.is_in_boot(run.boot))
+            .map(|run| run.call.verb)
+    }
+
+    fn poll_driver(&mut self, number: usize, call: &DriverCall) -> Option<DriverOutcome> {
+        if self.running_verb(number).is_some() {
+            return None;
+        }
+        let machine = &mut self.machines[number];
+        if let Some(run) =
+            machine.packages.runs.iter().find(|run| run.call == *call && run.boot_id == machine.boot_id)
+        {
+            return Some(run.outcome.clone().unwrap_or_default());
+        }
+        let (verb, boot) = (call.verb, machine.boots);
+        machine.packages.runs.push(DriverRun {
+            call: call.clone(),
+            boot_id: machine.boot_id.clone(),
+            boot,
+            outcome: None,
+        });
+        if verb == DriverVerb::Install {
+            machine.packages.installations += 1;
+            self.check_installation(number, call);
+        }
+        self.announce(number, format!("runs its driver: {}", verb.as_str()));
+        after(if verb == DriverVerb::Install { INSTALL_TIME } else { seconds(1) }, move |world| {
+            if world.machines[number].is_in_boot(boot) {
+                world.machines[number].packages.finish(verb);
+            }
+        });
+        None
+    }
+
+    fn check_installation(&self, number: usize, call: &DriverCall) {
+        let record = self.store.read::<RebootRecord>(&RebootGroup::default().record_key(&id(number)));
+        require!(
+            self.lock_holders().contains(&number)
+                && record.is_some_and(|it| it.evicts_units() == self.setup.drains_before_reboot),
+            "S8: m{number} installs without a slot or a drain"
+        );
+        let own = &self.machines[number].packages;
+        require!(
+            own.runs.iter().filter(|run| run.call == *call).count() == 1,
+            "S8: m{number} installs twice"
+        );
+        let rollout = self.rollout().expect("a rollout");
+        // A delayed machine may begin just after a cancellation, even if another rollout has followed.
+        if rollout.stage != RolloutStage::Installing
+            || !call.rollout.starts_with(&format!("{}-", rollout.order.number))
+        {
+            return;
+        }
+        let earlier = rollout.waves.iter().take_while(|wave| !wave.contains(&id(number))).flatten();
+        for other in earlier.filter(|it| !rollout.excluded.contains_key(*it)) {
+            let packages = &self.machines[number_of(other)].packages;
+            require!(
+                packages.installed == own.frozen
+                    && now() >= packages.installed_at + rollout.order.options.soak(),
+                "S8: m{number} installs version {} before it has soaked on {other}",
+                own.frozen
+            );
+        }
+    }
+}
+
+impl Packages {
+    fn finish(&mut self, verb: DriverVerb) {
+        let mut outcome = DriverOutcome {
+            status: Some(0),
+            output: "platform test\nrepair repair-it\n".into(),
+            log: Vec::new(),
+        };
+        match verb {
+            _ if self.failing_verb == Some(verb) => outcome.status = Some(100),
+            DriverVerb::Freeze if self.offered == self.installed => {}
+            DriverVerb::Freeze => {
+                self.frozen = self.offered;
+                outcome.output += &format!("package app {}\n", self.frozen);
+            }
+            DriverVerb::Install => (self.installed, self.installed_at) = (self.frozen, now()),
+            DriverVerb::NeedsReboot => outcome.status = Some(i32::from(self.installed % 2 == 1)),
+        }
+        self.runs.last_mut().expect("a run").outcome = Some(outcome);
+    }
+}
