@@ -266,7 +266,7 @@ async fn member_add_names_the_existing_members_if_the_store_stops_answering() {
 async fn bulk_commands_name_each_failed_unit() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&etcd);
-    for unit in ["a.service", "b.service", "c.service"] {
+    for unit in ["a.service", "b.service", "c.service", "new@.service"] {
         launch(&client, unit, PLAIN_UNIT).await;
     }
     let failing = |keys: &'static [&'static str]| {
@@ -278,10 +278,12 @@ async fn bulk_commands_name_each_failed_unit() {
             }
         })
     };
-    let (partial, total) = (failing(&["/b.service", "/c.service"]), failing(&["/"]));
+    let (partial, total) = (failing(&["b.service", "c.service"]), failing(&["/"]));
     let verbs = ["submit", "start", "stop", "restart", "reload", "load", "unload", "destroy"];
     let check = async |relay: &Relay, verb: &str| {
-        let mut arguments = vec!["--timeout", "1s", "unit", verb, "{a,b,c}"];
+        // Submitting or loading a started unit needs no write.
+        let units = if matches!(verb, "submit" | "load") { "new@{a,b,c}" } else { "{a,b,c}" };
+        let mut arguments = vec!["--timeout", "1s", "unit", verb, units];
         arguments.extend((verb != "submit").then_some("--no-block"));
         let output = muster(&relay.url, &arguments).await;
         let error = String::from_utf8_lossy(&output.stderr);

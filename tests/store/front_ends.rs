@@ -7,13 +7,14 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use muster::client::{Client, PutOptions};
+use muster::model::records::adoption;
 use muster::model::records::unit::DesiredUnitState::{Launched, Loaded};
 use muster::model::unitfile;
 use muster::ops::{ChangeOrigin, ChangeRequest, OpsError, Plan, UnitCommand, parse_unit};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::machines::{client_with, put_unit};
+use crate::common::machines::{client_with, name, put_unit};
 use crate::common::store::Cluster;
 use crate::dashboard::browser::{Browser, TIMEOUT};
 use crate::dashboard::start_cluster;
@@ -72,7 +73,13 @@ const TABLE: &[(Change, &str, Expected)] = {
         (Replace(OTHER), "free.service", Ok(r#""revision":2"#)),
         (Replace(ROLLING_APP), "app@.service", Ok(r#""update":{"id":2"#)),
         (Replace(PLAIN), "app@.service", Err("budget app")),
-        (Replace("[X-Muster]\nReplica=2\n"), "app@.service", Err("did you mean Replicas=")),
+        (
+            Replace("[Service]\nExecStart=/a\n[X-Muster]\nReplica=2\n"),
+            "app@.service",
+            Err("did you mean Replicas="),
+        ),
+        (Verb("rollback"), "edited.service", Ok(r#""revision":3"#)),
+        (Verb("rollback"), "free.service", Err("has only revision 1")),
         (Machine("cordon"), "m1", Ok(r#""cordon":true"#)),
         (Machine("drain"), "m1", Ok(r#""drain":true"#)),
     ]
@@ -118,11 +125,7 @@ impl Fixture {
             json!({"id": "m1", "hostname": "m1", "boot_id": "b", "can_adopt": true}),
         )
         .await;
-        let [machine, local] = ["m1", "nginx.service"];
-        let adoption = muster::model::records::adoption::record_key(
-            &machine.parse().expect("an ID"),
-            &local.parse().expect("a name"),
-        );
+        let adoption = adoption::record_key(&"m1".parse().expect("an ID"), &name("nginx.service"));
         self.put(adoption.trim_start_matches("/muster/"), json!({"since": since})).await;
         for (unit, text, desired) in [
             ("app@", APP, Launched),
@@ -131,9 +134,14 @@ impl Fixture {
             ("idle", PLAIN, Loaded),
             ("bare@", PLAIN, Loaded),
             ("job", JOB, Loaded),
+            ("edited", PLAIN, Loaded),
         ] {
             put_unit(&self.client, &format!("{unit}.service"), text, desired, 1).await;
         }
+        let file = parse_unit(&name("edited.service"), format!("{PLAIN}Nice=5\n")).expect("a unit");
+        let edit = ChangeRequest::replacement(name("edited.service"), file, &unitfile::hash(PLAIN));
+        let plan = Plan::new(&self.client, vec![edit], ChangeOrigin::default()).await.expect("a plan");
+        plan.apply_one(&self.client).await.expect("a second revision");
         for unit in ["app@1", "app@2", "app@3", "app@4", "db", "free"] {
             let hash = unitfile::hash(if unit.contains('@') { APP } else { PLAIN });
             let placement =
@@ -171,6 +179,10 @@ impl Fixture {
         if let Some((name, text)) = file {
             std::fs::write(directory.path().join(name), text).expect("a file");
         }
+        let line = line.replace(
+            "fleetctl",
+            &format!("fleetctl --driver=etcd --endpoint={}", self.cluster.nodes[0].url()),
+        );
         let words: Vec<&str> = line.split(' ').collect();
         let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
         command.arg0(words[0]).args(&words[1..]).current_dir(&directory).env("TMPDIR", directory.path());
@@ -193,7 +205,7 @@ impl Fixture {
         use FrontEnd::{Apply, Command, Dashboard, Fleet};
         let run = |line: String| self.run(&line, None);
         Some(match (front_end, change) {
-            (Fleet, Verb("restart")) | (Dashboard, Verb("unload" | "destroy")) => return None,
+            (Fleet, Verb("restart" | "rollback")) | (Dashboard, Verb("unload" | "destroy")) => return None,
             // fleetctl itself refuses to stop a unit that has no state, such as a template.
             (Fleet, Verb("stop")) if name.contains("@.") => return None,
             (Command, Verb(verb)) => run(format!("muster unit {verb} --no-block {name}")),
