@@ -19,42 +19,42 @@
 //!
 //! # Code map
 //!
+//! A module uses only the modules below it.
+//!
 //! | module | job | pure parts |
 //! |---|---|---|
-//! | [`cli`] | argument parsing and output; one module per command group or emulated program | |
+//! | `fuzzing` | fuzz targets, for tests and `contrib/fuzz` only | |
+//! | [`cli`] | argument parsing and output: commands, emulated programs, entry points of the daemons | |
 //! | [`dashboard`] | the web dashboard's server: sign-in, the event stream, actions; a client of the store | deltas, sessions |
 //! | [`doctor`] | checks of this machine and its cluster, returned as findings | |
 //! | [`setup`] | installing Muster; creating, joining and leaving a cluster; join tokens | promotion of members |
-//! | [`overview`] | the cluster's state as people see it: rows, reasons, problems and dry runs | |
 //! | [`agent`] | this machine's presence, facts, units and command executions; the agent API | desired state, next steps |
-//! | [`schedule`] | unit placement, updates and scheduled jobs; the engine holds the scheduler lease and writes placements | all planning |
-//! | [`timeline`] | events and their causes, from the store's journal | interpretation, causes |
-//! | [`registry`] | submitted unit files, their revisions and unit records, changed by command or over HTTP | |
+//! | [`ops`] | every change of units, machines, budgets and runs: rules, preview and writes, for all front ends | effect of a change, plan of a folder |
+//! | [`status`] | the cluster's state as people see it: rows, reasons, problems, progress and logs | |
 //! | [`reboot`] | the reboot lock and the phases of a reboot | semaphore, lifecycle, preconditions |
+//! | [`schedule`] | unit placement, updates and scheduled jobs; the engine holds the scheduler lease and writes placements | all planning |
 //! | [`heartbeat`] | refreshing TTL keys; detecting lost and recovered heartbeats | tracker |
-//! | [`session`] | locks and elections for applications, as queues of TTL keys | queue |
-//! | [`serve`] | HTTP serving for helpers, such as FleetLock | |
-//! | [`claim`] | ownership of a machine id | |
+//! | [`timeline`] | events and their causes, from the store's journal | interpretation, causes |
+//! | [`lock`] | locks and elections for applications, as queues of TTL keys | queue |
 //! | [`enrollment`] | certificates, keys and configuration in `/etc/muster`; renewal; CA rotation | |
-//! | [`client`] | etcd v2 and v3 clients: failover, resumable watches, users, members, backups | the v2 tree in v3 keys |
-//! | [`systemd`] | systemd and logind over D-Bus; service notifications; transient units | |
-//! | [`model`] | key layout and record types of the helpers; unit file parsing | all |
+//! | [`cluster`] | the records of the cluster, parsed once, as a snapshot that is loaded or kept live; machine names and ids | tables |
 //! | [`store`] | one node: reads, writes, watches, members, bootstrap, certificate issuing, backups | |
 //! | [`store::http`] | the node's HTTP API: server, routing, authorization, Go-compatible parsing; gRPC and its JSON gateway | |
 //! | `store::v3` | the v3 services, independent of the transport | |
 //! | `store::journal` | this node's past v2 changes, on disk and not replicated | |
 //! | [`raft`] | openraft integration: log, snapshots, peer protocol, membership | bootstrap and membership decisions |
+//! | [`client`] | etcd v2 and v3 clients: failover, typed records, compare-and-swap, resumable watches, users, members, backups | the v2 tree in v3 keys |
+//! | [`daemon`] | HTTP serving, log setup and instance locks of the daemons | |
+//! | [`trust`] | TLS, the cluster's certificate authority, join tokens | |
+//! | [`config`] | settings from files, environment and flags | |
+//! | [`systemd`] | systemd and logind over D-Bus; service notifications; transient units | |
 //! | [`keyspace`] | the replicated state machine: v2 and v3 keys, history, leases, users, roles, members | all |
+//! | [`model`] | key layout and record types of the helpers; unit file parsing | all |
 //! | [`proto`] | the messages and errors of the v3 API, as protobuf and JSON | |
 //! | [`format`](mod@format) | versioned encoding of files, records and messages | all |
 //! | [`clock`] | the cluster clock and the wall clock | |
 //! | [`process`] | tasks, blocking calls and jitter of the helpers; the hooks of the simulation | |
-//! | [`trust`] | TLS, the cluster's certificate authority, join tokens | |
-//! | [`config`] | settings from files, environment and flags | |
-//! | [`chain`](mod@chain) | formatting an error with its causes | |
-//! | [`random`] | random numbers from the kernel | |
-//! | [`repeats`] | log throttling | |
-//! | `fuzzing` | fuzz targets, for tests and `contrib/fuzz` only | |
+//! | [`util`] | error chains, log throttling, random numbers, atomic files | |
 //! | [`ids`] | validated identifiers | all |
 //!
 //! Each directory's `mod.rs` describes the directory and exports its API.
@@ -77,6 +77,7 @@
 //!
 //! That test does not cover these:
 //!
+//! - A rule about a change lives in `ops`, and the scheduler and all views read records through `cluster`.
 //! - Time in the keyspace advances only through the leader's stamp on each log entry.
 //! - Writes are flushed before they are acknowledged, and disk corruption is never ignored.
 //! - Helpers do not act on possibly stale reads, do not judge liveness by wall time, and never treat unreadable data as
@@ -94,10 +95,11 @@
 //! and checks the caller's rights. The command then takes the same path through the log as a PUT. Applying it raises
 //! the v3 revision, not the v2 index.
 //!
-//! **Unit start.** `muster unit start` writes the unit file and a record with desired state `launched` and a new
-//! generation. The holder of the scheduler lease plans a placement and writes it conditionally. The chosen machine's
-//! agent writes and links the file and starts the unit over D-Bus. After `JobRemoved` it publishes the unit's state and
-//! the handled generations, which the command waits for.
+//! **Unit start.** `muster unit start`, the dashboard or fleet's API passes the request to [`ops::Plan`]. That checks
+//! it, and writes the unit file and a record with desired state `launched` and a new generation. The holder of the
+//! scheduler lease plans a placement and writes it conditionally. The chosen machine's agent writes and links the file
+//! and starts the unit over D-Bus. After `JobRemoved` it publishes the unit's state and the handled generations, which
+//! the command waits for.
 //!
 //! **Reboot.** `muster reboot request` writes a request. The machine's `rebootd` writes a reboot record and waits until
 //! the lock has a free slot and the store can spare this member. It takes the slot by compare-and-swap, rechecks all
