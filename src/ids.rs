@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// locksmith, where an operator can take the reboot lock under an arbitrary id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct MachineId(Box<str>);
+pub struct MachineId(Arc<str>);
 
 /// Name of a systemd unit, template or instance.
 ///
@@ -19,7 +20,7 @@ pub struct MachineId(Box<str>);
 /// suffix that systemd knows (systemd.unit(5)).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct UnitName(Box<str>);
+pub struct UnitName(Arc<str>);
 
 /// Id shared by all certificates of one machine or user: 16 lower-case hex digits. It is assigned with the first
 /// certificate and kept on renewal, so revoking the id revokes all those certificates.
@@ -68,6 +69,11 @@ const MAX_MACHINE_ID_BYTES: usize = 64;
 const MAX_UNIT_NAME_BYTES: usize = 253;
 
 impl MachineId {
+    /// Returns a value that sorts before every valid id, to begin a range of a map.
+    pub(crate) fn lower_bound() -> Self {
+        Self(Arc::default())
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -209,7 +215,7 @@ macro_rules! text_conversions {
 
         impl From<$name> for String {
             fn from(name: $name) -> String {
-                name.0.into()
+                name.as_str().into()
             }
         }
     };

@@ -11,6 +11,10 @@ use std::path::{Path, PathBuf};
 
 /// Path prefixes below `src` of the modules that must be deterministic and free of I/O.
 const PURE_MODULES: &[&str] = &[
+    "cluster/record_key",
+    "cluster/snapshot",
+    "cluster/table",
+    "cluster/units",
     "format/",
     "keyspace/",
     "model/",
@@ -27,7 +31,6 @@ const PURE_MODULES: &[&str] = &[
     "schedule/patching/waves",
     "schedule/budget/updates",
     "schedule/plan",
-    "schedule/changed_units",
     "schedule/workloads/runs",
     "schedule/forecast",
     "schedule/workloads/jobs",
@@ -157,7 +160,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ),
     ("timeline", "client clock ids model"),
     ("lock", "client ids model"),
-    ("enrollment", "client clock config daemon ids model trust"),
+    ("enrollment", "client clock cluster config daemon ids model trust"),
     ("cluster", "client config ids model"),
     // The store depends on `client` because a node without data discovers its cluster as a client.
     ("store", "client clock config daemon format ids keyspace model proto raft trust"),

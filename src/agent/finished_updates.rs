@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::client::{Client, Mirror};
-use crate::model::records::update::{self, UPDATES_DIR, UpdatePhase};
+use crate::cluster::Snapshot;
+use crate::model::records::update::{UPDATES_DIR, UpdatePhase};
 use crate::ops::{self, OpsError};
 use crate::util::log_throttle::LogThrottle;
 
@@ -20,7 +21,8 @@ pub async fn retire_replaced_files(machine: Client, operator: Client) {
     let error_log: LogThrottle = LogThrottle::new();
     let mut handled = BTreeSet::new();
     loop {
-        let mut updates = mirror.read(|tree| update::parse_progress(&tree.files)).unwrap_or_default();
+        let mut updates =
+            mirror.read(|tree| Snapshot::from_files(&tree.files).updates.to_map()).unwrap_or_default();
         updates.retain(|_, progress| progress.phase == UpdatePhase::Done && progress.waiting_for.is_empty());
         let succeeded: BTreeSet<_> =
             updates.into_iter().map(|(unit, progress)| (unit, progress.target)).collect();

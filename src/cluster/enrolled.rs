@@ -1,10 +1,12 @@
 //! Lists the machines that have joined the cluster, including offline ones.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::feed::Directories;
+use super::snapshot::Snapshot;
 use crate::client::{Client, ClientError};
 use crate::ids::MachineId;
-use crate::model::records::certificate::{self, ADMISSIONS_DIR, AdmissionRecord, REVOCATIONS_DIR};
-use crate::model::tree::DirectoryTree;
-use std::collections::{BTreeMap, BTreeSet};
+use crate::model::records::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
 
 /// Machines that have received certificates from the cluster's CA.
 #[derive(Clone, Debug, Default)]
@@ -19,29 +21,20 @@ impl EnrolledMachines {
     /// Loads the records of issued and revoked machine certificates. Returns an empty result if the client lacks
     /// permission to read them.
     pub async fn load(client: &Client) -> Result<Self, ClientError> {
-        let read = tokio::try_join!(client.read_tree(ADMISSIONS_DIR), client.read_tree(REVOCATIONS_DIR));
-        let (admissions, revocations) = match read {
-            Ok(read) => read,
-            Err(error) if error.is_denied() => return Ok(Self::default()),
-            Err(error) => return Err(error),
-        };
-        Ok(Self::from_trees(&admissions, &revocations))
+        let directories = Directories { required: &[], optional: &[ADMISSIONS_DIR, REVOCATIONS_DIR] };
+        Ok(Self::new(&Snapshot::load_permitted(client, directories).await?))
     }
 
-    /// Builds the machine lists from the store's records of issued (`admissions`) and revoked certificates. Ignores
-    /// unrelated keys in `admissions`.
-    pub fn from_trees(admissions: &DirectoryTree, revocations: &DirectoryTree) -> Self {
+    /// The result is empty unless `snapshot` has both the admissions and the revocations.
+    pub fn new(snapshot: &Snapshot) -> Self {
         let mut enrolled = Self::default();
-        for (key, file) in admissions.files.iter().filter(|(key, _)| key.starts_with(ADMISSIONS_DIR)) {
-            let Ok(AdmissionRecord { machine: Some(machine), hostname, .. }) =
-                serde_json::from_str(&file.value)
-            else {
-                continue;
-            };
-            let is_revoked = certificate::admission_to_revocation_key(key)
-                .is_some_and(|revocation_key| revocations.files.contains_key(&revocation_key));
+        if !snapshot.has_loaded(REVOCATIONS_DIR) {
+            return enrolled;
+        }
+        for (admission, record) in snapshot.admissions.all_valid() {
+            let is_revoked = snapshot.revocations.row(admission).is_some();
             let target = if is_revoked { &mut enrolled.revoked } else { &mut enrolled.unrevoked };
-            target.insert(machine, hostname);
+            target.extend(record.machine.clone().map(|id| (id, record.hostname.clone())));
         }
         // A machine that has rejoined no longer counts as revoked.
         enrolled.revoked.retain(|id, _| !enrolled.unrevoked.contains_key(id));

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::enrolled::EnrolledMachines;
+use super::snapshot::machine_infos;
 use crate::client::{Client, ClientError};
 use crate::ids::MachineId;
 use crate::model::lookup::{self, KnownMachine, MachineLookupError};
 use crate::model::records::machine::MachineInfo;
-use crate::model::{self, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey};
+use crate::model::{self, MACHINE_SETTINGS_DIR, MACHINES_DIR};
 
 /// Number of hexadecimal digits in a standard machine ID (machine-id(5)). Manually configured IDs may have other
 /// lengths.
@@ -28,7 +29,6 @@ impl MachineLookup {
         others: impl IntoIterator<Item = (MachineId, Option<String>)>,
     ) -> Result<Self, ClientError> {
         let mut known: BTreeMap<MachineId, Option<String>> = others.into_iter().collect();
-        let mut present = BTreeSet::new();
         let (settings, machines, enrolled) = tokio::try_join!(
             client.read_tree(MACHINE_SETTINGS_DIR),
             client.read_tree(MACHINES_DIR),
@@ -39,15 +39,12 @@ impl MachineLookup {
                 known.entry(id).or_default();
             }
         }
-        for (key, file) in machines.files {
-            if let Some((id, MachineKey::Info)) = model::parse_machine_key(&key) {
-                let name = known.entry(id.clone()).or_default();
-                if let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value) {
-                    *name = Some(info.hostname);
-                    present.insert(id);
-                }
-            }
+        let machines = machine_infos(&machines.files);
+        for (id, row) in machines.rows() {
+            let name = known.entry(id.clone()).or_default();
+            *name = row.valid().map(|info| info.hostname.clone()).or(name.take());
         }
+        let present = machines.all_valid().map(|(id, _)| id.clone()).collect();
         for (id, hostname) in enrolled.absent_machines(&present, |id| known.get(id).cloned().flatten()) {
             let name = known.entry(id).or_default();
             *name = name.take().or(hostname);

@@ -63,7 +63,7 @@ pub async fn show_unit(call: &ApiCall, client: &Client, account: &Account) -> Ap
     if record.is_none() && states.is_empty() && view.adoptions_of(&name).next().is_none() {
         return Err(ApiError::not_found(format!("unit {name} not found")));
     }
-    let is_replica = record.is_some() && !view.unit_modified_indexes.contains_key(&name);
+    let is_replica = record.is_some() && !view.is_stored(&name);
     let source = name.template().filter(|_| is_replica).unwrap_or_else(|| name.clone());
     let source_record = view.units.get(&source);
     let text = match source_record {

@@ -4,36 +4,33 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use futures_util::future::select_all;
 use serde::Serialize;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout, timeout_at};
 use tokio_util::bytes::Bytes;
 
 use super::account::StoreConnection;
+use super::cluster_rows::ClusterRowBuilder;
 use super::history;
 use super::rows::{self, DashboardProblem, Table};
 use super::tables::{DashboardTables, TableUpdate};
-use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
-use crate::cluster::EnrolledMachines;
-use crate::model::records::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
-use crate::model::records::heartbeat::parse_heartbeat_key;
+use crate::client::{Client, Mirror};
+use crate::cluster::Mirrors;
 use crate::model::records::reboot::{RebootGroup, parse_group_from_key};
 use crate::model::tree::DirectoryTree;
-use crate::model::{LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR};
+use crate::model::{LOCKSMITH_DIR, MACHINES_DIR, REBOOT_DIR};
 use crate::reboot::RebootError;
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
-use crate::schedule::UnitMirrors;
-use crate::status::ClusterView;
 use crate::status::members::has_quorum;
+use crate::status::{ALL_RECORDS, LiveClusterView};
 
 /// Maximum number of updates queued for a dashboard page. A page that falls further behind gets a full snapshot.
 const MAX_QUEUED_DELTAS: usize = 16;
 /// Minimum time between two recomputations of the dashboard's tables, so that a burst of changes becomes one update.
 const MIN_TABLE_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval at which the unit rows are recomputed even if nothing has changed, because they contain relative times such
+/// Interval at which the rows of jobs are recomputed even if nothing has changed, because they contain relative times such
 /// as "next run in 5m".
 const UNIT_ROW_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -90,9 +87,9 @@ impl LiveClusterState {
             is_ready: watch::Sender::new(false),
         });
         let (client, mut tasks) = (connection.client(), JoinSet::new());
-        let mirrors = ClusterMirrors::open(client);
-        tasks.spawn(publish_reboot_tables(client.clone(), mirrors.units.machines.clone(), publisher.clone()));
-        tasks.spawn(publish_cluster_tables(mirrors, publisher.clone()));
+        let live = LiveClusterView::with_directories(client, ALL_RECORDS);
+        tasks.spawn(publish_reboot_tables(client.clone(), live.mirrors().clone(), publisher.clone()));
+        tasks.spawn(publish_cluster_tables(live, publisher.clone()));
         tasks.spawn(poll_members(client.clone(), publisher.clone()));
         tasks.spawn(poll_quorum(client.clone(), publisher.clone()));
         let events = publisher.clone();
@@ -116,91 +113,42 @@ impl LiveClusterState {
     }
 }
 
-#[derive(Clone)]
-struct ClusterMirrors {
-    units: UnitMirrors,
-    settings: Mirror,
-    refused: Mirror,
-    admissions: Mirror,
-    revocations: Mirror,
-}
-
-impl ClusterMirrors {
-    fn open(client: &Client) -> Self {
-        let [settings, refused, admissions, revocations] =
-            [MACHINE_SETTINGS_DIR, REFUSED_MACHINES_DIR, ADMISSIONS_DIR, REVOCATIONS_DIR]
-                .map(|dir| Mirror::open(client, dir));
-        Self { units: UnitMirrors::open(client), settings, refused, admissions, revocations }
-    }
-
-    fn to_vec(&self) -> Vec<Mirror> {
-        let others = [&self.settings, &self.refused, &self.admissions, &self.revocations];
-        self.units.all().into_iter().chain(others).cloned().collect()
-    }
-
-    /// Returns the cluster view, or `None` until the mirrored directories have loaded. Offline machines are known from
-    /// their certificate records, so the view omits them if the user may not read those records.
-    fn view(&self) -> Option<ClusterView> {
-        let copy = |mirror: &Mirror| mirror.read(DirectoryTree::clone);
-        let (settings, refused) = (copy(&self.settings)?, copy(&self.refused)?);
-        let mut view = ClusterView::from_mirrors(&self.units, &settings)?;
-        let certificates = copy(&self.admissions).zip(copy(&self.revocations));
-        let enrolled = certificates
-            .map(|(admissions, revocations)| EnrolledMachines::from_trees(&admissions, &revocations));
-        view.add_unregistered_machines(&enrolled.unwrap_or_default(), &refused);
-        Some(view)
-    }
-}
-
-/// Drains `feeds`, and returns whether any change affects the dashboard's tables. Heartbeat changes are ignored.
-fn drain_and_check_for_changes(feeds: &[ChangeFeed]) -> bool {
-    let is_visible = |feed: &&ChangeFeed| match feed.take() {
-        ChangedMirrorKeys::Files(keys) => keys.iter().any(|key| parse_heartbeat_key(key).is_none()),
-        ChangedMirrorKeys::Everything => true,
-    };
-    feeds.iter().filter(is_visible).count() > 0
-}
-
-async fn publish_cluster_tables(mirrors: ClusterMirrors, publisher: Arc<TablePublisher>) {
-    let mut all = mirrors.to_vec();
-    let feeds: Vec<ChangeFeed> = all.iter().map(Mirror::change_feed).collect();
-    let (mut computed_at, mut has_jobs) = (Instant::now(), false);
+async fn publish_cluster_tables(mut live: LiveClusterView, publisher: Arc<TablePublisher>) {
+    let (mut builder, mut refresh_at) = (ClusterRowBuilder::default(), Instant::now());
     loop {
-        let _ =
-            timeout(UNIT_ROW_REFRESH_INTERVAL, select_all(all.iter_mut().map(|it| Box::pin(it.changed()))))
-                .await
-                .is_ok();
-        let has_old_notes = has_jobs && computed_at.elapsed() >= UNIT_ROW_REFRESH_INTERVAL;
-        if !drain_and_check_for_changes(&feeds) && !has_old_notes {
-            continue;
+        let _ = timeout_at(refresh_at.into(), live.changed()).await.is_ok();
+        let (computed_at, publisher) = (Instant::now(), publisher.clone());
+        let are_notes_old = refresh_at <= computed_at;
+        if are_notes_old {
+            refresh_at = computed_at + UNIT_ROW_REFRESH_INTERVAL;
         }
-        computed_at = Instant::now();
-        let (mirrors, publisher) = (mirrors.clone(), publisher.clone());
         let compute = move || {
-            let Some(view) = mirrors.view() else { return false };
-            publisher.publish(TableUpdate::Cluster(rows::cluster_rows(&view)));
-            view.placements.values().any(|placement| placement.job.is_some())
-        };
-        match tokio::task::spawn_blocking(compute).await {
-            Ok(found_jobs) => has_jobs = found_jobs,
-            Err(error) => {
-                tracing::error!(%error, "cannot compute the dashboard's tables; open pages show old data")
+            if let Some(rows) = live.update().and_then(|update| builder.changed_rows(update, are_notes_old)) {
+                publisher.publish(TableUpdate::Cluster(rows));
             }
-        }
+            (live, builder)
+        };
+        (live, builder) = match tokio::task::spawn_blocking(compute).await {
+            Ok(state) => state,
+            Err(error) => {
+                return tracing::error!(%error, "cannot compute the dashboard's tables; open pages show old data");
+            }
+        };
         // Sleeping for half the computation time limits this loop to two thirds of one thread.
         sleep((computed_at.elapsed() / 2).max(MIN_TABLE_UPDATE_INTERVAL)).await;
     }
 }
 
-async fn publish_reboot_tables(client: Client, machines: Mirror, publisher: Arc<TablePublisher>) {
-    let (mut records, mut locks) = (Mirror::open(&client, REBOOT_DIR), Mirror::open(&client, LOCKSMITH_DIR));
+async fn publish_reboot_tables(client: Client, mirrors: Mirrors, publisher: Arc<TablePublisher>) {
+    let (mut records, mut locks) = (mirrors.get(REBOOT_DIR).clone(), Mirror::open(&client, LOCKSMITH_DIR));
+    let machines = mirrors.get(MACHINES_DIR);
     let mut loading = machines.clone();
     while loading.read(|_| ()).is_none() {
         loading.changed().await;
     }
     loop {
         if let Some(tree) = records.read(|tree| Arc::new(tree.clone())) {
-            match Box::pin(read_reboot_groups(&client, tree, &machines)).await {
+            match Box::pin(read_reboot_groups(&client, tree, machines)).await {
                 Ok(groups) => {
                     let (groups, problems) = rows::reboot_rows(groups);
                     publisher.publish(TableUpdate::Reboots(groups, problems));

@@ -9,6 +9,7 @@
 
 mod account;
 mod actions;
+mod cluster_rows;
 mod details;
 mod error;
 mod files;

@@ -11,9 +11,9 @@ use crate::model::records::machine::effective_metadata;
 use crate::model::records::unit::DesiredUnitState;
 use crate::model::{RecordTime, replicas};
 use crate::reboot::overview::{MachineRebootStatus, PatchSummary, RebootGroupStatus};
-use crate::status::machines::{claimed_amounts, machine_needs_attention, machine_note};
+use crate::status::machines::{machine_needs_attention, machine_note};
 use crate::status::members::{MemberRow, unhealthy_members_problem};
-use crate::status::{self, ClusterView, problems};
+use crate::status::{ClusterView, UnitRow, problems};
 use crate::timeline::{EventKind, Severity, State, TimelineEvent};
 
 /// Rows by their id.
@@ -118,66 +118,26 @@ impl From<TimelineEvent> for EventRow {
     }
 }
 
-pub struct ClusterRows {
-    pub machines: Table<MachineRow>,
-    pub units: Table<UnitTableRow>,
-    pub problems: Vec<DashboardProblem>,
-}
-
-pub fn cluster_rows(view: &ClusterView) -> ClusterRows {
-    let rows = status::unit_rows(view, true);
-    let problem = |kind, advice, text: Option<String>| Some(DashboardProblem { kind, text: text?, advice });
-    let problems = [
-        problem(
-            "unit",
-            "Restore a newer backup, or submit the units again.",
-            problems::unknown_units_problem(view),
-        ),
-        problem(
-            "machine",
-            "Check the machine and its `muster-agent.service`. If it is gone for good, run `muster machine remove`.",
-            problems::unavailable_machines_problem(view),
-        ),
-        problem(
-            "unit",
-            "Open the unit to see the reason and its logs.",
-            problems::units_not_running_problem(view, &rows),
-        ),
-    ];
-    let (mut units, mut failing) = (Table::new(), BTreeMap::<MachineId, usize>::new());
-    for row in rows {
-        let attention = row.needs_attention(view);
-        if let Some(machine) = row.machine.as_ref().filter(|_| attention) {
-            *failing.entry(machine.clone()).or_default() += 1;
-        }
-        let id = format!("{}/{}", row.unit, row.machine.as_ref().map_or("", MachineId::as_str));
-        let note = row.note_with_exit_status();
-        let (active, sub, since) =
-            row.state.map(|state| (state.active.to_string(), state.sub, state.since)).unwrap_or_default();
-        let row = UnitTableRow {
-            id: id.clone(),
-            replicas: view.units.get(&row.unit).and_then(|record| replicas::count(&row.unit, record)),
-            name: row.unit,
-            machine: row.machine,
-            desired: row.desired,
-            active,
-            sub,
-            since: Some(since).filter(|since| !since.is_empty()),
-            note,
-            attention,
-            adopted: row.adopted,
-        };
-        units.insert(id, row);
+pub fn unit_row(view: &ClusterView, id: String, row: UnitRow, attention: bool) -> UnitTableRow {
+    let note = row.note_with_exit_status();
+    let (active, sub, since) =
+        row.state.map(|state| (state.active.to_string(), state.sub, state.since)).unwrap_or_default();
+    UnitTableRow {
+        id,
+        replicas: view.units.get(&row.unit).and_then(|record| replicas::count(&row.unit, record)),
+        name: row.unit,
+        machine: row.machine,
+        desired: row.desired,
+        active,
+        sub,
+        since: Some(since).filter(|since| !since.is_empty()),
+        note,
+        attention,
+        adopted: row.adopted,
     }
-    let claimed = claimed_amounts(view);
-    let machines = view.machines.keys().chain(view.absent_machines.keys()).map(|id| {
-        let failing_units = failing.get(id).copied().unwrap_or_default();
-        (id.to_string(), machine_row(view, id, failing_units, claimed.get(id).copied()))
-    });
-    ClusterRows { machines: machines.collect(), units, problems: problems.into_iter().flatten().collect() }
 }
 
-fn machine_row(
+pub fn machine_row(
     view: &ClusterView,
     id: &MachineId,
     failing_units: usize,

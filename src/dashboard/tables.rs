@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
+use super::cluster_rows::ClusterRows;
 use super::rows::{
-    ClusterRows, DashboardProblem, EventRow, MachineCondition, MachineRow, RebootGroupRow, Table,
-    UnitTableRow,
+    DashboardProblem, EventRow, MachineCondition, MachineRow, RebootGroupRow, Table, UnitTableRow,
 };
 
+use crate::cluster::set_entry;
 use crate::status::members::MemberRow;
 
 /// Maximum number of timeline events in one snapshot or delta that is sent to a page.
@@ -82,15 +83,25 @@ fn replace_and_diff<T: Clone + PartialEq>(table: &mut Table<T>, new: Table<T>) -
     delta
 }
 
+/// Writes `rows` to `table` and returns those that differ.
+fn patch<T: Clone + PartialEq>(table: &mut Table<T>, mut rows: Table<Option<T>>) -> Table<Option<T>> {
+    rows.retain(|id, row| table.get(id) != row.as_ref());
+    for (id, row) in &rows {
+        set_entry(table, id, row.clone());
+    }
+    rows
+}
+
 impl DashboardTables {
     /// Applies `update` and returns the delta to send to open pages, or `None` if nothing visible has changed.
     pub fn apply(&mut self, update: TableUpdate) -> Option<TablesDelta> {
         let mut delta = TablesDelta::default();
         match update {
             TableUpdate::Cluster(ClusterRows { machines, units, problems }) => {
-                (self.sources.machines, self.sources.cluster_problems) = (machines, Some(problems));
-                delta.units = replace_and_diff(&mut self.units, units);
-                delta.machines = self.refresh_machines();
+                self.sources.cluster_problems = Some(problems);
+                delta.units = patch(&mut self.units, units);
+                let machines = patch(&mut self.sources.machines, machines);
+                delta.machines = self.patch_machines(machines);
             }
             TableUpdate::Members(members, problems) => {
                 self.sources.member_problems = Some(problems);
@@ -101,7 +112,8 @@ impl DashboardTables {
                 self.sources.reboot_problems = Some(problems);
                 delta.reboots = replace_and_diff(&mut self.reboots, groups);
                 if !delta.reboots.is_empty() {
-                    delta.machines = self.refresh_machines();
+                    let all = self.sources.machines.iter().map(|(id, row)| (id.clone(), Some(row.clone())));
+                    delta.machines = self.patch_machines(all.collect());
                 }
             }
             TableUpdate::Events(Err(error)) => self.sources.events_error = Some(error),
@@ -128,15 +140,14 @@ impl DashboardTables {
             || cluster_problems.is_some() && member_problems.is_some() && reboot_problems.is_some()
     }
 
-    fn refresh_machines(&mut self) -> Table<Option<MachineRow>> {
+    fn patch_machines(&mut self, mut machines: Table<Option<MachineRow>>) -> Table<Option<MachineRow>> {
         let statuses = self.reboots.values().flat_map(|group| &group.machines);
         let rebooting = statuses.filter(|it| it.holds_lock && it.is_pending() && !it.stuck);
         let rebooting: BTreeSet<_> = rebooting.map(|status| &status.machine).collect();
-        let mut machines = self.sources.machines.clone();
-        for row in machines.values_mut().filter(|row| rebooting.contains(&row.id)) {
+        for row in machines.values_mut().flatten().filter(|row| rebooting.contains(&row.id)) {
             row.state = MachineCondition::Rebooting;
         }
-        replace_and_diff(&mut self.machines, machines)
+        patch(&mut self.machines, machines)
     }
 }
 
@@ -169,22 +180,75 @@ impl TableSourceData {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::dashboard::rows::cluster_rows;
-    use crate::status::ClusterView;
+    use crate::cluster::random_test::{apply_writes, some_batches};
+    use crate::cluster::{Changes, Snapshot};
+    use crate::dashboard::cluster_rows::ClusterRowBuilder;
+    use crate::status::{ClusterView, ViewUpdate};
+
+    fn changed_rows(
+        builder: &mut ClusterRowBuilder,
+        view: &mut ClusterView,
+        changes: Changes,
+    ) -> ClusterRows {
+        let update =
+            ViewUpdate { affected_units: view.refresh(&changes), view: view.clone().into(), changes };
+        builder.changed_rows(update, false).unwrap()
+    }
+
+    fn all_rows(builder: &mut ClusterRowBuilder, snapshot: Snapshot) -> TableUpdate {
+        let changes = snapshot.as_changes();
+        TableUpdate::Cluster(changed_rows(
+            builder,
+            &mut ClusterView { snapshot, ..Default::default() },
+            changes,
+        ))
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn tables_that_follow_changes_equal_new_tables(batches in some_batches()) {
+            let (mut files, mut builder) = Default::default();
+            let (mut view, mut kept) = (ClusterView::default(), DashboardTables::default());
+            for batch in batches {
+                let changes = apply_writes(&batch, &mut files, &mut view.snapshot);
+                kept.apply(TableUpdate::Cluster(changed_rows(&mut builder, &mut view, changes)));
+                let mut new = DashboardTables::default();
+                new.apply(all_rows(&mut Default::default(), Snapshot::from_files(&files)));
+                prop_assert_eq!(json!(kept), json!(new));
+            }
+        }
+    }
+
+    fn cluster(units: &[(&str, &str)]) -> TableUpdate {
+        all_rows(&mut Default::default(), unplaced(units))
+    }
+
+    #[test]
+    fn a_changed_unit_computes_no_other_row() {
+        let (mut builder, snapshot) = (Default::default(), unplaced(&[("a.service", ""), ("b.service", "")]));
+        all_rows(&mut builder, snapshot.clone());
+        let (mut view, mut changes) = (ClusterView::new(snapshot), Changes::default());
+        view.snapshot.apply("/muster/schedule/b.service", None, &mut changes);
+        assert_eq!(
+            Vec::from_iter(changed_rows(&mut builder, &mut view, changes).units.into_keys()),
+            ["b.service/"]
+        );
+    }
 
     /// Builds a cluster of started units that cannot be placed, each with its reason. An empty reason is no problem.
-    fn cluster(units: &[(&str, &str)]) -> TableUpdate {
-        let mut view = ClusterView::default();
-        for (name, reason) in units {
+    fn unplaced(units: &[(&str, &str)]) -> Snapshot {
+        Snapshot::from_values(units.iter().flat_map(|(name, reason)| {
             let record = json!({"hash": "h", "options": {}, "desired": "launched", "generation": 1});
-            view.units.insert(name.parse().unwrap(), serde_json::from_value(record).unwrap());
             let placement = json!({"machine": null, "generation": 1, "reason": reason, "since": ""});
-            view.placements.insert(name.parse().unwrap(), serde_json::from_value(placement).unwrap());
-        }
-        TableUpdate::Cluster(cluster_rows(&view))
+            [(format!("/muster/units/{name}"), record), (format!("/muster/schedule/{name}"), placement)]
+        }))
     }
 
     fn apply(tables: &mut DashboardTables, update: TableUpdate) -> Value {
@@ -194,8 +258,10 @@ mod tests {
     #[test]
     fn a_delta_holds_only_changed_and_removed_rows() {
         let mut tables = DashboardTables::default();
+        let mut builder = ClusterRowBuilder::default();
+        let mut cluster = |units: &[(&str, &str)]| all_rows(&mut builder, unplaced(units));
         tables.apply(cluster(&[("a.service", ""), ("b.service", ""), ("c.service", "")]));
-        let changed = || cluster(&[("a.service", ""), ("b.service", "no machine fits")]);
+        let mut changed = || cluster(&[("a.service", ""), ("b.service", "no machine fits")]);
         let delta = apply(&mut tables, changed());
         assert_eq!(
             delta["units"].as_object().unwrap().keys().collect::<Vec<_>>(),

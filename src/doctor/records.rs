@@ -3,56 +3,57 @@
 
 use std::collections::BTreeMap;
 
-use serde::de::DeserializeOwned;
-
 use super::Finding;
 use crate::client::Client;
-use crate::model::records::adoption::{self, ADOPTED_UNITS_DIR, AdoptionRecord};
-use crate::model::records::budget::{BUDGETS_DIR, Budget, parse_budget_key};
-use crate::model::records::machine::MachineSettings;
-use crate::model::records::unit::{PlacementRecord, UnitRecord};
-use crate::model::{
-    LEASE_GUARDS_DIR, MACHINE_SETTINGS_DIR, PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, UNITS_DIR,
-    parse_lease_guard_key, parse_machine_settings_key, parse_unit_key,
-};
+use crate::cluster::{Directories, RecordKey, Snapshot};
+use crate::model::records::adoption::ADOPTED_UNITS_DIR;
+use crate::model::records::budget::BUDGETS_DIR;
+use crate::model::records::update::UPDATES_DIR;
+use crate::model::tree::is_at_or_below;
+use crate::model::{LEASE_GUARDS_DIR, MACHINE_SETTINGS_DIR, PLACEMENTS_DIR, REBALANCE_DIR, UNITS_DIR};
+use crate::status::ALL_RECORDS;
+use crate::status::invalid_records::{repair_advice, shell_word};
 use crate::util::text::strip_controls;
+
+/// Directories in which a foreign key can take the place of a record. An inner directory precedes its parent.
+const RESERVED_DIRS: [&str; 7] = [
+    UNITS_DIR,
+    UPDATES_DIR,
+    PLACEMENTS_DIR,
+    MACHINE_SETTINGS_DIR,
+    BUDGETS_DIR,
+    REBALANCE_DIR,
+    LEASE_GUARDS_DIR,
+];
 
 const RECORD_CHECK_NAME: &str = "records";
 
 const MAX_REPORTED_KEYS: usize = 8;
 
 pub(super) async fn check_records(client: &Client) -> Vec<Finding> {
-    let mut invalid = BTreeMap::new();
-    for directory in
-        [UNITS_DIR, PLACEMENTS_DIR, MACHINE_SETTINGS_DIR, BUDGETS_DIR, REBALANCE_DIR, LEASE_GUARDS_DIR]
+    let required = &[ALL_RECORDS.required, &[REBALANCE_DIR, LEASE_GUARDS_DIR]].concat();
+    let invalid = match Snapshot::load_permitted(
+        client,
+        Directories { required, optional: ALL_RECORDS.optional },
+    )
+    .await
     {
-        let files = match client.read_tree(directory).await {
-            Ok(tree) => tree.files,
-            Err(error) => return vec![Finding::unknown(RECORD_CHECK_NAME, error.to_string())],
-        };
-        for (key, file) in &files {
-            if let Err(reason) = validate_record(key, &file.value) {
-                invalid.insert(key_to_delete_for_repair(directory, key), reason);
-            }
-        }
-    }
+        Ok(snapshot) => invalid_keys(&snapshot),
+        Err(error) => return vec![Finding::unknown(RECORD_CHECK_NAME, error.to_string())],
+    };
     if invalid.is_empty() {
         return vec![Finding::ok(RECORD_CHECK_NAME, "all records are valid")];
     }
     let omitted = invalid.len().saturating_sub(MAX_REPORTED_KEYS);
-    let findings = invalid.into_iter().take(MAX_REPORTED_KEYS).map(|(key, reason)| {
-        // Removing an invalid record is safe, because Muster rewrites the records that it needs.
-        Finding::failed(
-            RECORD_CHECK_NAME,
-            format!("{key} {reason}"),
-            format!("as root: {}", removal_command(&key)),
-        )
-    });
+    let findings = invalid
+        .into_iter()
+        .take(MAX_REPORTED_KEYS)
+        .map(|(key, (reason, fix))| Finding::failed(RECORD_CHECK_NAME, format!("{key} {reason}"), fix));
     let rest = (omitted > 0).then(|| {
         Finding::failed(
             RECORD_CHECK_NAME,
             format!("{omitted} more invalid keys"),
-            "remove the keys above, then run `muster doctor` again",
+            "repair the keys above, then run `muster doctor` again",
         )
     });
     findings.chain(rest).collect()
@@ -66,33 +67,22 @@ fn removal_command(key: &str) -> String {
             "run `muster -o json kv ls {directory}` to see the key's name, which has control characters"
         );
     }
-    let is_plain =
-        key.chars().all(|character| character.is_ascii_alphanumeric() || "/-_.@:".contains(character));
-    let word = if is_plain { key.to_string() } else { format!("'{}'", key.replace('\'', r"'\''")) };
-    format!("muster kv rm --recursive {word}")
+    format!("muster kv rm --recursive {}", shell_word(key))
 }
 
-/// Checks that `value` parses as the record type that belongs at `key`.
-fn validate_record(key: &str, value: &str) -> Result<(), String> {
-    fn check_parses_as<T: DeserializeOwned>(value: &str) -> Result<(), String> {
-        serde_json::from_str::<T>(value).map(drop).map_err(|error| format!("cannot be parsed: {error}"))
-    }
-    let is_under = |directory: &str| key.starts_with(directory);
-    if is_under(UNITS_DIR) && parse_unit_key(key).is_some() {
-        check_parses_as::<UnitRecord>(value)
-    } else if is_under(PLACEMENTS_DIR) && parse_unit_key(key).is_some() {
-        check_parses_as::<PlacementRecord>(value)
-    } else if parse_machine_settings_key(key).is_some() {
-        check_parses_as::<MachineSettings>(value)
-    } else if adoption::parse_record_key(key).is_some() {
-        check_parses_as::<AdoptionRecord>(value)
-    } else if parse_budget_key(key).is_some() {
-        check_parses_as::<Budget>(value)
-    } else if key == REBALANCE_REQUEST_KEY || parse_lease_guard_key(key).is_some() {
-        Ok(())
-    } else {
-        Err("is not a Muster record".into())
-    }
+/// Returns what is wrong with each invalid or foreign key, and how to repair it.
+fn invalid_keys(snapshot: &Snapshot) -> BTreeMap<String, (String, String)> {
+    let foreign = snapshot.indexes.keys().filter(|key| RecordKey::parse(key).is_none()).filter_map(|key| {
+        let directory = RESERVED_DIRS.iter().find(|directory| is_at_or_below(key, directory))?;
+        let key = key_to_delete_for_repair(directory, key);
+        let fix = format!("as root: {}", removal_command(&key));
+        Some((key, ("is not a Muster record".into(), fix)))
+    });
+    let invalid = snapshot
+        .invalid
+        .iter()
+        .map(|(key, it)| (key.clone(), (format!("cannot be parsed: {}", it.cause), repair_advice(key))));
+    invalid.chain(foreign).collect()
 }
 
 /// Returns the key that an operator should delete to get rid of the invalid record at `key`. For `directory/a/b`, that
@@ -125,6 +115,13 @@ mod tests {
 
     #[test]
     fn invalid_record_is_reported_by_top_level_key() {
+        let validate_record = |key: &str, value: &str| {
+            invalid_keys(&Snapshot::from_values([(key, value)]))
+                .pop_first()
+                .map_or(Ok(()), |(_, (reason, _))| Err(reason))
+        };
+        let progress = r#"{"target":2,"stable":2,"phase":"done"}"#;
+        assert_eq!(validate_record("/muster/schedule/updates/web@.service", progress), Ok(()));
         assert_eq!(validate_record("/muster/balance/request", "{}"), Ok(()));
         assert_eq!(validate_record("/muster/guards/m1", ""), Ok(()));
         for key in

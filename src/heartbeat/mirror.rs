@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::list::{HeartbeatStatus, build_heartbeat_list, parse_heartbeat_status};
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
+use crate::cluster::machine_infos;
 use crate::model::records::heartbeat::parse_heartbeat_key;
 use crate::model::tree::DirectoryTree;
 use crate::model::{self, HEARTBEATS_DIR, MACHINES_DIR, MachineKey};
@@ -68,15 +69,11 @@ impl HeartbeatMirror {
     /// Returns the live heartbeats. Their remaining TTLs are left unset, because watches do not report TTL refreshes.
     pub fn statuses(&self) -> Option<Vec<HeartbeatStatus>> {
         self.read(|heartbeats, machines| {
-            let mut infos = BTreeMap::new();
+            let infos = machine_infos(&machines.files).to_map();
             let mut found = BTreeMap::new();
             for (key, file) in heartbeats.files.iter().chain(&machines.files) {
                 if let Some((name, machine)) = parse_heartbeat_key(key) {
                     found.insert(key.clone(), parse_heartbeat_status(name, machine, Some(&file.value), None));
-                } else if let Some((id, MachineKey::Info)) = model::parse_machine_key(key)
-                    && let Ok(info) = serde_json::from_str(&file.value)
-                {
-                    infos.insert(id, info);
                 }
             }
             build_heartbeat_list(found, &infos, None).heartbeats

@@ -40,7 +40,7 @@ pub enum KeyState<'a> {
 }
 
 /// Whether `path` is `ancestor` or below it.
-fn is_at_or_below(path: &str, ancestor: &str) -> bool {
+pub fn is_at_or_below(path: &str, ancestor: &str) -> bool {
     path == ancestor || path.strip_prefix(ancestor).is_some_and(|rest| rest.starts_with('/'))
 }
 
@@ -52,7 +52,7 @@ impl DirectoryTree {
         self.apply_and_notify(dir, change, |_| {})
     }
 
-    /// Applies a key change like [`Self::apply`], and calls `on_change` for each key whose value is changed or removed.
+    /// Applies a key change like [`Self::apply`], and calls `on_change` for each key that is written or removed.
     pub fn apply_and_notify(
         &mut self,
         dir: &str,
@@ -94,11 +94,9 @@ impl DirectoryTree {
         };
         let file = VersionedValue { value: value.into(), modified_index: index };
         let before = self.files.insert(key.into(), file);
-        let differs = before.is_none_or(|before| before.value != value);
-        if differs {
-            on_change(key.into());
-        }
-        differs
+        // Writing the same value changes the index, which a later compare-and-swap needs.
+        on_change(key.into());
+        before.is_none_or(|before| before.value != value)
     }
 }
 

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use super::OpsError;
 use super::budget::require_budget_name;
 use crate::client::{Client, ClientError, DeleteOptions, PutOptions};
+use crate::cluster::Snapshot;
 use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::model::records::adoption::{
@@ -147,11 +148,12 @@ async fn wait_for_adoption_report(
     key: &str,
     record: VersionedValue,
 ) -> Result<AdoptedUnit, OpsError> {
-    let records = [(key.to_string(), record)].into();
+    let key = key.to_string();
     let started_at = Instant::now();
     loop {
         let machine = client.read_tree(&model::machine_dir(id)).await?.files;
-        if let Some(adopted) = adoption::adopted_units(&records, &machine).pop()
+        if let Some(adopted) =
+            Snapshot::from_files(machine.iter().chain([(&key, &record)])).adopted_units().pop()
             && let Some(report) = adopted.report.as_ref().filter(|report| report.state.load != "unknown")
         {
             if !report.state.error.is_empty() {

@@ -1,7 +1,9 @@
 //! Dry runs: applies a change to a copy of the cluster state and runs the scheduler's planner on that copy.
 
 use crate::client::{Client, ClientError};
+use crate::cluster::Snapshot;
 use crate::ids::{MachineId, UnitName};
+use crate::model::records::budget::BUDGETS_DIR;
 use crate::model::unitfile;
 use crate::schedule::{ClusterState, PlacementAction, budget, forecast};
 
@@ -55,7 +57,9 @@ impl PlanPreview {
 
 /// Loads the cluster state that the scheduler plans with.
 pub async fn load_cluster(client: &Client) -> Result<ClusterState, ClientError> {
-    let cluster = budget::read_cluster_for_forecast(client).await?;
+    // The budgets limit preemptions.
+    let cluster =
+        ClusterState::new(&Snapshot::load(client, &[budget::PLANNING_DIRS, &[BUDGETS_DIR]].concat()).await?);
     Ok(ClusterState { may_declare_dead: true, ..cluster })
 }
 

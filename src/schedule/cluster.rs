@@ -3,21 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
-
+use crate::cluster::{Changes, Row, Snapshot, expand_units, set_entry};
 use crate::ids::{MachineId, UnitName};
 use crate::model::ActiveState;
 use crate::model::options::resources::ResourceAmounts;
-use crate::model::records::adoption::{self, AdoptedUnit};
-use crate::model::records::budget::Budget;
+use crate::model::records::adoption::AdoptedUnit;
+use crate::model::records::budget::{BUDGETS_DIR, Budget};
 use crate::model::records::machine::{self, MachineInfo, MachineSettings};
-use crate::model::records::reboot::{self, RebootPhase, RebootRecord};
+use crate::model::records::reboot::{RebootPhase, RebootRecord};
 use crate::model::records::unit::{
     AssignmentRecord, DesiredUnitState, FailedMoves, PlacementRecord, UnitRecord, UnitState,
 };
 use crate::model::records::update::{self, UpdateProgress};
-use crate::model::tree::VersionedValue;
-use crate::model::{self, MachineKey, replicas, timer_services};
 
 /// Snapshot of machines, units, placements and assignments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -169,106 +166,120 @@ impl ClusterState {
     }
 }
 
-/// The store entries from which a [`ClusterState`] is parsed, by key.
-#[derive(Clone, Copy, Debug)]
-pub struct RawClusterEntries<'a> {
-    /// Entries under `/muster/units`.
-    pub units: &'a BTreeMap<String, VersionedValue>,
-    /// Entries under `/muster/schedule`.
-    pub placements: &'a BTreeMap<String, VersionedValue>,
-    /// Entries under `/muster/machines`.
-    pub machines: &'a BTreeMap<String, VersionedValue>,
-    /// Entries under `/muster/settings`.
-    pub settings: &'a BTreeMap<String, VersionedValue>,
-    /// Entries under `/muster/assignments`.
-    pub assignments: &'a BTreeMap<String, VersionedValue>,
-    /// Entries under `/muster/reboot`.
-    pub reboots: &'a BTreeMap<String, VersionedValue>,
-}
-
 impl ClusterState {
-    /// Parses the cluster state, and returns an error for each unit with an invalid record. Ignores keys without a valid
-    /// unit name, and machines without machine info.
-    pub fn read(entries: &RawClusterEntries<'_>) -> (Self, BTreeMap<UnitName, String>) {
-        let adopted = adoption::adopted_units(entries.settings, entries.machines);
-        let mut cluster = Self { adopted, ..Self::default() };
-        cluster.read_machines(entries);
-        let errors = cluster.read_units(entries);
-        timer_services::colocate_with_timers(&mut cluster.units);
-        (cluster, errors)
+    /// Derives the cluster state. A machine without a valid info record counts as absent.
+    pub fn new(snapshot: &Snapshot) -> Self {
+        let mut cluster = Self::default();
+        cluster.refresh(snapshot, &snapshot.as_changes());
+        cluster
     }
 
-    /// Derives the replicas' records again, after the version in a placement has changed.
-    pub(super) fn reselect_replica_versions(&mut self) {
-        update::select_replica_versions(&mut self.units, &self.placements, &self.updates);
-        // The new records lack the links to their timers.
-        timer_services::colocate_with_timers(&mut self.units);
+    /// Derives again what `changes` affect. Returns the affected units, and whether a machine or its reboot has changed in a
+    /// way that matters for scheduling.
+    pub fn refresh(&mut self, snapshot: &Snapshot, changes: &Changes) -> (BTreeSet<UnitName>, bool) {
+        let mut units =
+            snapshot.refresh_units(changes, &mut self.units, &mut self.placements, &mut self.updates);
+        let mut machines: BTreeSet<_> = changes.machines.union(&changes.reboots).collect();
+        machines.retain(|id| self.refresh_machine(snapshot, id));
+        if !machines.is_empty() {
+            let placed = self
+                .placements
+                .iter()
+                .filter(|(_, it)| it.machine.as_ref().is_some_and(|id| machines.contains(id)));
+            units.extend(placed.map(|(unit, _)| unit.clone()));
+        }
+        self.starting.retain(|(unit, _)| !units.contains(unit));
+        units.iter().for_each(|unit| self.refresh_unit(snapshot, unit));
+        changes.copies.iter().for_each(|copy| self.refresh_assignment(snapshot, copy));
+        let mut have_machines_changed = !machines.is_empty();
+        // A new agent invalidates its machine's reports on adopted units.
+        if changes.has_adoptions || !changes.machines.is_empty() {
+            have_machines_changed |=
+                std::mem::replace(&mut self.adopted, snapshot.adopted_units()) != self.adopted;
+        }
+        let are_budgets_known =
+            snapshot.has_loaded(BUDGETS_DIR) && snapshot.budgets.rows().all(|(_, row)| row.record.is_ok());
+        self.budgets = are_budgets_known.then(|| snapshot.budgets.to_map());
+        (units, have_machines_changed)
     }
 
-    /// Parses machine infos, settings and reboot records.
-    pub(super) fn read_machines(&mut self, entries: &RawClusterEntries<'_>) {
-        for key in entries.machines.keys() {
-            if let Some((id, MachineKey::Info)) = model::parse_machine_key(key)
-                && let Some(machine) = MachineState::read(entries, &id)
-            {
-                self.machines.insert(id, machine);
-            }
-        }
-        for (key, file) in entries.reboots {
-            let Some(RebootingMachine { id, evicts_units, will_shut_down }) =
-                RebootingMachine::parse(key, file)
-            else {
-                continue;
-            };
-            if let Some(machine) = self.machines.get_mut(&id) {
-                machine.will_reboot |= evicts_units;
-                machine.will_shut_down |= will_shut_down;
-            }
-            self.rebooting.insert(id);
-        }
+    /// Derives replicas and timer links again, after the caller has changed `units` or the version in a placement.
+    pub fn expand_units(&mut self) {
+        expand_units(&mut self.units, &self.placements, &self.updates);
     }
 
-    /// Parses the records, placements, assignments and reported states of the units in `entries`. Returns an error
-    /// message for each invalid unit. `entries` may cover only some of the cluster's units. Linking timers to their
-    /// services is left to the caller.
-    pub(super) fn read_units(&mut self, entries: &RawClusterEntries<'_>) -> BTreeMap<UnitName, String> {
-        let mut errors = BTreeMap::new();
-        parse_records(entries.units, &mut self.units, &mut errors);
-        parse_records(entries.placements, &mut self.placements, &mut errors);
-        self.unreadable_units = errors.keys().cloned().collect();
-        self.updates = update::parse_progress(entries.placements);
-        replicas::expand_templates(&mut self.units);
-        update::select_replica_versions(&mut self.units, &self.placements, &self.updates);
-        self.mark_unreadable_replicas();
-        for (key, file) in entries.machines {
-            if let Some((id, MachineKey::Unit(unit))) = model::parse_machine_key(key) {
-                self.reported_by.entry(unit.clone()).or_default().insert(id.clone());
-                if let Ok(state) = serde_json::from_str::<UnitState>(&file.value) {
-                    self.record_unit_state(unit, id, &state);
-                }
+    /// Returns whether the machine's state has changed.
+    fn refresh_machine(&mut self, snapshot: &Snapshot, id: &MachineId) -> bool {
+        let reboots = || snapshot.reboots.of_machine(id).filter_map(Row::valid);
+        let machine = snapshot.machines.valid(id).map(|info| MachineState {
+            will_reboot: reboots().any(RebootRecord::evicts_units),
+            will_shut_down: reboots()
+                .any(|it| matches!(it.phase, RebootPhase::Draining | RebootPhase::Leaving)),
+            ..MachineState::new(info, &snapshot.effective_settings(id).unwrap_or_default())
+        });
+        // An invalid record counts as a reboot in progress.
+        let is_rebooting = snapshot
+            .reboots
+            .of_machine(id)
+            .any(|row| row.valid().is_none_or(|it| it.phase >= RebootPhase::Draining));
+        let has_reboot_changed =
+            if is_rebooting { self.rebooting.insert(id.clone()) } else { self.rebooting.remove(id) };
+        set_entry(&mut self.machines, id, machine).as_ref() != self.machines.get(id) || has_reboot_changed
+    }
+
+    /// The caller must first remove the unit from `starting`.
+    fn refresh_unit(&mut self, snapshot: &Snapshot, unit: &UnitName) {
+        self.running.remove(unit);
+        self.finished.remove(unit);
+        self.job_states.remove(unit);
+        self.failed.remove(unit);
+        self.failed_moves.remove(unit);
+        self.refused.remove(unit);
+        self.unreadable_units.remove(unit);
+        let mut reporting = BTreeSet::new();
+        for (id, row) in snapshot.states.of_unit(unit) {
+            reporting.insert(id.clone());
+            if let Some(state) = row.valid() {
+                self.record_unit_state(unit.clone(), id.clone(), state);
             }
         }
-        // Count a newly placed unit as starting even if its machine has not reported a state for it yet.
-        for (unit, placement) in &self.placements {
-            let Some(id) = &placement.machine else { continue };
-            let is_unreported = self.reported_by.get(unit).is_none_or(|machines| !machines.contains(id));
+        let placement = self.placements.get(unit);
+        // The replicas of an invalid template have no records, but must keep running.
+        let is_orphan = placement.is_some() && !self.units.contains_key(unit);
+        if snapshot.unit_error(unit).is_some()
+            || is_orphan && unit.template().is_some_and(|it| snapshot.unit_error(&it).is_some())
+        {
+            self.unreadable_units.insert(unit.clone());
+        }
+        if let Some(PlacementRecord { machine: Some(id), job, .. }) = placement {
             // A job counts as running from when the scheduler starts a run until the run's result is recorded.
-            let is_mid_run = placement.job.as_ref().is_some_and(|job| job.current.is_some());
+            let is_mid_run = job.as_ref().is_some_and(|job| job.current.is_some());
+            // A newly placed unit counts as starting even if its machine has not reported a state for it yet.
             if is_mid_run
-                || is_unreported && self.machines.get(id).is_some_and(|machine| !machine.agent_stopped)
+                || !reporting.contains(id) && self.machines.get(id).is_some_and(|it| !it.agent_stopped)
             {
                 self.starting.insert((unit.clone(), id.clone()));
             }
         }
-        for (key, file) in entries.assignments {
-            if let Some((id, unit)) = model::parse_assignment_key(key) {
-                let record = serde_json::from_str(&file.value).ok();
-                let record =
-                    record.map(|record| clear_previous_stop_time(entries.machines, &id, &unit, record));
-                self.assignments.entry(id).or_default().insert(unit, record);
+        set_entry(&mut self.reported_by, unit, Some(reporting).filter(|it| !it.is_empty()));
+    }
+
+    fn refresh_assignment(&mut self, snapshot: &Snapshot, copy: &(UnitName, MachineId)) {
+        let (unit, id) = copy;
+        // Once the machine has applied the assignment, the previous version has stopped and its stop time no longer counts.
+        let current = |record: &AssignmentRecord| {
+            let is_applied =
+                || snapshot.states.valid(copy).is_some_and(|state| record.is_confirmed_by(state));
+            AssignmentRecord {
+                previous_stop_seconds: record.previous_stop_seconds.filter(|_| !is_applied()),
+                ..record.clone()
             }
+        };
+        let assigned = self.assignments.entry(id.clone()).or_default();
+        set_entry(assigned, unit, snapshot.assignments.row(copy).map(|row| row.valid().map(current)));
+        if assigned.is_empty() {
+            self.assignments.remove(id);
         }
-        errors
     }
 
     fn record_unit_state(&mut self, unit: UnitName, id: MachineId, state: &UnitState) {
@@ -305,17 +316,6 @@ impl ClusterState {
         }
     }
 
-    /// If a template's record cannot be parsed, marks its replicas as unreadable too, so that the scheduler leaves them
-    /// unchanged.
-    fn mark_unreadable_replicas(&mut self) {
-        let has_bad_template = |unit: &&UnitName| {
-            let template = unit.template().filter(|_| !self.units.contains_key(*unit));
-            template.is_some_and(|template| self.unreadable_units.contains(&template))
-        };
-        let replicas: Vec<UnitName> = self.placements.keys().filter(has_bad_template).cloned().collect();
-        self.unreadable_units.extend(replicas);
-    }
-
     /// Returns whether the unit state that `machine` reports is up to date with the unit's latest placement and latest
     /// user request.
     fn is_unit_state_current(&self, unit: &UnitName, machine: &MachineId, state: &UnitState) -> bool {
@@ -345,63 +345,7 @@ impl ClusterState {
     }
 }
 
-/// Clears `previous_stop_seconds`, the stop timeout of the unit's previous version, once the machine has applied
-/// `assignment`. The previous version has stopped by then.
-fn clear_previous_stop_time(
-    machines: &BTreeMap<String, VersionedValue>,
-    id: &MachineId,
-    unit: &UnitName,
-    assignment: AssignmentRecord,
-) -> AssignmentRecord {
-    if assignment.previous_stop_seconds.is_none() {
-        return assignment;
-    }
-    let state = machines.get(&model::unit_state_key(id, unit));
-    let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
-    let previous_stop_seconds = assignment
-        .previous_stop_seconds
-        .filter(|_| !state.is_some_and(|state| assignment.is_confirmed_by(&state)));
-    AssignmentRecord { previous_stop_seconds, ..assignment }
-}
-
-/// The part of a reboot record that affects scheduling.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct RebootingMachine {
-    pub id: MachineId,
-    evicts_units: bool,
-    will_shut_down: bool,
-}
-
-impl RebootingMachine {
-    /// Parses a reboot record. Returns `None` if `key` is not a reboot record, or if the reboot has not started yet. An
-    /// invalid record counts as a reboot in progress.
-    pub fn parse(key: &str, file: &VersionedValue) -> Option<Self> {
-        let id = reboot::parse_reboot_record_key(key)?;
-        let record = serde_json::from_str::<RebootRecord>(&file.value).ok();
-        let evicts_units = record.as_ref().is_some_and(RebootRecord::evicts_units);
-        let will_shut_down = record
-            .as_ref()
-            .is_some_and(|it| matches!(it.phase, RebootPhase::Draining | RebootPhase::Leaving));
-        record.is_none_or(|record| record.phase >= RebootPhase::Draining).then_some(Self {
-            id,
-            evicts_units,
-            will_shut_down,
-        })
-    }
-}
-
 impl MachineState {
-    /// Parses a machine's info record and settings. Returns `None` if the info record is missing or invalid. The caller
-    /// must set `will_reboot` and `will_shut_down`.
-    pub(super) fn read(entries: &RawClusterEntries<'_>, id: &MachineId) -> Option<Self> {
-        let info = serde_json::from_str(&entries.machines.get(&model::machine_info_key(id))?.value).ok()?;
-        let settings = entries.settings.get(&model::machine_settings_key(id));
-        // Treat invalid settings as a cordon, because the user may have intended a cordon or a drain.
-        let cordoned = |_| MachineSettings { cordon: true, ..MachineSettings::default() };
-        let settings = settings.map(|file| serde_json::from_str(&file.value).unwrap_or_else(cordoned));
-        Some(Self::new(&info, &settings.unwrap_or_default()))
-    }
-
     /// Combines a machine's own info with the settings made by users.
     pub fn new(info: &MachineInfo, settings: &MachineSettings) -> Self {
         Self {
@@ -420,33 +364,13 @@ impl MachineState {
     }
 }
 
-/// Parses unit records or placements, and collects an error message for each invalid one.
-pub fn parse_records<T: DeserializeOwned>(
-    files: &BTreeMap<String, VersionedValue>,
-    into: &mut BTreeMap<UnitName, T>,
-    errors: &mut BTreeMap<UnitName, String>,
-) {
-    for (key, file) in files {
-        let Some(unit) = model::parse_unit_key(key) else { continue };
-        match serde_json::from_str(&file.value) {
-            Ok(record) => {
-                into.insert(unit, record);
-            }
-            Err(error) => {
-                errors.insert(unit, format!("cannot parse {key}: {error}"));
-            }
-        }
-    }
-}
+#[cfg(test)]
+#[path = "cluster_test.rs"]
+mod differential_tests;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn files(list: &[(&str, &str)]) -> BTreeMap<String, VersionedValue> {
-        let file = |value: &str| VersionedValue { value: value.into(), modified_index: 1 };
-        list.iter().map(|(key, value)| (key.to_string(), file(value))).collect()
-    }
 
     #[test]
     fn registering_agent_counts_as_stopped() {
@@ -462,21 +386,12 @@ mod tests {
 
     /// Parses a cluster from a flat list of keys and values.
     fn read(store: &[(&str, &str)]) -> (ClusterState, BTreeMap<UnitName, String>) {
-        let below = |directory: &str| {
-            files(&store.iter().filter(|(key, _)| key.starts_with(directory)).copied().collect::<Vec<_>>())
-        };
-        let (units, schedule, machines) =
-            (below(model::UNITS_DIR), below(model::PLACEMENTS_DIR), below(model::MACHINES_DIR));
-        let (settings, assignments, reboots) =
-            (below(model::MACHINE_SETTINGS_DIR), below(model::ASSIGNMENTS_DIR), below(model::REBOOT_DIR));
-        ClusterState::read(&RawClusterEntries {
-            units: &units,
-            placements: &schedule,
-            machines: &machines,
-            settings: &settings,
-            assignments: &assignments,
-            reboots: &reboots,
-        })
+        let snapshot = Snapshot::from_values(store.iter().copied());
+        let errors = snapshot
+            .units
+            .names()
+            .filter_map(|unit| Some((unit.clone(), snapshot.unit_error(unit)?.to_string())));
+        (ClusterState::new(&snapshot), errors.collect())
     }
 
     #[test]
@@ -602,7 +517,7 @@ mod tests {
         ]);
         let parsed = cluster.clone();
         assert_eq!(parsed.units[&"web@1.service".parse::<UnitName>().unwrap()].options.machine_of.len(), 1);
-        cluster.reselect_replica_versions();
+        cluster.expand_units();
         assert_eq!(cluster, parsed);
     }
 

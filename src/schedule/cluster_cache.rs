@@ -1,39 +1,43 @@
-//! Caches the parsed cluster state between scheduling rounds.
+//! Keeps the cluster state current between scheduling rounds, and tells how much of it a round must plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::changed_units::ChangedUnits;
-use super::cluster::{ClusterState, MachineState, RawClusterEntries, RebootingMachine};
-use super::engine::writer::{ModifiedIndexByKey, key_and_modified_index};
-use super::mirrors::StoreMirrors;
-use crate::client::{ChangeFeed, ChangedMirrorKeys, Mirror};
+use super::cluster::ClusterState;
+use super::engine::writer::ModifiedIndexByKey;
+use crate::client::Client;
+use crate::cluster::{Directories, Mirrors, Snapshot, SnapshotFeed, set_entry};
 use crate::ids::{MachineId, UnitName};
-use crate::model::records::adoption::{adopted_units, is_adoption_key};
-use crate::model::records::run::parse_run_assignment_key;
+use crate::model::records::budget::BUDGETS_DIR;
+use crate::model::records::patch::ReturnRequest;
+use crate::model::records::reboot;
+use crate::model::records::run::{RUNS_DIR, RunId, RunProgress, parse_run_assignment_key};
 use crate::model::timer_services::timers_with_services;
-use crate::model::{self, MachineKey};
+use crate::model::{
+    ASSIGNMENTS_DIR, LEASE_GUARDS_DIR, LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR,
+    REBALANCE_DIR, REBALANCE_REQUEST_KEY, REBOOT_DIR, UNITS_DIR,
+};
 
-/// Maximum number of changed units that are parsed individually. Above it, the whole cluster is parsed again.
+const DIRECTORIES: Directories<'static> = Directories {
+    required: &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR],
+    optional: &[LEASE_GUARDS_DIR, REBALANCE_DIR, REBOOT_DIR, BUDGETS_DIR, LOCKSMITH_DIR, RUNS_DIR],
+};
+/// Directories in which any change makes the scheduler plan all units.
+const FULL_ROUND_DIRS: [&str; 5] = [LEASE_GUARDS_DIR, REBALANCE_DIR, BUDGETS_DIR, LOCKSMITH_DIR, RUNS_DIR];
+
+/// Maximum number of changed units that are planned individually.
 const MAX_INCREMENTAL_UNITS: usize = 100;
 
+/// The store's records as of the start of the current round.
 pub(super) struct ClusterCache {
-    /// The parsed cluster state, including the placements that the scheduler has just written.
+    pub snapshot: Snapshot,
+    /// The state derived from `snapshot`, plus the placements that this round has written.
     pub cluster: ClusterState,
-    /// Store index at which each cached placement and assignment was last modified. The scheduler uses it for
-    /// compare-and-swap.
+    /// The indexes of `snapshot`, plus those of this round's writes. Every write is conditional on them.
     pub modified_indexes: ModifiedIndexByKey,
-    /// Parse error of each unit with an invalid record.
-    pub record_errors: BTreeMap<UnitName, String>,
-    /// The reboots in progress when `cluster` was parsed, by store key.
-    reboots: BTreeMap<String, RebootingMachine>,
-    /// Queues of changed keys for the store directories from which `cluster` is parsed.
-    cluster_feeds: Vec<ChangeFeed>,
-    /// Change notifications for store directories that this cache does not hold, such as the budgets. Any change in them
-    /// makes the scheduler plan all units again.
-    uncached_dir_feeds: [ChangeFeed; 5],
-    /// The next refresh must parse everything.
+    /// Progress of the `muster run` commands; `None` until it has loaded.
+    pub runs: Option<BTreeMap<RunId, RunProgress>>,
+    feed: SnapshotFeed,
     is_stale: bool,
-    /// The next refresh must report [`ChangeScope::Everything`], even if it parses nothing.
     needs_full_round: bool,
 }
 
@@ -41,168 +45,110 @@ pub(super) struct ClusterCache {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ChangeScope {
     Nothing,
-    Units(ChangedUnits),
+    Units(BTreeSet<UnitName>),
     Everything,
 }
 
 impl ClusterCache {
-    pub fn new(mirrors: &StoreMirrors) -> Self {
-        let StoreMirrors { units, settings, guards, balance, reboots, budgets, locks, runs } = mirrors;
-        let cluster_feeds =
-            units.all().into_iter().chain([settings, reboots]).map(Mirror::change_feed).collect();
-        let other_feeds = [guards, balance, budgets, locks, runs].map(Mirror::change_feed);
-        let (cluster, indexes, record_errors, reboots) = Default::default();
+    pub fn open(client: &Client) -> Self {
+        let (snapshot, cluster, modified_indexes) = Default::default();
+        let feed = SnapshotFeed::open(client, DIRECTORIES);
         Self {
+            snapshot,
             cluster,
-            modified_indexes: indexes,
-            record_errors,
-            reboots,
-            cluster_feeds,
-            uncached_dir_feeds: other_feeds,
+            modified_indexes,
+            runs: None,
+            feed,
             is_stale: true,
             needs_full_round: false,
         }
     }
 
-    /// Makes the next refresh parse everything.
+    pub fn mirrors(&self) -> &Mirrors {
+        &self.feed.mirrors
+    }
+
+    /// Makes the next refresh derive the whole state again.
     pub fn invalidate(&mut self) {
         self.is_stale = true;
     }
 
-    /// Makes the scheduler plan all units in its next round, without parsing the unchanged ones again.
+    /// Makes the scheduler plan all units in its next round.
     pub fn request_full_round(&mut self) {
         self.needs_full_round = true;
     }
 
-    /// Updates the cached cluster state from `mirrors`, the local copies of the store directories. Returns which parts
-    /// have changed and the store index. Returns `None` if a required directory has not loaded or is missing.
-    pub fn refresh(&mut self, mirrors: &StoreMirrors) -> Option<(ChangeScope, u64)> {
-        // Drain the feeds first, so that a concurrent change is read twice rather than missed.
-        let keys = take_changed_keys(&self.cluster_feeds).filter(|_| !self.is_stale);
-        let was_requested = std::mem::take(&mut self.needs_full_round);
-        let needs_full_round = take_changed_keys(&self.uncached_dir_feeds)
-            .is_none_or(|keys| !keys.is_empty())
-            || was_requested
-            || keys.iter().flatten().any(|key| parse_run_assignment_key(key).is_some());
-        let result =
-            mirrors.read_entries(|entries| match keys.and_then(|keys| self.reread(entries, &keys)) {
-                Some(_) if needs_full_round => ChangeScope::Everything,
-                Some(scope) => scope,
-                None => {
-                    self.rebuild_cluster_state(entries);
-                    ChangeScope::Everything
-                }
+    /// Applies the store's changes. Returns which parts have changed and the store index, or `None` if a required
+    /// directory has not loaded or is missing.
+    pub fn refresh(&mut self) -> Option<(ChangeScope, u64)> {
+        let changes = self.feed.update(&mut self.snapshot)?;
+        let touches = |directory: &str| {
+            changes.has_reloaded || changes.keys.iter().any(|key| key.starts_with(directory))
+        };
+        if touches(RUNS_DIR) {
+            self.runs = self.mirrors().get(RUNS_DIR).read(|tree| {
+                RunProgress::parse_all(
+                    tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str())),
+                )
             });
-        self.is_stale = result.is_none();
-        result
-    }
-
-    fn rebuild_cluster_state(&mut self, entries: &RawClusterEntries<'_>) {
-        (self.cluster, self.record_errors) = ClusterState::read(entries);
-        self.modified_indexes =
-            entries.assignments.iter().chain(entries.placements).map(key_and_modified_index).collect();
-        self.reboots = reboots_in_progress(entries);
-    }
-
-    /// Parses only what the changed `keys` affect. Returns `None` if the whole cluster must be parsed instead.
-    fn reread(&mut self, entries: &RawClusterEntries<'_>, keys: &BTreeSet<String>) -> Option<ChangeScope> {
-        if keys.iter().any(|key| model::records::update::parse_progress_key(key).is_some()) {
+        }
+        let (has_units_dir, index) = self.mirrors().get(UNITS_DIR).read(|tree| (tree.exists, tree.index))?;
+        let index = self.mirrors().get(PLACEMENTS_DIR).read(|tree| tree.index.max(index))?;
+        let Snapshot { placements, updates, assignments, states, indexes, .. } = &self.snapshot;
+        if !(has_units_dir
+            || placements.is_empty() && updates.is_empty() && assignments.is_empty() && states.is_empty())
+        {
+            tracing::error!(
+                key = UNITS_DIR,
+                "units directory is missing; scheduling is suspended until it is restored"
+            );
+            self.is_stale = true;
             return None;
         }
-        let mut touched = units_of_keys(keys);
-        let have_machines_changed = keys.iter().any(|key| self.changes_a_machine(entries, key));
-        if have_machines_changed {
-            self.reboots = reboots_in_progress(entries);
-            for unit in self.cluster.reread_machines(entries) {
-                touched.entry(unit).or_default();
-            }
+        let was_requested = std::mem::take(&mut self.needs_full_round);
+        if std::mem::take(&mut self.is_stale) {
+            (self.cluster, self.modified_indexes) = (ClusterState::new(&self.snapshot), indexes.clone());
+            return Some((ChangeScope::Everything, index));
         }
-        // A changed template may affect many replicas, and a timer and its service affect each other's records.
-        let affects_others = touched.keys().any(|unit| unit.is_template() || unit.suffix() == "timer")
-            || !touched.is_empty()
-                && timers_with_services(&self.cluster.units)
-                    .any(|(_, service)| touched.contains_key(service));
-        if affects_others || touched.len() > MAX_INCREMENTAL_UNITS {
-            return None;
+        for key in &changes.keys {
+            set_entry(&mut self.modified_indexes, key, indexes.get(key).copied());
         }
-        self.cluster.reread_units(entries, &touched, &mut self.record_errors);
-        update_modified_indexes(&mut self.modified_indexes, entries, &touched);
-        // Machines and adoptions need a full round. A machine change can also invalidate its reports on adopted units.
-        if have_machines_changed || keys.iter().any(|key| is_adoption_key(key)) {
-            self.cluster.adopted = adopted_units(entries.settings, entries.machines);
-            return Some(ChangeScope::Everything);
-        }
-        Some(if touched.is_empty() { ChangeScope::Nothing } else { ChangeScope::Units(touched) })
+        let (units, have_machines_changed) = self.cluster.refresh(&self.snapshot, &changes);
+        let needs_full_round = was_requested
+            || have_machines_changed
+            || FULL_ROUND_DIRS.into_iter().any(touches)
+            || changes.keys.iter().any(|key| parse_run_assignment_key(key).is_some());
+        Some((if needs_full_round { ChangeScope::Everything } else { self.scope_of(units) }, index))
     }
 
-    /// Returns whether `key` alters a cached machine or reboot. Heartbeats and the status texts of reboots do not.
-    fn changes_a_machine(&self, entries: &RawClusterEntries<'_>, key: &str) -> bool {
-        let machine = match model::parse_machine_key(key) {
-            Some((id, MachineKey::Info)) => Some(id),
-            _ => model::parse_machine_settings_key(key),
-        };
-        let reboot = entries.reboots.get(key).and_then(|file| RebootingMachine::parse(key, file));
-        reboot.as_ref() != self.reboots.get(key)
-            || machine.is_some_and(|id| self.has_machine_changed(entries, &id))
-    }
-
-    fn has_machine_changed(&self, entries: &RawClusterEntries<'_>, id: &MachineId) -> bool {
-        let cached = self.cluster.machines.get(id);
-        cached.map(|machine| MachineState { will_reboot: false, will_shut_down: false, ..machine.clone() })
-            != MachineState::read(entries, id)
-    }
-}
-
-fn reboots_in_progress(entries: &RawClusterEntries<'_>) -> BTreeMap<String, RebootingMachine> {
-    let reboots = entries.reboots.iter();
-    reboots.filter_map(|(key, file)| Some((key.clone(), RebootingMachine::parse(key, file)?))).collect()
-}
-
-/// Returns the units whose record, placement, assignment or state is among `keys`.
-fn units_of_keys(keys: &BTreeSet<String>) -> ChangedUnits {
-    let mut units = ChangedUnits::new();
-    for key in keys {
-        let unit_on_machine = match model::parse_machine_key(key) {
-            Some((id, MachineKey::Unit(unit))) => Some((id, unit)),
-            _ => model::parse_assignment_key(key),
-        };
-        if let Some((id, unit)) = unit_on_machine {
-            units.entry(unit).or_default().insert(id);
-        } else if let Some(unit) = model::parse_unit_key(key) {
-            units.entry(unit).or_default();
+    fn scope_of(&self, units: BTreeSet<UnitName>) -> ChangeScope {
+        if units.is_empty() {
+            return ChangeScope::Nothing;
+        }
+        let affects_others = units.iter().any(|unit| unit.is_template() || unit.suffix() == "timer")
+            || timers_with_services(&self.cluster.units).any(|(_, service)| units.contains(service));
+        if affects_others || units.len() > MAX_INCREMENTAL_UNITS {
+            ChangeScope::Everything
+        } else {
+            ChangeScope::Units(units)
         }
     }
-    units
-}
 
-/// Takes all pending change notifications from `feeds` and returns the changed store keys. Returns `None` if a whole
-/// directory was reloaded, so that any key may have changed.
-fn take_changed_keys(feeds: &[ChangeFeed]) -> Option<BTreeSet<String>> {
-    let (mut keys, mut is_complete) = (BTreeSet::new(), true);
-    for feed in feeds {
-        match feed.take() {
-            ChangedMirrorKeys::Files(files) => keys.extend(files),
-            ChangedMirrorKeys::Everything => is_complete = false,
-        }
+    pub fn is_rebalance_requested(&self) -> bool {
+        self.modified_indexes.contains_key(REBALANCE_REQUEST_KEY)
     }
-    is_complete.then_some(keys)
-}
 
-/// Updates the cached `modifiedIndex` for the placements and assignments of the `touched` units. Other units keep their
-/// old indexes along with their old cached values, so that a compare-and-swap based on a stale value fails.
-fn update_modified_indexes(
-    indexes: &mut ModifiedIndexByKey,
-    entries: &RawClusterEntries<'_>,
-    touched: &ChangedUnits,
-) {
-    for (unit, machines) in touched {
-        let assignments =
-            machines.iter().map(|id| (entries.assignments, model::unit_assignment_key(id, unit)));
-        for (files, key) in assignments.chain([(entries.placements, model::placement_key(unit))]) {
-            match files.get(&key) {
-                Some(file) => indexes.insert(key, file.modified_index),
-                None => indexes.remove(&key),
-            };
-        }
+    /// Returns the moves that a patch rollout has requested in place of rebalancing.
+    pub fn units_to_return(&self) -> Option<BTreeMap<UnitName, MachineId>> {
+        let request = self.mirrors().get(REBALANCE_DIR).read(|tree| {
+            serde_json::from_str::<ReturnRequest>(&tree.files.get(REBALANCE_REQUEST_KEY)?.value).ok()
+        });
+        Some(request??.returns)
+    }
+
+    /// Returns the machines that hold a reboot lock, or `None` until the locks and reboot records have loaded.
+    pub fn reboot_lock_holders(&self) -> Option<BTreeSet<MachineId>> {
+        let locks = self.snapshot.has_loaded(REBOOT_DIR).then(|| self.mirrors().get(LOCKSMITH_DIR))?;
+        locks.read(|tree| tree.files.values().flat_map(|file| reboot::lock_holders(&file.value)).collect())
     }
 }

@@ -1,14 +1,14 @@
 //! Fuzz target for stored records; see [`crate::fuzzing`]. Any holder of a machine key can write the engine's input.
 
-use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::assignments;
-use super::cluster::{ClusterState, RawClusterEntries};
+use super::cluster::ClusterState;
 use super::plan::plan;
+use crate::cluster::Snapshot;
 use crate::model::records::certificate::{
     ADMISSIONS_DIR, AdmissionRecord, AuthorityRecord, JoinRequest, REVOCATIONS_DIR, RenewRequest,
     RevocationRecord,
@@ -18,39 +18,13 @@ use crate::model::records::machine::{MachineInfo, MachineSettings, SchedulerLeas
 use crate::model::records::reboot::{HandledTriggers, RebootRecord, RebootRequest};
 use crate::model::records::token::JoinToken;
 use crate::model::records::unit::{AssignmentRecord, PlacementRecord, UnitRecord, UnitState};
-use crate::model::tree::VersionedValue;
-use crate::model::{
-    ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, UNITS_DIR,
-};
+use crate::model::{MACHINE_SETTINGS_DIR, PLACEMENTS_DIR, UNITS_DIR};
 
 /// Takes lines of the form `KEY VALUE`.
 pub fn record(input: &[u8]) {
     let input = String::from_utf8_lossy(input);
-    let below = |directory: &str| -> BTreeMap<String, VersionedValue> {
-        let pairs = input.lines().filter_map(|line| line.split_once(' '));
-        let below =
-            pairs.filter(|(key, _)| key.strip_prefix(directory).is_some_and(|rest| rest.starts_with('/')));
-        below
-            .map(|(key, value)| (key.into(), VersionedValue { value: value.into(), modified_index: 1 }))
-            .collect()
-    };
-    let (units, schedule, machines, settings, assignments, reboots) = (
-        below(UNITS_DIR),
-        below(PLACEMENTS_DIR),
-        below(MACHINES_DIR),
-        below(MACHINE_SETTINGS_DIR),
-        below(ASSIGNMENTS_DIR),
-        below(REBOOT_DIR),
-    );
-    let trees = RawClusterEntries {
-        units: &units,
-        placements: &schedule,
-        machines: &machines,
-        settings: &settings,
-        assignments: &assignments,
-        reboots: &reboots,
-    };
-    let (mut cluster, _) = ClusterState::read(&trees);
+    let mut cluster =
+        ClusterState::new(&Snapshot::from_values(input.lines().filter_map(|line| line.split_once(' '))));
     cluster.may_declare_dead = input.len().is_multiple_of(2);
     plan(&cluster);
     assignments::plan_assignments(&cluster);

@@ -10,7 +10,6 @@
 mod assignments;
 pub mod balance;
 pub mod budget;
-pub mod changed_units;
 pub mod cluster;
 mod cluster_cache;
 pub mod engine;
@@ -20,7 +19,6 @@ mod forecast;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
 pub mod incremental;
-mod mirrors;
 mod patching;
 mod placement;
 pub mod plan;
@@ -32,6 +30,5 @@ pub use cluster::{ClusterState, MachineState};
 pub use engine::Scheduler;
 pub use engine::metrics::SchedulerMetrics;
 pub use forecast::forecast;
-pub use mirrors::UnitMirrors;
 pub use plan::{PlacementAction, plan};
 pub use reachability::StoreReachability;

@@ -1,9 +1,10 @@
 //! Builds the NOTE column of `muster machine ls`, and sums the CPU and memory that units claim on each machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::view::ClusterView;
+use crate::cluster::set_entry;
 use crate::ids::MachineId;
 use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::machine::RefusedMachineRecord;
@@ -14,7 +15,9 @@ use crate::schedule::{ClusterState, MachineState};
 #[derive(Clone, Copy, Debug)]
 pub enum MachineNote<'a> {
     Absent,
+    InvalidInfo,
     Cordoned,
+    InvalidSettings,
     Drained,
     Leaving,
     AgentStopped,
@@ -28,6 +31,8 @@ impl fmt::Display for MachineNote<'_> {
         match self {
             Self::Absent => f.write_str("absent"),
             Self::Cordoned => f.write_str("cordoned"),
+            Self::InvalidInfo => f.write_str("invalid info record"),
+            Self::InvalidSettings => f.write_str("invalid settings"),
             Self::Drained => f.write_str("drained"),
             Self::Leaving => f.write_str("leaving the cluster"),
             Self::AgentStopped => f.write_str("agent stopped"),
@@ -48,7 +53,9 @@ pub fn machine_notes<'a>(view: &'a ClusterView, id: &MachineId) -> Vec<MachineNo
     let (info, settings) = (view.machines.get(id), view.settings.get(id));
     let flags = [
         (info.is_none(), MachineNote::Absent),
+        (view.snapshot.machines.invalid(id).is_some(), MachineNote::InvalidInfo),
         (settings.is_some_and(|settings| settings.cordon), MachineNote::Cordoned),
+        (view.snapshot.settings.invalid(id).is_some(), MachineNote::InvalidSettings),
         (settings.is_some_and(|settings| settings.drain), MachineNote::Drained),
         (info.is_some_and(|info| info.leaving), MachineNote::Leaving),
         (info.is_some_and(|info| info.agent_stopped), MachineNote::AgentStopped),
@@ -77,17 +84,29 @@ pub fn machines_with_duplicate_id<'a>(view: &'a ClusterView, id: &MachineId) -> 
 
 /// Returns the total CPU and memory that units claim on each online machine, computed as in the scheduler.
 pub fn claimed_amounts(view: &ClusterView) -> BTreeMap<MachineId, ResourceAmounts> {
-    let machines = view.machines.iter().map(|(id, info)| {
-        (id.clone(), MachineState::new(info, &view.settings.get(id).cloned().unwrap_or_default()))
-    });
-    let reported_by =
-        view.states.iter().map(|(unit, states)| (unit.clone(), states.keys().cloned().collect()));
-    let claimed = claims::total_claims_per_machine(&ClusterState {
-        machines: machines.collect(),
-        units: view.units.clone(),
-        placements: view.placements.clone(),
-        reported_by: reported_by.collect(),
-        ..ClusterState::default()
-    });
+    let claiming: Vec<_> =
+        view.units.iter().filter(|(_, it)| !it.options.resources.claim.is_zero()).collect();
+    let mut cluster = ClusterState::default();
+    // Copy only the units with claims, unless one is global: all machines and units decide where that one runs.
+    let units: BTreeSet<_> = if claiming.iter().any(|(_, record)| record.options.global) {
+        for (id, info) in &view.machines {
+            let settings = view.settings.get(id).cloned().unwrap_or_default();
+            cluster.machines.insert(id.clone(), MachineState::new(info, &settings));
+        }
+        view.units.keys().collect()
+    } else {
+        let placed = view.placements.iter().filter(|(_, it)| !it.claim.is_zero()).map(|(unit, _)| unit);
+        claiming.iter().map(|(unit, _)| *unit).chain(placed).collect()
+    };
+    for unit in units {
+        set_entry(&mut cluster.units, unit, view.units.get(unit).cloned());
+        set_entry(&mut cluster.placements, unit, view.placements.get(unit).cloned());
+        set_entry(
+            &mut cluster.reported_by,
+            unit,
+            view.states.get(unit).map(|it| it.keys().cloned().collect()),
+        );
+    }
+    let claimed = claims::total_claims_per_machine(&cluster);
     view.machines.keys().map(|id| (id.clone(), claimed.get(id).copied().unwrap_or_default())).collect()
 }

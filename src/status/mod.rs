@@ -8,6 +8,7 @@
 
 pub mod drain;
 mod duration;
+pub mod invalid_records;
 pub mod job_status;
 pub mod log_entry;
 pub mod logs;
@@ -23,5 +24,5 @@ pub mod update_status;
 mod view;
 
 pub use duration::format_duration;
-pub use unit_rows::{UnitRow, adoption_note, unit_rows};
-pub use view::{ClusterView, LiveClusterView};
+pub use unit_rows::{UnitRow, adoption_note, rows_of_units, unit_rows};
+pub use view::{ALL_RECORDS, ClusterView, LiveClusterView, ViewUpdate};

@@ -5,7 +5,6 @@ use super::unit_rows::UnitRow;
 use super::view::ClusterView;
 use crate::client::{MemberStatus, MemberStatuses};
 use crate::model::records::reboot::group_flag;
-use crate::model::records::unit::DesiredUnitState;
 use crate::reboot::overview::RebootGroupStatus;
 
 /// Maximum number of machines, units or members named in one problem message. The rest appear as "and N more".
@@ -28,11 +27,12 @@ pub fn unavailable_machines_problem(view: &ClusterView) -> Option<String> {
 
 pub fn units_not_running_problem(view: &ClusterView, rows: &[UnitRow]) -> Option<String> {
     let not_running = rows.iter().filter(|row| row.needs_attention(view)).map(|row| row.unit.to_string());
-    let is_only_stored = |row: &UnitRow| {
-        row.state.is_none() && (row.unit.is_template() || row.desired == Some(DesiredUnitState::Inactive))
-    };
-    let total = rows.iter().filter(|row| !is_only_stored(row) || row.needs_attention(view)).count();
-    format_affected_summary(not_running.collect(), total, "unit", "is not running", "are not running")
+    let total = rows.iter().filter(|row| !row.is_only_stored() || row.needs_attention(view)).count();
+    format_units_not_running(not_running.collect(), total)
+}
+
+pub fn format_units_not_running(names: Vec<String>, total: usize) -> Option<String> {
+    format_affected_summary(names, total, "unit", "is not running", "are not running")
 }
 
 pub fn unknown_units_problem(view: &ClusterView) -> Option<String> {

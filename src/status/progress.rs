@@ -49,9 +49,7 @@ pub fn unit_operation_status(
     if let Some(progress) = combined_replica_status(view, unit, goal) {
         return progress;
     }
-    let is_replica = unit.template().is_some()
-        && view.units.contains_key(unit)
-        && !view.unit_modified_indexes.contains_key(unit);
+    let is_replica = unit.template().is_some() && view.units.contains_key(unit) && !view.is_stored(unit);
     match goal {
         AwaitedUnitState::Removed(_) if is_replica => {
             Reached("now managed as a replica of its template".into())
@@ -95,12 +93,7 @@ fn combined_replica_status(
             let remaining = view.states.keys().chain(view.assigned_machines.keys()).filter(is_instance);
             remaining.filter(|unit| !view.units.contains_key(*unit)).collect()
         }
-        _ => view
-            .units
-            .keys()
-            .filter(is_instance)
-            .filter(|unit| !view.unit_modified_indexes.contains_key(*unit))
-            .collect(),
+        _ => view.units.keys().filter(is_instance).filter(|unit| !view.is_stored(unit)).collect(),
     };
     let count = instances.len();
     let (mut reached, mut first_pending) = (0, None);

@@ -1,5 +1,7 @@
 //! Lists each unit on each machine, with the reason if it is not in its desired state.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 
 use super::job_status::{has_job_failed, job_note, job_state, next_run_text};
@@ -41,6 +43,11 @@ impl UnitRow {
         self.state.as_ref().and_then(replace_result).unwrap_or_else(|| self.note.clone())
     }
 
+    /// Whether the unit is a template or was only submitted, and so does not count as a unit of the cluster.
+    pub fn is_only_stored(&self) -> bool {
+        self.state.is_none() && (self.unit.is_template() || self.desired == Some(DesiredUnitState::Inactive))
+    }
+
     /// Whether the unit has failed, or should run but is neither running nor starting.
     pub fn needs_attention(&self, view: &ClusterView) -> bool {
         if self.adopted {
@@ -73,14 +80,19 @@ impl UnitRow {
 /// Returns the rows of `muster unit ls`, sorted by unit and machine. Templates and units whose desired state is inactive
 /// appear only if `all` is set or a machine reports their state.
 pub fn unit_rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
+    let adopted = view.adopted.iter().map(|adopted| &adopted.unit);
+    let units = view.units.keys().chain(view.states.keys()).chain(view.parse_errors.keys()).chain(adopted);
+    rows_of_units(view, &units.cloned().collect(), all)
+}
+
+/// Returns those of the [`unit_rows`] that belong to `units`.
+pub fn rows_of_units(view: &ClusterView, units: &BTreeSet<UnitName>, all: bool) -> Vec<UnitRow> {
     let mut rows = Vec::new();
-    for (unit, record) in &view.units {
-        let before = rows.len();
-        if let Some(states) = view.states.get(unit) {
-            rows.extend(
-                states.iter().map(|(id, state)| row_from_unit_state(view, unit, Some(record), id, state)),
-            );
-        }
+    for unit in units {
+        let (before, record) = (rows.len(), view.units.get(unit));
+        let states = view.states.get(unit).into_iter().flatten();
+        rows.extend(states.map(|(id, state)| row_from_unit_state(view, unit, record, id, state)));
+        let Some(record) = record else { continue };
         let placed = view.placed_on(unit);
         let is_reported =
             placed.is_some_and(|id| rows[before..].iter().any(|row| row.machine.as_ref() == Some(id)));
@@ -95,10 +107,7 @@ pub fn unit_rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
             rows.push(row_without_unit_state(view, unit, record));
         }
     }
-    for (unit, states) in view.states.iter().filter(|(unit, _)| !view.units.contains_key(*unit)) {
-        rows.extend(states.iter().map(|(id, state)| row_from_unit_state(view, unit, None, id, state)));
-    }
-    for (unit, why) in &view.parse_errors {
+    for (unit, why) in view.parse_errors.iter().filter(|(unit, _)| units.contains(*unit)) {
         let (unit, note) = (unit.clone(), why.clone());
         rows.push(UnitRow {
             unit,
@@ -111,7 +120,7 @@ pub fn unit_rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
             is_adopted_and_unhealthy: false,
         });
     }
-    rows.extend(view.adopted.iter().map(|adopted| UnitRow {
+    rows.extend(view.adopted.iter().filter(|it| units.contains(&it.unit)).map(|adopted| UnitRow {
         unit: adopted.unit.clone(),
         desired: None,
         machine: Some(adopted.machine.clone()),

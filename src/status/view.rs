@@ -1,33 +1,39 @@
-//! Reads the state of units and machines from the store.
+//! The state of units and machines as commands and the dashboard look it up, derived from a [`Snapshot`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use crate::client::{Client, ClientError, Mirror};
-use crate::cluster::EnrolledMachines;
+use tokio::time::{Instant, timeout_at};
+
+use crate::client::{Client, ClientError};
+use crate::cluster::{Changes, Directories, EnrolledMachines, Mirrors, Snapshot, SnapshotFeed, set_entry};
 use crate::ids::{MachineId, UnitName};
 use crate::model::lookup::{self, KnownMachine};
-use crate::model::records::adoption::{self, ADOPTED_UNITS_DIR, AdoptedUnit};
+use crate::model::records::adoption::{ADOPTED_UNITS_DIR, AdoptedUnit};
+use crate::model::records::budget::BUDGETS_DIR;
+use crate::model::records::certificate::ADMISSIONS_DIR;
 use crate::model::records::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
+use crate::model::records::run::RUNS_DIR;
 use crate::model::records::unit::{PartitionPolicy, PlacementRecord, UnitRecord, UnitState};
-use crate::model::records::update::{self, UpdateProgress};
-use crate::model::tree::{DirectoryTree, VersionedValue};
+use crate::model::records::update::UpdateProgress;
 use crate::model::{
-    self, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey, PLACEMENTS_DIR,
-    REFUSED_MACHINES_DIR, UNITS_DIR, replicas, timer_services,
+    ASSIGNMENTS_DIR, CERTIFICATES_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR,
+    REFUSED_MACHINES_DIR, REVOCATIONS_DIR, UNITS_DIR, timer_services,
 };
-use crate::schedule::UnitMirrors;
-use crate::schedule::cluster::parse_records;
 
-/// Snapshot of the cluster's units and machines.
-#[derive(Debug, Default)]
+/// Every directory whose records count for the cluster's health.
+pub const ALL_RECORDS: Directories<'static> = Directories {
+    required: &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR],
+    optional: &[REFUSED_MACHINES_DIR, CERTIFICATES_DIR, BUDGETS_DIR, REBOOT_DIR, RUNS_DIR],
+};
+
+/// The cluster's units and machines. Invalid records are only in `snapshot` and `parse_errors`.
+#[derive(Clone, Debug, Default)]
 pub struct ClusterView {
+    /// The records as stored, from which all other fields are derived.
+    pub snapshot: Snapshot,
+    /// Unit records with replicas and timer links; see [`crate::cluster::expand_units`].
     pub units: BTreeMap<UnitName, UnitRecord>,
-    /// Store index at which each unit's record was last modified, used for compare-and-swap. Replicas of a template are
-    /// not listed, because they have no records of their own.
-    pub unit_modified_indexes: BTreeMap<UnitName, u64>,
-    /// Records of timers and their services, exactly as stored. The copies in `units` differ: [`timer_services`] adds
-    /// constraints that place a timer and its service on the same machine.
-    pub unlinked_records: BTreeMap<UnitName, UnitRecord>,
     /// Maps each service to the first loaded or started timer that starts it.
     pub timers_by_service: BTreeMap<UnitName, UnitName>,
     /// Locally installed units that the cluster observes but never starts, stops or moves.
@@ -40,7 +46,7 @@ pub struct ClusterView {
     pub machines: BTreeMap<MachineId, MachineInfo>,
     /// Machines that have joined the cluster but are currently offline, with their host names if known.
     pub absent_machines: BTreeMap<MachineId, Option<String>>,
-    /// Settings of each machine, whether it is online or offline.
+    /// Settings of each machine, whether it is online or offline; see [`Snapshot::effective_settings`].
     pub settings: BTreeMap<MachineId, MachineSettings>,
     /// Unit states reported by the machines.
     pub states: BTreeMap<UnitName, BTreeMap<MachineId, UnitState>>,
@@ -58,103 +64,73 @@ pub struct ClusterView {
 impl ClusterView {
     /// Loads a partial view: only unit records, online machines and unit states.
     pub async fn load_units(client: &Client) -> Result<Self, ClientError> {
-        let (units, machines) =
-            tokio::try_join!(client.read_tree(UNITS_DIR), client.read_tree(MACHINES_DIR))?;
-        let none = DirectoryTree::default();
-        Ok(Self::from_trees(&units, &none, &machines, &none, &none))
+        Ok(Self::new(Snapshot::load(client, &[UNITS_DIR, MACHINES_DIR]).await?))
     }
 
     pub async fn load(client: &Client) -> Result<Self, ClientError> {
-        let (units, schedule, machines, settings, assignments, duplicates, enrolled) = tokio::try_join!(
-            client.read_tree(UNITS_DIR),
-            client.read_tree(PLACEMENTS_DIR),
-            client.read_tree(MACHINES_DIR),
-            client.read_tree(MACHINE_SETTINGS_DIR),
-            client.read_tree(ASSIGNMENTS_DIR),
-            client.read_tree(REFUSED_MACHINES_DIR),
-            EnrolledMachines::load(client)
-        )?;
-        let mut view = Self::from_trees(&units, &schedule, &machines, &settings, &assignments);
-        view.add_unregistered_machines(&enrolled, &duplicates);
-        Ok(view)
+        let optional = &[REFUSED_MACHINES_DIR, ADMISSIONS_DIR, REVOCATIONS_DIR];
+        Ok(Self::new(Snapshot::load_permitted(client, Directories { optional, ..ALL_RECORDS }).await?))
     }
 
-    /// Builds a view from local copies of the store's directories. Returns `None` until all copies have loaded. The view
-    /// omits offline machines and machines with duplicate IDs.
-    pub fn from_mirrors(mirrors: &UnitMirrors, settings: &DirectoryTree) -> Option<Self> {
-        let [units, schedule, machines, assignments] = mirrors.all().map(Mirror::lock);
-        Some(Self::from_trees(
-            units.tree()?,
-            schedule.tree()?,
-            machines.tree()?,
-            settings,
-            assignments.tree()?,
-        ))
-    }
-
-    /// Adds two kinds of unregistered machines to the view: offline machines, and machines that were rejected because
-    /// their machine ID is already in use.
-    pub fn add_unregistered_machines(&mut self, enrolled: &EnrolledMachines, duplicates: &DirectoryTree) {
-        let present = self.machines.keys().cloned().collect();
-        let name = |id: &MachineId| self.machines.get(id).map(|info| info.hostname.clone());
-        self.absent_machines = enrolled.absent_machines(&present, name);
-        for (key, file) in &duplicates.files {
-            if let (Some(id), Ok(note)) =
-                (model::parse_refused_machine_key(key), serde_json::from_str(&file.value))
-            {
-                self.duplicate_machines.entry(id).or_default().push(note);
-            }
-        }
-    }
-
-    fn from_trees(
-        units: &DirectoryTree,
-        schedule: &DirectoryTree,
-        machines: &DirectoryTree,
-        settings: &DirectoryTree,
-        assignments: &DirectoryTree,
-    ) -> Self {
-        let mut view =
-            Self { adopted: adoption::adopted_units(&settings.files, &machines.files), ..Self::default() };
-        parse_records(&units.files, &mut view.units, &mut view.parse_errors);
-        replicas::expand_templates(&mut view.units);
-        let index = |(key, file): (&String, &VersionedValue)| {
-            Some((model::parse_unit_key(key)?, file.modified_index))
-        };
-        view.unit_modified_indexes = units.files.iter().filter_map(index).collect();
-        parse_records(&schedule.files, &mut view.placements, &mut view.parse_errors);
-        view.updates = update::parse_progress(&schedule.files);
-        update::select_replica_versions(&mut view.units, &view.placements, &view.updates);
-        view.unlinked_records = timer_services::colocate_with_timers(&mut view.units);
-        view.timers_by_service = timer_services::timers_by_service(&view.units);
-        for (key, file) in &machines.files {
-            match model::parse_machine_key(key) {
-                Some((id, MachineKey::Info)) => {
-                    if let Ok(info) = serde_json::from_str(&file.value) {
-                        view.machines.insert(id, info);
-                    }
-                }
-                Some((id, MachineKey::Unit(unit))) => {
-                    if let Ok(state) = serde_json::from_str::<UnitState>(&file.value) {
-                        *view.active_unit_counts.entry(id.clone()).or_default() +=
-                            usize::from(state.active.is_running());
-                        view.states.entry(unit).or_default().insert(id, state);
-                    }
-                }
-                None => {}
-            }
-        }
-        for (key, file) in &settings.files {
-            if let (Some(id), Ok(settings)) =
-                (model::parse_machine_settings_key(key), serde_json::from_str(&file.value))
-            {
-                view.settings.insert(id, settings);
-            }
-        }
-        for (id, unit) in assignments.files.keys().filter_map(|key| model::parse_assignment_key(key)) {
-            view.assigned_machines.entry(unit).or_default().insert(id);
-        }
+    pub fn new(snapshot: Snapshot) -> Self {
+        let mut view = Self { snapshot, ..Self::default() };
+        view.refresh(&view.snapshot.as_changes());
         view
+    }
+
+    /// Derives again what the `changes` of the view's snapshot affect. Returns the affected units.
+    pub fn refresh(&mut self, changes: &Changes) -> BTreeSet<UnitName> {
+        let units =
+            self.snapshot.refresh_units(changes, &mut self.units, &mut self.placements, &mut self.updates);
+        units.iter().for_each(|unit| self.refresh_unit(unit));
+        if !changes.definitions.is_empty() {
+            self.timers_by_service = timer_services::timers_by_service(&self.units);
+        }
+        if changes.concern_machines() {
+            self.refresh_machines(&changes.machines);
+        }
+        units
+    }
+
+    fn refresh_unit(&mut self, unit: &UnitName) {
+        let snapshot = &self.snapshot;
+        set_entry(&mut self.parse_errors, unit, snapshot.unit_error(unit).map(ToString::to_string));
+        let assigned: BTreeSet<_> = snapshot.assignments.of_unit(unit).map(|(id, _)| id.clone()).collect();
+        set_entry(&mut self.assigned_machines, unit, Some(assigned).filter(|it| !it.is_empty()));
+        let states =
+            snapshot.states.of_unit(unit).filter_map(|(id, row)| Some((id.clone(), row.valid()?.clone())));
+        let states: BTreeMap<_, _> = states.collect();
+        for (id, _) in states.iter().filter(|(_, state)| state.active.is_running()) {
+            *self.active_unit_counts.entry(id.clone()).or_default() += 1;
+        }
+        let before = set_entry(&mut self.states, unit, Some(states).filter(|it| !it.is_empty()));
+        for (id, _) in before.into_iter().flatten().filter(|(_, state)| state.active.is_running()) {
+            self.active_unit_counts.entry(id).and_modify(|count| *count -= 1);
+        }
+    }
+
+    fn refresh_machines(&mut self, changed: &BTreeSet<MachineId>) {
+        let snapshot = &self.snapshot;
+        for id in changed {
+            set_entry(&mut self.machines, id, snapshot.machines.valid(id).cloned());
+            set_entry(&mut self.settings, id, snapshot.effective_settings(id));
+            let refused: Vec<_> =
+                snapshot.refused_machines.of_machine(id).filter_map(|row| row.valid().cloned()).collect();
+            set_entry(&mut self.duplicate_machines, id, Some(refused).filter(|it| !it.is_empty()));
+        }
+        let present: BTreeSet<_> = self.machines.keys().cloned().collect();
+        let name = |id: &MachineId| self.machines.get(id).map(|info| info.hostname.clone());
+        self.absent_machines = EnrolledMachines::new(snapshot).absent_machines(&present, name);
+        // The scheduler treats a machine with an invalid info record as absent.
+        for id in snapshot.machines.names().filter(|id| !present.contains(*id)) {
+            self.absent_machines.entry(id.clone()).or_default();
+        }
+        self.adopted = snapshot.adopted_units();
+    }
+
+    /// Returns whether the unit has a record of its own. The replicas of a template do not.
+    pub fn is_stored(&self, unit: &UnitName) -> bool {
+        self.snapshot.units.row(unit).is_some()
     }
 
     /// Returns a machine's display name: `hostname/short-id`.
@@ -257,29 +233,65 @@ impl ClusterView {
     }
 }
 
-/// Watches the store and provides current [`ClusterView`] snapshots. The snapshots omit machine settings, offline
-/// machines and machines with duplicate IDs.
+/// Keeps a [`ClusterView`] current through watches.
 pub struct LiveClusterView {
-    units: UnitMirrors,
-    adoptions: Mirror,
+    feed: SnapshotFeed,
+    view: Arc<ClusterView>,
+}
+
+/// The current view, and how it differs from the previous one.
+pub struct ViewUpdate {
+    pub view: Arc<ClusterView>,
+    pub changes: Changes,
+    pub affected_units: BTreeSet<UnitName>,
 }
 
 impl LiveClusterView {
+    /// Follows the units. The views omit machine settings, offline machines and machines with duplicate IDs.
     pub fn open(client: &Client) -> Self {
-        Self { units: UnitMirrors::open(client), adoptions: Mirror::open(client, ADOPTED_UNITS_DIR) }
+        let required = &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, ASSIGNMENTS_DIR];
+        Self::with_directories(client, Directories { required, optional: &[ADOPTED_UNITS_DIR] })
     }
 
+    pub fn with_directories(client: &Client, directories: Directories<'static>) -> Self {
+        Self { feed: SnapshotFeed::open(client, directories), view: Arc::default() }
+    }
+
+    pub fn mirrors(&self) -> &Mirrors {
+        &self.feed.mirrors
+    }
+
+    /// Waits until the view may have changed. Cancel-safe.
     pub async fn changed(&mut self) {
-        tokio::select! {
-            () = self.units.changed() => {}
-            () = self.adoptions.changed() => {}
-        }
+        self.feed.mirrors.changed().await;
     }
 
-    /// Returns the current snapshot, or `None` while the store has not been read.
-    pub fn view(&self) -> Option<ClusterView> {
-        // Do not wait for the adoption records: a role may lack permission to read them.
-        ClusterView::from_mirrors(&self.units, &self.adoptions.read(DirectoryTree::clone).unwrap_or_default())
+    /// Returns `None` while the store has not been read. Copies the whole view if the caller still holds the previous one.
+    pub fn update(&mut self) -> Option<ViewUpdate> {
+        let view = Arc::make_mut(&mut self.view);
+        let changes = self.feed.update(&mut view.snapshot)?;
+        Some(ViewUpdate { affected_units: view.refresh(&changes), changes, view: self.view.clone() })
+    }
+
+    pub fn view(&mut self) -> Option<Arc<ClusterView>> {
+        self.update().map(|update| update.view)
+    }
+
+    /// Calls `condition` with the current view and after each change, until it returns a value. Returns `None` at
+    /// `deadline`. Cancel-safe.
+    pub async fn wait_until<T>(
+        &mut self,
+        deadline: Instant,
+        mut condition: impl FnMut(&ClusterView) -> Option<T>,
+    ) -> Option<T> {
+        loop {
+            let result = self.view().and_then(|view| condition(&view));
+            // `timeout_at` alone would never expire while changes keep arriving.
+            if result.is_some() || Instant::now() >= deadline {
+                return result;
+            }
+            timeout_at(deadline, self.changed()).await.ok()?;
+        }
     }
 }
 

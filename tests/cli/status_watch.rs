@@ -43,6 +43,8 @@ fn status_watch_follows_changes_without_listing_the_cluster_again() {
     watch.wait_for_log("new-service");
     node.muster(&["reboot", "pause", "--reason", "new-pause"]);
     watch.wait_for_log("new-pause");
+    node.muster(&["kv", "set", "/muster/budgets/b", "{"]);
+    watch.wait_for_log("cannot parse /muster/budgets/b");
 
     // The error names the endpoint.
     relay.cut();

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use muster::cluster::{Changes, Snapshot};
 use muster::ids::{MachineId, UnitName};
 use muster::model;
 use muster::model::options::resources::ResourceAmounts;
 use muster::model::records::unit::PlacementRecord;
 use muster::model::tree::VersionedValue;
 use muster::schedule::balance::next_move;
-use muster::schedule::cluster::RawClusterEntries;
 use muster::schedule::incremental::IncrementalPlanner;
 use muster::schedule::{ClusterState, MachineState, PlacementAction, plan};
 
@@ -162,34 +162,17 @@ fn stored_keys(cluster: &ClusterState) -> [BTreeMap<String, VersionedValue>; 3] 
 
 /// Measures the incremental path: parsing one new unit record and placing the unit.
 fn measure_one_more_unit(name: &'static str, cluster: &ClusterState, options: &str) {
-    let [mut units, schedule, machines] = stored_keys(cluster);
-    let empty = BTreeMap::new();
-    fn trees<'a>(
-        all: [&'a BTreeMap<String, VersionedValue>; 3],
-        empty: &'a BTreeMap<String, VersionedValue>,
-    ) -> RawClusterEntries<'a> {
-        let [units, schedule, machines] = all;
-        RawClusterEntries {
-            units,
-            placements: schedule,
-            machines,
-            settings: empty,
-            assignments: empty,
-            reboots: empty,
-        }
-    }
-    let (mut cached, mut errors) = ClusterState::read(&trees([&units, &schedule, &machines], &empty));
+    let mut snapshot = Snapshot::from_files(stored_keys(cluster).iter().flatten());
+    let mut cached = ClusterState::new(&snapshot);
     cached.may_declare_dead = true;
     let mut planner = IncrementalPlanner::new(&cached).expect("no action is pending");
     report_median(name, || {
-        let unit: UnitName = format!("more@{}.service", units.len()).parse().expect("valid unit name");
-        let value = serde_json::to_string(&unit_record(units.len(), options)).expect("encode the record");
-        units.insert(model::unit_record_key(&unit), VersionedValue { value, modified_index: 2 });
-        cached.reread_units(
-            &trees([&units, &schedule, &machines], &empty),
-            &[(unit.clone(), BTreeSet::new())].into(),
-            &mut errors,
-        );
+        let unit: UnitName = format!("more@{}.service", cached.units.len()).parse().expect("valid unit name");
+        let value =
+            serde_json::to_string(&unit_record(cached.units.len(), options)).expect("encode the record");
+        let (file, mut changes) = (VersionedValue { value, modified_index: 2 }, Changes::default());
+        snapshot.apply(&model::unit_record_key(&unit), Some(&file), &mut changes);
+        cached.refresh(&snapshot, &changes);
         let actions = planner.plan_changes(&cached, [&unit].into_iter()).expect("no full plan is needed");
         assert!(matches!(actions.as_slice(), [PlacementAction::Place { .. }]), "{actions:?}");
     });

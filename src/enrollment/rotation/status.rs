@@ -6,6 +6,7 @@ use std::fmt;
 use jiff::Timestamp;
 
 use crate::client::{Client, GetOptions};
+use crate::cluster::{Snapshot, machine_infos};
 use crate::enrollment::EnrollmentError;
 use crate::enrollment::sync::fingerprint_strings;
 use crate::ids::{AdmissionId, MachineId};
@@ -13,10 +14,9 @@ use crate::model::lookup::{self, KnownMachine};
 use crate::model::records::certificate::{
     self, ADMISSIONS_DIR, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, CaFingerprints,
     REVOCATION_REASON_NOT_ROTATED, REVOCATION_REASON_REMOVED, REVOCATIONS_DIR, RevocationRecord,
-    RotationStage, parse_admission_key,
+    RotationStage,
 };
-use crate::model::records::machine::MachineInfo;
-use crate::model::{MACHINES_DIR, MachineKey, builtin_roles, parse_machine_key};
+use crate::model::{MACHINES_DIR, builtin_roles};
 use crate::trust::fingerprint::Fingerprint;
 
 const MAX_LISTED_CERT_HOLDERS: usize = 10;
@@ -62,25 +62,13 @@ impl RotationStatus {
         };
         let text = response.node.value.unwrap_or_default();
         let trusted: AuthorityRecord = serde_json::from_str(&text).map_err(EnrollmentError::Record)?;
-        let revoked = client.read_tree(REVOCATIONS_DIR).await?.files;
-        let revoked: BTreeMap<String, RevocationRecord> =
-            revoked.into_iter().filter_map(|(key, file)| Some((key, parse_json(&file.value)?))).collect();
-        let admitted = client.read_tree(ADMISSIONS_DIR).await?.files;
-        let is_revoked = |key: &str| {
-            certificate::admission_to_revocation_key(key)
-                .is_some_and(|revocation_key| revoked.contains_key(&revocation_key))
-        };
-        let valid = admitted.iter().filter(|(key, _)| !is_revoked(key));
-        let valid = valid
-            .filter_map(|(key, file)| Some((parse_admission_key(key)?, parse_json(&file.value)?)))
-            .collect();
-        let machines = client.read_tree(MACHINES_DIR).await?.files;
-        let present_machine = |key: &String, value: &str| {
-            let (id, kind) = parse_machine_key(key)?;
-            let info: MachineInfo = (kind == MachineKey::Info).then(|| parse_json(value))??;
-            (!info.agent_stopped).then_some(id)
-        };
-        let present = machines.iter().filter_map(|(key, file)| present_machine(key, &file.value)).collect();
+        let Snapshot { admissions, revocations, .. } =
+            Snapshot::load(client, &[ADMISSIONS_DIR, REVOCATIONS_DIR]).await?;
+        let revoked = revocations.to_map();
+        let valid = admissions.to_map().into_iter().filter(|(id, _)| !revoked.contains_key(id)).collect();
+        let machines = machine_infos(&client.read_tree(MACHINES_DIR).await?.files);
+        let present =
+            machines.all_valid().filter(|(_, info)| !info.agent_stopped).map(|(id, _)| id.clone()).collect();
         let may_have_ca_key = |revoked: &&RevocationRecord| {
             let had_key =
                 revoked.common_names.iter().any(|name| name.starts_with(builtin_roles::STORE_USER_PREFIX));
@@ -230,10 +218,6 @@ fn certificate_holders(
         }
     };
     latest.into_iter().map(holder).collect()
-}
-
-fn parse_json<T: serde::de::DeserializeOwned>(text: &str) -> Option<T> {
-    serde_json::from_str(text).ok()
 }
 
 #[cfg(test)]

@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use crate::cluster::machine_infos;
 use crate::ids::MachineId;
 use crate::model::records::heartbeat::{HeartbeatRecord, parse_heartbeat_key};
-use crate::model::records::machine::MachineInfo;
 use crate::model::tree::DirectoryTree;
-use crate::model::{self, MachineKey};
 
 /// Returns whether `name` has the format of machine-id(5).
 fn is_machine_id(name: &str) -> bool {
@@ -53,9 +52,7 @@ impl Zone {
         let mut zone = Self::default();
         let mut hosts: BTreeMap<MachineId, (String, Vec<IpAddr>)> = BTreeMap::new();
         let mut hostname_counts: BTreeMap<String, usize> = BTreeMap::new();
-        for (key, file) in &machines.files {
-            let Some((id, MachineKey::Info)) = model::parse_machine_key(key) else { continue };
-            let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value) else { continue };
+        for (id, info) in machine_infos(&machines.files).all_valid() {
             let announced = if info.announced.is_empty() { &info.addresses } else { &info.announced };
             let addresses = announced.iter().filter_map(|text| text.parse().ok());
             let addresses: Vec<IpAddr> =
@@ -68,7 +65,7 @@ impl Zone {
             }
             zone.machines.entry(own_id).or_default().extend(&addresses);
             *hostname_counts.entry(name.clone()).or_default() += 1;
-            hosts.insert(id, (name, addresses));
+            hosts.insert(id.clone(), (name, addresses));
         }
         // Use the id as SRV target if the host name is shared or too long (RFC 1035).
         for (id, (name, _)) in &mut hosts {

@@ -3,18 +3,14 @@
 //! Adopted units have store keys separate from those of cluster units. The scheduler therefore never assigns or revokes
 //! them, and agents of earlier releases do not see them.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use super::heartbeat::{ServiceInfo, validate_tag};
-use super::machine::MachineInfo;
 use super::unit::UnitState;
 use crate::ids::{MachineId, UnitName};
 use crate::model::ActiveState;
 use crate::model::options::heartbeat::{HealthCheck, HeartbeatOptions};
-use crate::model::tree::VersionedValue;
-use crate::model::{MACHINES_DIR, RecordTime, machine_info_key};
+use crate::model::{MACHINES_DIR, RecordTime};
 
 /// Store directory with one subdirectory of adoption records per machine. It is below `/muster/settings`, so that
 /// clusters created by older releases need no new role permissions for it.
@@ -112,26 +108,6 @@ impl AdoptedUnit {
     }
 }
 
-/// Joins the adoption records in `settings` with the reports in `machines`. Both map store keys to values, and may hold
-/// other keys too. The result is sorted by machine and unit.
-pub fn adopted_units(
-    settings: &BTreeMap<String, VersionedValue>,
-    machines: &BTreeMap<String, VersionedValue>,
-) -> Vec<AdoptedUnit> {
-    let report = |id: &MachineId, unit: &UnitName, record_index: u64| {
-        let report: AdoptedUnitReport =
-            serde_json::from_str(&machines.get(&report_key(id, unit))?.value).ok()?;
-        let info: MachineInfo = serde_json::from_str(&machines.get(&machine_info_key(id))?.value).ok()?;
-        (report.agent_since == info.since && report.state.unit_generation == record_index).then_some(report)
-    };
-    let adopted = |(key, file): (&String, &VersionedValue)| {
-        let (machine, unit) = parse_record_key(key)?;
-        let report = report(&machine, &unit, file.modified_index);
-        Some(AdoptedUnit { unit, machine, record: serde_json::from_str(&file.value).ok(), report })
-    };
-    settings.iter().filter_map(adopted).collect()
-}
-
 pub fn records_dir(id: &MachineId) -> String {
     format!("{ADOPTED_UNITS_DIR}/{id}")
 }
@@ -153,10 +129,9 @@ pub fn report_key(id: &MachineId, unit: &UnitName) -> String {
     format!("{}/{unit}", reports_dir(id))
 }
 
-/// Returns whether `key` is an adoption record or report.
-pub fn is_adoption_key(key: &str) -> bool {
-    let below_machine = key.strip_prefix(MACHINES_DIR).and_then(|rest| rest.split('/').nth(2));
-    below_machine == Some("adopted") || parse_record_key(key).is_some()
+pub fn parse_report_key(key: &str) -> Option<(MachineId, UnitName)> {
+    let (id, unit) = key.strip_prefix(MACHINES_DIR)?.strip_prefix('/')?.split_once("/adopted/")?;
+    Some((id.parse().ok()?, unit.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -164,43 +139,13 @@ mod tests {
     use super::*;
     use crate::model::{MACHINE_SETTINGS_DIR, parse_machine_key, parse_machine_settings_key};
 
-    fn problem(agent_since: &str, request: u64, state: &str) -> Option<String> {
-        let file = |key: &str, value: &str| {
-            (key.to_string(), VersionedValue { value: value.into(), modified_index: 7 })
-        };
-        let report = format!(
-            r#"{{"agent_since":"{agent_since}","state":{{"load":"loaded","sub":"x","generation":0,"request":{request},{state}}}"#
-        );
-        let files = BTreeMap::from([
-            file("/muster/settings/m1", "{}"),
-            file("/muster/settings/adopted/m1/a.service", r#"{"since":"2026-01-31T12:00:00Z"}"#),
-            file("/muster/machines/m1/info", r#"{"id":"m1","hostname":"one","boot_id":"b","since":"now"}"#),
-            file("/muster/machines/m1/adopted/a.service", &report),
-        ]);
-        let all = adopted_units(&files, &files);
-        assert_eq!(all.len(), 1);
-        all[0].unhealthy_reason()
-    }
-
-    #[test]
-    fn only_a_current_report_makes_a_unit_healthy() {
-        let healthy = r#""active":"active"},"healthy":true"#;
-        assert_eq!(problem("now", 7, healthy), None);
-        assert_eq!(problem("before the reboot", 7, healthy).unwrap(), "not reported by the machine");
-        assert_eq!(problem("now", 6, healthy).unwrap(), "not reported by the machine");
-        let unhealthy = r#""active":"active"},"healthy":false"#;
-        assert_eq!(problem("now", 7, unhealthy).unwrap(), "health check not passing");
-        assert_eq!(problem("now", 7, r#""active":"inactive"},"healthy":false"#).unwrap(), "inactive");
-    }
-
     #[test]
     fn adoption_keys_are_not_taken_for_unit_states_or_machine_settings() {
         let (id, unit) = ("m1".parse().unwrap(), "a.service".parse().unwrap());
         let (record, report) = (record_key(&id, &unit), report_key(&id, &unit));
         assert!(record.starts_with(&format!("{MACHINE_SETTINGS_DIR}/")));
         assert_eq!((parse_machine_settings_key(&record), parse_machine_key(&report)), (None, None));
-        assert!(is_adoption_key(&record) && is_adoption_key(&report));
-        assert!(!is_adoption_key(&machine_info_key(&id)));
+        assert_eq!(parse_report_key(&report), Some((id.clone(), unit.clone())));
         assert_eq!(parse_record_key(&record), Some((id, unit)));
     }
 

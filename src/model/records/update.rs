@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use super::unit::{PlacementRecord, UnitRecord, UpdateRequest};
 use crate::ids::UnitName;
 use crate::model::replicas;
-use crate::model::tree::VersionedValue;
 
 /// Store directory of the [`UpdateProgress`] records. It is inside the placements directory, so a single watch sees
 /// changes to placements and to update progress in order.
@@ -64,15 +63,6 @@ pub struct UpdateProgress {
     /// Human-readable cause of the update's failure.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub failure: String,
-}
-
-/// Parses the progress records among the entries of `/muster/schedule`. Skips an invalid record: the scheduler then
-/// checks the replicas again and overwrites it.
-pub fn parse_progress(entries: &BTreeMap<String, VersionedValue>) -> BTreeMap<UnitName, UpdateProgress> {
-    let records = entries.range(format!("{UPDATES_DIR}/")..format!("{UPDATES_DIR}0"));
-    records
-        .filter_map(|(key, file)| Some((parse_progress_key(key)?, serde_json::from_str(&file.value).ok()?)))
-        .collect()
 }
 
 /// Returns the last version with which all replicas were healthy.

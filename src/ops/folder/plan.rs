@@ -179,7 +179,7 @@ impl ApplyPlan {
 
 /// Returns the record stored for `unit`. Returns `None` for a replica, which only shares its template's record.
 pub fn stored_record<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a UnitRecord> {
-    view.units.get(unit).filter(|_| view.unit_modified_indexes.contains_key(unit))
+    view.units.get(unit).filter(|_| view.is_stored(unit))
 }
 
 pub fn replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
@@ -355,15 +355,13 @@ mod tests {
 
     /// Returns the cluster after `files` have been applied as the folder `prod`.
     fn applied(files: &[(&str, &str)]) -> ClusterView {
-        let (folder, mut view) = (folder(files), ClusterView::default());
-        for step in ApplyPlan::new(&folder, "prod", &view, &BTreeSet::new(), false).steps {
+        let (folder, mut records) = (folder(files), Vec::new());
+        for step in ApplyPlan::new(&folder, "prod", &ClusterView::default(), &BTreeSet::new(), false).steps {
             let record = folder.files[&step.unit].parsed.record.clone();
             let record = UnitRecord { desired: step.desired, folder: Some("prod".into()), ..record };
-            view.unit_modified_indexes.insert(step.unit.clone(), 1);
-            view.units.insert(step.unit, record);
+            records.push((crate::model::unit_record_key(&step.unit), serde_json::json!(record)));
         }
-        replicas::expand_templates(&mut view.units);
-        view
+        ClusterView::new(crate::cluster::Snapshot::from_values(records))
     }
 
     fn plan(files: &[(&str, &str)], view: &ClusterView, name: &str) -> ApplyPlan {

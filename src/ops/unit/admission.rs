@@ -5,12 +5,12 @@ use super::change::{UnitCommand, UnitEffect};
 use super::records::UnitRecords;
 use crate::client::{Client, EarlyExpiryRisk};
 use crate::cluster::MachineLookup;
+use crate::cluster::machine_infos;
 use crate::ids::UnitName;
-use crate::model::records::machine::MachineInfo;
 use crate::model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
 use crate::model::unitfile::reserved_units::reserved_name_reason;
 use crate::model::unitfile::{self, lint};
-use crate::model::{self, MachineKey};
+use crate::model::{self};
 use crate::ops::{OpsError, ParsedUnit, read_record, read_stored_unit_file};
 use crate::status::ClusterView;
 
@@ -176,13 +176,9 @@ async fn require_job_support(client: &Client, unit: &UnitName, record: &UnitReco
     if !record.options.job.is_scheduled() {
         return Ok(());
     }
-    let machines = client.read_tree(model::MACHINES_DIR).await?.files;
-    let infos = machines
-        .iter()
-        .filter(|(key, _)| matches!(model::parse_machine_key(key), Some((_, MachineKey::Info))));
-    let mut infos = infos.filter_map(|(_, file)| serde_json::from_str::<MachineInfo>(&file.value).ok());
+    let infos = machine_infos(&client.read_tree(model::MACHINES_DIR).await?.files);
     // `can_adopt` also indicates support for jobs, because both features were added in the same release.
-    let Some(old) = infos.find(|info| !info.can_adopt) else { return Ok(()) };
+    let Some((_, old)) = infos.all_valid().find(|(_, info)| !info.can_adopt) else { return Ok(()) };
     let reason =
         format!("the agent on {} is from a release without Schedule=; upgrade Muster there", old.hostname);
     Err(OpsError::refused(unit, reason))

@@ -5,13 +5,11 @@ use std::collections::BTreeSet;
 use super::files::delete_unused_unit_files;
 use super::records::edit_record;
 use crate::client::Client;
+use crate::cluster::Snapshot;
 use crate::ids::UnitName;
-use crate::model::records::unit::{
-    DesiredUnitState, PlacementRecord, UnitJobType, UnitRecord, UnitVersion, UpdateRequest,
-};
-use crate::model::records::update::{self, UpdateProgress};
-use crate::model::tree::DirectoryTree;
-use crate::model::{self, PLACEMENTS_DIR};
+use crate::model::PLACEMENTS_DIR;
+use crate::model::records::unit::{DesiredUnitState, UnitJobType, UnitRecord, UnitVersion, UpdateRequest};
+use crate::model::records::update::UpdateProgress;
 use crate::ops::{OpsError, read_record};
 use crate::status::ClusterView;
 use crate::status::update_status::{UpdateState, UpdateStatus};
@@ -26,13 +24,12 @@ pub(super) struct VersionsInUse {
 
 impl VersionsInUse {
     pub async fn read(client: &Client, template: &UnitName) -> Result<Self, OpsError> {
-        let DirectoryTree { files, .. } = client.read_tree(PLACEMENTS_DIR).await?;
-        let is_replica = |key: &str| model::parse_unit_key(key)?.template().filter(|own| own == template);
-        let replicas = files.iter().filter(|(key, _)| is_replica(key).is_some());
+        let snapshot = Snapshot::load(client, &[PLACEMENTS_DIR]).await?;
         let placements =
-            replicas.filter_map(|(_, file)| serde_json::from_str::<PlacementRecord>(&file.value).ok());
-        let placed = placements.map(|placement| placement.version.map(|version| version.id)).collect();
-        Ok(Self { progress: update::parse_progress(&files).remove(template), placed })
+            snapshot.placements.all_valid().filter(|(unit, _)| unit.template().as_ref() == Some(template));
+        let placed =
+            placements.map(|(_, placement)| placement.version.as_ref().map(|version| version.id)).collect();
+        Ok(Self { progress: snapshot.updates.valid(template).cloned(), placed })
     }
 
     /// Returns whether a replica may still run version `id`. This is the case if a placement uses the version. The

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::driver::PatchHost;
+use crate::cluster::Snapshot;
 use crate::ids::UnitName;
 use crate::model::records::adoption;
 use crate::model::records::heartbeat::{heartbeat_key, machine_heartbeat_key};
@@ -29,8 +30,8 @@ impl BrokenUnits {
         failed.retain(|unit| !IGNORED_UNIT_PREFIXES.iter().any(|prefix| unit.starts_with(prefix)));
         let machine = read_files(context, &model::machine_dir(id)).await?;
         failed.extend(machine.iter().filter_map(|(key, file)| failed_cluster_unit(key, &file.value)));
-        let adopted =
-            adoption::adopted_units(&read_files(context, &adoption::records_dir(id)).await?, &machine);
+        let adoptions = read_files(context, &adoption::records_dir(id)).await?;
+        let adopted = Snapshot::from_files(adoptions.iter().chain(&machine)).adopted_units();
         let mut unhealthy: BTreeSet<String> =
             adopted.iter().filter(|it| !it.is_healthy()).map(|it| it.unit.to_string()).collect();
         for unit in launched_units(context).await? {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::context::RebootdContext;
+use crate::cluster::Snapshot;
 use crate::model;
 use crate::model::records::adoption;
 use crate::model::records::machine::MachineInfo;
@@ -112,7 +113,7 @@ impl<H: RebootHost> MachineHealthCheck<H> {
             return Ok(None);
         }
         let machine = self.read_current_reports(reboot).await?;
-        Ok(adoption::adopted_units(&records, &machine).iter().find_map(|adopted| {
+        Ok(Snapshot::from_files(machine.iter().chain(&records)).adopted_units().iter().find_map(|adopted| {
             Some(format!("adopted unit {} is not healthy ({})", adopted.unit, adopted.unhealthy_reason()?))
         }))
     }

@@ -8,10 +8,11 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::context::RebootdContext;
+use crate::cluster::machine_infos;
 use crate::ids::MachineId;
 use crate::model::records::machine::{MachineInfo, zincati_id};
 use crate::model::records::reboot::parse_rebootd_info_key;
-use crate::model::{MACHINES_DIR, MachineKey, REBOOT_DIR, parse_machine_key};
+use crate::model::{MACHINES_DIR, REBOOT_DIR};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
 
@@ -66,13 +67,9 @@ impl<H: RebootHost> KnownMachineCache<H> {
             .keys()
             .filter_map(|key| parse_rebootd_info_key(key))
             .for_each(|id| cache.add_machine(&id));
-        for (key, file) in &machines.files {
-            if let Some((_, MachineKey::Info)) = parse_machine_key(key)
-                && let Ok(info) = serde_json::from_str::<MachineInfo>(&file.value)
-            {
-                cache.add_machine(&info.id);
-                cache.infos.push(info);
-            }
+        for info in machine_infos(&machines.files).to_map().into_values() {
+            cache.add_machine(&info.id);
+            cache.infos.push(info);
         }
         *known = Some((Instant::now(), cache.clone()));
         Ok(cache)

@@ -4,14 +4,15 @@
 pub(super) mod updates;
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use tokio::sync::OnceCell;
 
-use super::cluster::{ClusterState, RawClusterEntries};
+use super::cluster::ClusterState;
 use super::planner::claims;
 use crate::client::{Client, ClientError, RecordError, Swap};
 use crate::clock::wall_time;
+use crate::cluster::Snapshot;
 use crate::ids::{MachineId, UnitName};
 use crate::model::records::budget::{
     BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_budget_key, record_key,
@@ -176,38 +177,13 @@ pub fn newly_covered_machines(cluster: &ClusterState, budget: &Budget) -> Vec<Ma
     counted.map(|(id, _)| id.clone()).collect()
 }
 
-/// Parses the budgets directory. Returns `None` if a budget is invalid.
-pub fn parse_budgets(all: &DirectoryTree) -> Option<BTreeMap<String, Budget>> {
-    let files = all.files.iter().filter_map(|(key, file)| Some((parse_budget_key(key)?, file)));
-    files.map(|(name, file)| Some((name.into(), serde_json::from_str(&file.value).ok()?))).collect()
-}
+/// The directories from which placements are planned, except for the budgets.
+pub const PLANNING_DIRS: &[&str] =
+    &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR];
 
 /// Reads the current cluster state from the store, without assignments and budgets.
 pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> {
-    let (units, placements, machines, settings, reboots) = tokio::try_join!(
-        client.read_tree(UNITS_DIR),
-        client.read_tree(PLACEMENTS_DIR),
-        client.read_tree(MACHINES_DIR),
-        client.read_tree(MACHINE_SETTINGS_DIR),
-        client.read_tree(REBOOT_DIR)
-    )?;
-    let (cluster, _) = ClusterState::read(&RawClusterEntries {
-        units: &units.files,
-        placements: &placements.files,
-        machines: &machines.files,
-        settings: &settings.files,
-        assignments: &BTreeMap::new(),
-        reboots: &reboots.files,
-    });
-    Ok(cluster)
-}
-
-/// Reads the cluster state and the disruption budgets from the store. A dry run needs the budgets to predict
-/// preemptions.
-pub async fn read_cluster_for_forecast(client: &Client) -> Result<ClusterState, ClientError> {
-    let cluster = read_cluster(client).await?;
-    let budgets = parse_budgets(&client.read_tree(BUDGETS_DIR).await?);
-    Ok(ClusterState { budgets, ..cluster })
+    Ok(ClusterState::new(&Snapshot::load(client, PLANNING_DIRS).await?))
 }
 
 /// Reserves `slots` in each disruption budget that covers the affected units or machines. If one budget refuses, undoes

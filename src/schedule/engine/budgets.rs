@@ -6,17 +6,16 @@ use tokio::time::Instant;
 
 use super::{ActiveScheduler, RETRY_DELAY};
 use crate::clock::wall_time;
+use crate::cluster::Snapshot;
 use crate::model::RecordTime;
 use crate::model::records::budget::{self, Budget, DisruptionCause};
 use crate::model::records::reboot;
+use crate::model::records::run::RUNS_DIR;
 use crate::model::{LOCKSMITH_DIR, REBOOT_DIR};
-use crate::schedule::budget::updates;
+use crate::schedule::budget::{BudgetError, updates};
 use crate::schedule::cluster::ClusterState;
-use crate::schedule::cluster::RebootingMachine;
-use crate::schedule::engine::writer::ModifiedIndexByKey;
-use crate::schedule::mirrors::{BudgetSnapshot, StoreMirrors};
 use crate::schedule::plan::PlacementAction;
-use crate::schedule::workloads::runs::{RunStep, RunWrite, RunWriteTarget};
+use crate::schedule::workloads::runs::{RunStep, RunWrite, RunWriteTarget, RunsSnapshot};
 
 /// Scheduler actions that the disruption budgets allow. The budget slots that they need are already reserved in the
 /// store.
@@ -28,12 +27,54 @@ pub(super) struct BudgetApprovedActions {
 }
 
 impl ActiveScheduler<'_> {
+    /// Returns the valid budgets, and the error that hides others. With an error, the scheduler reserves no slots.
+    fn usable_budgets(&self) -> (BTreeMap<String, Budget>, Option<String>) {
+        let snapshot = &self.cache.snapshot;
+        // Without the runs, the slots that they have reserved would look unused.
+        if let Some(directory) =
+            [RUNS_DIR, budget::BUDGETS_DIR].into_iter().find(|it| !snapshot.has_loaded(it))
+        {
+            return (BTreeMap::new(), Some(format!("{directory} has not been loaded")));
+        }
+        let error = snapshot.budgets.rows().find_map(|(name, row)| {
+            let cause = serde::de::Error::custom(&row.record.as_ref().err()?.cause);
+            Some(BudgetError::Unreadable { name: name.clone(), cause }.to_string())
+        });
+        (snapshot.budgets.to_map(), error)
+    }
+
+    /// Returns the state of all `muster run` commands. Reads the store's members if a command needs a quorum check.
+    pub(super) async fn read_runs(&self) -> RunsSnapshot {
+        let (Some(by_id), snapshot) = (self.cache.runs.clone(), &self.cache.snapshot) else {
+            return RunsSnapshot::default();
+        };
+        // An invalid assignment gets default values, so that it is not treated as missing.
+        let assignments = snapshot
+            .run_assignments
+            .rows()
+            .map(|(name, row)| (name.clone(), row.valid().copied().unwrap_or_default()));
+        let mut runs = RunsSnapshot {
+            by_id,
+            assignments: assignments.collect(),
+            failure_notices: snapshot.run_failure_notices.clone(),
+            budget_names: snapshot.budgets.names().cloned().collect(),
+            voter_urls: None,
+        };
+        if runs.needs_store_members() {
+            match self.scheduler.client.voters().await {
+                Ok(voters) => {
+                    runs.voter_urls = Some(voters.into_iter().map(|member| member.client_urls).collect())
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "cannot list the store members, so the quorum is unknown; delaying `muster run` commands that use --max-away or --budget")
+                }
+            }
+        }
+        runs
+    }
+
     /// Writes the steps of `muster run` commands. Returns whether all writes succeeded.
-    pub(super) async fn write_run_steps(
-        &mut self,
-        steps: Vec<RunStep>,
-        read_indexes: &mut ModifiedIndexByKey,
-    ) -> bool {
+    pub(super) async fn write_run_steps(&mut self, steps: Vec<RunStep>) -> bool {
         let now = RecordTime::new(wall_time());
         let (mut assignment_writes, mut record_writes, mut budgets) = (Vec::new(), Vec::new(), Vec::new());
         for step in steps {
@@ -44,11 +85,10 @@ impl ActiveScheduler<'_> {
                 RunWriteTarget::Budgets => budgets.push((key, value)),
             }
         }
-        let StoreMirrors { runs, units, budgets: budget_mirror, .. } = &self.mirrors;
-        let mut written =
-            self.writer.write_if_unchanged(&units.assignments, read_indexes, assignment_writes).await;
-        written.extend(self.writer.write_if_unchanged(runs, read_indexes, record_writes).await);
-        written.extend(self.writer.write_if_unchanged(budget_mirror, read_indexes, budgets).await);
+        let mut written = Vec::new();
+        for writes in [assignment_writes, record_writes, budgets] {
+            written.extend(self.writer.write_if_unchanged(&mut self.cache.modified_indexes, writes).await);
+        }
         written.into_iter().all(|written| written)
     }
 
@@ -74,9 +114,7 @@ impl ActiveScheduler<'_> {
             return false;
         };
         holders.extend(locks.files.values().flat_map(|file| reboot::lock_holders(&file.value)));
-        holders.extend(
-            records.files.iter().filter_map(|(key, file)| Some(RebootingMachine::parse(key, file)?.id)),
-        );
+        holders.extend(ClusterState::new(&Snapshot::from_files(&records.files)).rebooting);
         true
     }
 
@@ -84,10 +122,10 @@ impl ActiveScheduler<'_> {
     pub(super) async fn update_budget_slots(
         &mut self,
         actions: Vec<PlacementAction>,
-        snapshot: &mut BudgetSnapshot,
+        runs: &RunsSnapshot,
         cluster: &mut ClusterState,
     ) -> BudgetApprovedActions {
-        let BudgetSnapshot { budgets, runs, error, indexes } = snapshot;
+        let (budgets, error) = &self.usable_budgets();
         self.budget_error.take_if(|logged| error.as_ref() != Some(&*logged));
         if error.is_none() && budgets.is_empty() && runs.is_empty() {
             return BudgetApprovedActions { actions, steps: Vec::new(), recheck_at: None };
@@ -115,7 +153,7 @@ impl ActiveScheduler<'_> {
         };
         let written = self
             .writer
-            .write_if_unchanged(&self.mirrors.budgets, indexes, updates.budgets.iter().map(write).collect())
+            .write_if_unchanged(&mut self.cache.modified_indexes, updates.budgets.iter().map(write).collect())
             .await;
         let retry = (written.contains(&false) || !are_reboots_known).then(|| Instant::now() + RETRY_DELAY);
         let names = updates.budgets.keys().zip(written).filter(|(_, written)| *written);

@@ -79,10 +79,7 @@ async fn test_scheduler(registry: &prometheus::Registry) -> Scheduler {
 /// Makes `scheduler` active and runs its first round.
 async fn activate(scheduler: &Scheduler) -> ActiveScheduler<'_> {
     let mut active = ActiveScheduler::new(scheduler, watch::channel(None).1, 1);
-    let mut mirrors = active.mirrors.clone();
-    while mirrors.all().iter().any(|mirror| mirror.read(|_| ()).is_none()) {
-        timeout(TIMEOUT, mirrors.changed()).await.unwrap();
-    }
+    timeout(TIMEOUT, active.cache.mirrors().clone().wait_until_loaded()).await.unwrap();
     active.schedule_once().await;
     active
 }
@@ -103,15 +100,15 @@ fn change_key(active: &ActiveScheduler<'_>, key: &str, value: &serde_json::Value
         raft_index: 0,
         raft_term: 0,
     };
-    active.mirrors.all().into_iter().for_each(|mirror| Mirror::apply_response(mirror, &response));
+    active.cache.mirrors().apply_response(&response);
 }
 
 #[tokio::test]
-async fn timers_adoptions_and_machines_cause_a_plan_but_no_full_parse() {
+async fn timers_adoptions_and_machines_cause_a_plan_but_no_rebuild() {
     let registry = prometheus::Registry::new();
     let scheduler = test_scheduler(&registry).await;
     let mut active = activate(&scheduler).await;
-    // Only a full parse removes this entry, which the store lacks.
+    // Only a rebuild removes this entry, which the store lacks.
     active.cache.cluster.unreadable_units.insert("marker.service".parse().unwrap());
     let before = plan_count(&registry);
 
@@ -129,7 +126,7 @@ async fn timers_adoptions_and_machines_cause_a_plan_but_no_full_parse() {
     assert_eq!((plan_count(&registry) - before, active.cache.cluster.machines.len()), (3, 1));
     assert_eq!(active.cache.cluster.unreadable_units.len(), 1);
 
-    (active.next_full_plan_at, active.next_full_parse_at) = (Some(Instant::now()), Instant::now());
+    (active.next_full_plan_at, active.next_rebuild_at) = (Some(Instant::now()), Instant::now());
     active.schedule_once().await;
     assert!(active.cache.cluster.unreadable_units.is_empty());
 }
@@ -164,6 +161,35 @@ async fn only_changes_that_affect_scheduling_cause_a_plan() {
         let before = plan_count(&registry);
         active.schedule_once().await;
         assert_eq!(plan_count(&registry) - before, expected, "{key} = {value}");
+    }
+}
+
+#[tokio::test]
+async fn a_key_rewritten_with_its_value_gets_the_new_index() {
+    let scheduler = test_scheduler(&prometheus::Registry::new()).await;
+    let mut active = activate(&scheduler).await;
+    for index in [2, 3] {
+        change_key(&active, "settings/m1", &json!({}), index);
+        active.schedule_once().await;
+        assert_eq!(active.cache.modified_indexes["/muster/settings/m1"], index);
+    }
+}
+
+#[tokio::test]
+async fn the_timer_and_status_text_of_an_update_cause_no_plan() {
+    let registry = prometheus::Registry::new();
+    let scheduler = test_scheduler(&registry).await;
+    let mut active = activate(&scheduler).await;
+    // The scheduler leaves the progress of an invalid template alone, so it has nothing to write.
+    change_key(&active, "units/web@.service", &json!("invalid"), 2);
+    for (index, phase, text, plans) in [(3, "running", "a", 1), (4, "running", "b", 0), (5, "done", "b", 1)] {
+        let progress = json!({"target": 2, "stable": 1, "phase": phase, "waiting_for": text});
+        change_key(&active, "schedule/updates/web@.service", &progress, index);
+        let before = plan_count(&registry);
+        active.next_update_check_at = Some(Instant::now());
+        active.schedule_once().await;
+        assert_eq!((plan_count(&registry) - before, active.next_update_check_at), (plans, None));
+        assert_eq!(active.cache.cluster.updates.values().next().unwrap().waiting_for, text);
     }
 }
 

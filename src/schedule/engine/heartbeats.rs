@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::ActiveScheduler;
 use crate::client::Mirror;
-use crate::model::HEARTBEATS_DIR;
+use crate::model::{HEARTBEATS_DIR, MACHINES_DIR};
 use crate::schedule::budget::{has_healthy_peer, moved_units_needing_heartbeat};
 use crate::schedule::cluster::ClusterState;
 use crate::schedule::workloads::updates::ReplicaReport;
@@ -28,7 +28,8 @@ impl ActiveScheduler<'_> {
         }
         let open = || Mirror::open(&self.scheduler.client, HEARTBEATS_DIR);
         let heartbeats = self.slot_heartbeats.get_or_insert_with(open);
-        let (machines, heartbeats) = (self.mirrors.units.machines.lock(), heartbeats.lock());
+        let machines = self.cache.mirrors().get(MACHINES_DIR).clone();
+        let (machines, heartbeats) = (machines.lock(), heartbeats.lock());
         if let Some((machines, heartbeats)) = machines.tree().zip(heartbeats.tree()) {
             let beats = |unit: &_, id: &_| ReplicaReport::read(machines, heartbeats, unit, id).has_heartbeat;
             // After a store outage, healthy replicas may lack their heartbeats too.

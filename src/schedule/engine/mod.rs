@@ -31,12 +31,10 @@ use crate::model::{self, REBALANCE_REQUEST_KEY};
 use super::StoreReachability;
 use super::assignments::{self, AssignmentChange, AssignmentChanges};
 use super::balance;
-use super::changed_units::ChangedUnits;
 use super::cluster::{ClusterState, UnitFailure};
 use super::cluster_cache::{ChangeScope, ClusterCache};
 use super::first_seen::FirstSeenTracker;
 use super::incremental::IncrementalPlanner;
-use super::mirrors::StoreMirrors;
 use super::patching;
 use super::placement::{add_job_steps, log_placement, placement_record};
 use super::plan::{PlacementAction, plan};
@@ -46,7 +44,7 @@ use lease::{LeaseReceiver, wait_for_lease_loss};
 use metrics::SchedulerMetrics;
 use thread::run_on_own_thread;
 use updates::RunningUpdates;
-use writer::{ModifiedIndexByKey, SchedulerWriter};
+use writer::SchedulerWriter;
 
 /// Minimum delay between two scheduling passes. Store changes that arrive during the delay are handled together.
 const MIN_SCHEDULING_DELAY: Duration = Duration::from_millis(5);
@@ -121,15 +119,15 @@ impl Scheduler {
 struct ActiveScheduler<'a> {
     scheduler: &'a Scheduler,
     writer: SchedulerWriter,
-    /// Local copies of the store directories. They exist only while this machine is the active scheduler.
-    mirrors: StoreMirrors,
     cache: ClusterCache,
     /// Fast planner for changes that affect only a few units. It is `None` until all placements are up to date.
     incremental_planner: Option<IncrementalPlanner>,
     /// Time at which all units must be planned again even if nothing changes.
     next_full_plan_at: Option<Instant>,
-    /// Earliest time at which a timed round parses all records again. Parsing costs more than planning.
-    next_full_parse_at: Instant,
+    /// Time at which to check the heartbeats and timers of updates; `None` if all updates have finished.
+    next_update_check_at: Option<Instant>,
+    /// Earliest time at which a timed round derives the whole cluster state again, which costs more than planning.
+    next_rebuild_at: Instant,
     /// Units whose invalid records have already been logged.
     logged_unreadable_units: BTreeSet<UnitName>,
     missing_leases: stop_evidence::MissingLeases,
@@ -153,22 +151,23 @@ struct ActiveScheduler<'a> {
 
 impl<'a> ActiveScheduler<'a> {
     fn new(scheduler: &'a Scheduler, lease_watch: LeaseReceiver, term: u64) -> Self {
-        let mirrors = StoreMirrors::open(&scheduler.client);
+        let cache = ClusterCache::open(&scheduler.client);
         Self {
             scheduler,
             writer: SchedulerWriter {
                 client: scheduler.client.clone(),
+                mirrors: cache.mirrors().clone(),
                 id_claim: scheduler.id_claim.clone(),
                 metrics: scheduler.metrics.clone(),
                 lease: lease_watch,
                 lease_term: term,
                 min_generation: 0,
             },
-            cache: ClusterCache::new(&mirrors),
-            mirrors,
+            cache,
             incremental_planner: None,
             next_full_plan_at: None,
-            next_full_parse_at: Instant::now() + FULL_PLAN_INTERVAL,
+            next_update_check_at: None,
+            next_rebuild_at: Instant::now() + FULL_PLAN_INTERVAL,
             logged_unreadable_units: BTreeSet::new(),
             missing_leases: Default::default(),
             failure_ages: FirstSeenTracker::default(),
@@ -183,7 +182,7 @@ impl<'a> ActiveScheduler<'a> {
     }
 
     async fn schedule_until_lease_lost(&mut self) {
-        let mut mirrors = self.mirrors.clone();
+        let mut mirrors = self.cache.mirrors().clone();
         let mut lease_watch = self.writer.lease.clone();
         let mut due = Some(Instant::now());
         let mut earliest_round = Instant::now();
@@ -208,31 +207,32 @@ impl<'a> ActiveScheduler<'a> {
         let now = Instant::now();
         if self.next_full_plan_at.is_some_and(|due| due <= now) {
             self.cache.request_full_round();
-            if self.next_full_parse_at <= now {
+            if self.next_rebuild_at <= now {
                 self.cache.invalidate();
-                self.next_full_parse_at = now + FULL_PLAN_INTERVAL;
+                self.next_rebuild_at = now + FULL_PLAN_INTERVAL;
             }
         }
-        let Some((scope, index)) = self.cache.refresh(&self.mirrors) else { return recheck_at };
-        if scope == ChangeScope::Nothing && may_declare_dead == self.cache.cluster.may_declare_dead {
-            return self.next_full_plan_at;
-        }
-        let planner = self.incremental_planner.take().filter(|_| may_declare_dead);
+        let Some((scope, index)) = self.cache.refresh() else { return recheck_at };
+        let is_unchanged =
+            scope == ChangeScope::Nothing && may_declare_dead == self.cache.cluster.may_declare_dead;
+        let planner = self.incremental_planner.take_if(|_| !is_unchanged).filter(|_| may_declare_dead);
         let mut cluster = ClusterState { may_declare_dead, ..std::mem::take(&mut self.cache.cluster) };
         let done = match (scope, planner) {
             (ChangeScope::Units(changed), Some(planner)) => {
                 self.schedule_changed_units(planner, &changed, &mut cluster, index).await
             }
-            _ => false,
+            _ => is_unchanged,
         };
         if !done {
             self.next_full_plan_at = self.schedule_all_units(&mut cluster, index, recheck_at).await;
             for replica in self.replicas_without_heartbeat.drain(..) {
                 cluster.starting.remove(&replica);
             }
+        } else if self.next_update_check_at.is_some_and(|due| due <= now || !is_unchanged) {
+            self.check_updates(&cluster).await;
         }
         self.cache.cluster = cluster;
-        self.next_full_plan_at
+        self.next_full_plan_at.into_iter().chain(self.next_update_check_at).min()
     }
 
     /// Plans only the `changed` units and writes the results to the store. Returns false if all units must be planned
@@ -240,15 +240,15 @@ impl<'a> ActiveScheduler<'a> {
     async fn schedule_changed_units(
         &mut self,
         mut planner: IncrementalPlanner,
-        changed: &ChangedUnits,
+        changed: &BTreeSet<UnitName>,
         cluster: &mut ClusterState,
         index: u64,
     ) -> bool {
         let began = Instant::now();
-        let Some(actions) = planner.plan_changes(cluster, changed.keys()) else { return false };
+        let Some(actions) = planner.plan_changes(cluster, changed.iter()) else { return false };
         self.scheduler.metrics.record_plan_time(began.elapsed());
         let placed = self.write_placements(actions, cluster, index).await;
-        let Some(changes) = assignments::plan_assignments_for_units(cluster, changed.keys()) else {
+        let Some(changes) = assignments::plan_assignments_for_units(cluster, changed.iter()) else {
             return false;
         };
         let (assigned, next) = self.write_assignments(changes).await;
@@ -271,11 +271,15 @@ impl<'a> ActiveScheduler<'a> {
         index: u64,
         recheck_at: Option<Instant>,
     ) -> Option<Instant> {
-        let Some(leased) = self.mirrors.machines_with_lease() else { return recheck_at };
+        self.next_update_check_at = None;
+        if !self.cache.snapshot.has_loaded(model::LEASE_GUARDS_DIR) {
+            return recheck_at;
+        }
         let (client, indexes) = (&self.scheduler.client, &self.cache.modified_indexes);
-        let are_leases_known = self.missing_leases.update(client, cluster, &leased, indexes).await;
+        let are_leases_known =
+            self.missing_leases.update(client, cluster, &self.cache.snapshot.lease_guards, indexes).await;
         let (began, metrics) = (Instant::now(), &self.scheduler.metrics);
-        self.add_timers_locks_and_budgets(cluster);
+        self.add_timers_and_locks(cluster);
         metrics.update_gauges(cluster);
         let mut actions = plan(cluster);
         let (rebalance_move, rebalance_at) =
@@ -283,38 +287,34 @@ impl<'a> ActiveScheduler<'a> {
         actions.extend(rebalance_move);
         metrics.record_plan_time(began.elapsed());
         let healthy_at = self.keep_budget_slots_until_heartbeat(cluster);
-        let updates_at = self.advance_updates(cluster, &mut actions).await;
+        self.next_update_check_at = self.advance_updates(cluster, &mut actions).await;
         let jobs_at = add_job_steps(cluster, &mut actions, wall_time()).map(|wait| Instant::now() + wait);
-        let mut snapshot = self.mirrors.budget_snapshot_with_voters(&self.scheduler.client).await;
+        let runs = self.read_runs().await;
         let wants_balance =
-            self.scheduler.rebalance_interval.is_some() || self.mirrors.rebalance_request_index().is_some();
-        let is_settled = actions.is_empty() && !wants_balance && snapshot.runs.all_finished();
+            self.scheduler.rebalance_interval.is_some() || self.cache.is_rebalance_requested();
+        let is_settled = actions.is_empty() && !wants_balance && runs.all_finished();
         let BudgetApprovedActions { actions, steps, recheck_at: slots } =
-            self.update_budget_slots(actions, &mut snapshot, cluster).await;
+            self.update_budget_slots(actions, &runs, cluster).await;
         let placed = self.write_placements(actions, cluster, index).await;
         let changes = assignments::plan_assignments(cluster);
         let is_settled = is_settled
             && changes.to_write.is_empty()
             && steps.is_empty()
-            && !self.mirrors.has_reserved_slots();
+            && self.cache.snapshot.budgets.all_valid().all(|(_, budget)| budget.reserved_slots.is_empty());
         let (assigned, next) = self.write_assignments(changes).await;
-        let steps_written = self.write_run_steps(steps, &mut snapshot.indexes).await;
+        let steps_written = self.write_run_steps(steps).await;
         let retry = (!placed || !assigned || !steps_written || !are_leases_known)
             .then(|| Instant::now() + RETRY_DELAY);
         if retry.is_some() {
-            // A write has failed, so parse everything again. A cached `modifiedIndex` may be stale, because the cache
-            // is not notified when a key is rewritten with the same value.
             self.cache.invalidate();
         }
         let wait =
             retry::failed_unit_retries(cluster).map(|retry| retry.backoff.max(MIN_SCHEDULING_DELAY)).min();
         let next = next.into_iter().chain(wait.map(|wait| Instant::now() + wait)).min();
         // Poll the store's member list, because it cannot be watched.
-        let members = snapshot.runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
-        let next = [recheck_at, retry, next, rebalance_at, updates_at, healthy_at, slots, members]
-            .into_iter()
-            .flatten()
-            .min();
+        let members = runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
+        let next =
+            [recheck_at, retry, next, rebalance_at, healthy_at, slots, members].into_iter().flatten().min();
         self.incremental_planner =
             if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
         // Add the next due time of scheduled jobs last. Any time in `next` disables the incremental planner.
@@ -327,9 +327,9 @@ impl<'a> ActiveScheduler<'a> {
         &mut self,
         cluster: &ClusterState,
     ) -> (Option<PlacementAction>, Option<Instant>) {
-        let request = self.mirrors.rebalance_request_index();
-        let delay = if request.is_some() { Some(Duration::ZERO) } else { self.scheduler.rebalance_interval };
-        let returns = self.mirrors.units_to_return();
+        let is_requested = self.cache.is_rebalance_requested();
+        let delay = if is_requested { Some(Duration::ZERO) } else { self.scheduler.rebalance_interval };
+        let returns = self.cache.units_to_return();
         let must_settle = |unit: &UnitName| {
             returns
                 .as_ref()
@@ -343,12 +343,10 @@ impl<'a> ActiveScheduler<'a> {
         let action =
             returns.map_or_else(|| balance::next_move(cluster), |it| balance::next_return(cluster, &it));
         let Some(action) = action else {
-            if let Some(index) = request {
+            if is_requested {
                 // Delete the request key, which tells the waiting client that rebalancing has ended.
-                let mut read_indexes = ModifiedIndexByKey::from([(REBALANCE_REQUEST_KEY.into(), index)]);
                 let delete = vec![(REBALANCE_REQUEST_KEY.into(), None)];
-                let written =
-                    self.writer.write_if_unchanged(&self.mirrors.balance, &mut read_indexes, delete).await;
+                let written = self.writer.write_if_unchanged(&mut self.cache.modified_indexes, delete).await;
                 return (None, written.contains(&false).then(|| Instant::now() + RETRY_DELAY));
             }
             return (None, None);
@@ -379,10 +377,7 @@ impl<'a> ActiveScheduler<'a> {
             (model::placement_key(unit), value)
         };
         let writes = records.iter().map(write).collect();
-        let written = self
-            .writer
-            .write_if_unchanged(&self.mirrors.units.placements, &mut self.cache.modified_indexes, writes)
-            .await;
+        let written = self.writer.write_if_unchanged(&mut self.cache.modified_indexes, writes).await;
         let all_ok = written.iter().all(|written| *written);
         let has_versions =
             records.iter().any(|(_, record)| record.as_ref().is_some_and(|it| it.version.is_some()));
@@ -394,7 +389,7 @@ impl<'a> ActiveScheduler<'a> {
             }
         }
         if has_versions {
-            cluster.reselect_replica_versions();
+            cluster.expand_units();
         }
         all_ok
     }
@@ -422,9 +417,9 @@ impl<'a> ActiveScheduler<'a> {
         }
         // Assign sockets first, because systemd refuses a socket whose service is already running.
         let (sockets, rest) = writes.into_iter().partition(|(key, _)| key.ends_with(".socket"));
-        let (mirror, read_indexes) = (&self.mirrors.units.assignments, &mut self.cache.modified_indexes);
-        let mut written = self.writer.write_if_unchanged(mirror, read_indexes, sockets).await;
-        written.extend(self.writer.write_if_unchanged(mirror, read_indexes, rest).await);
+        let read_indexes = &mut self.cache.modified_indexes;
+        let mut written = self.writer.write_if_unchanged(read_indexes, sockets).await;
+        written.extend(self.writer.write_if_unchanged(read_indexes, rest).await);
         (all_ok && written.into_iter().all(|written| written), next)
     }
 
@@ -442,22 +437,21 @@ impl<'a> ActiveScheduler<'a> {
         }
     }
 
-    /// Adds to `cluster` how old each unit failure is, which machines hold reboot locks, and the budgets.
-    fn add_timers_locks_and_budgets(&mut self, cluster: &mut ClusterState) {
-        for (unit, message) in &self.cache.record_errors {
-            if !self.logged_unreadable_units.contains(unit) {
-                tracing::error!(%unit, error = %message, "invalid unit record or placement; the unit is left unchanged");
+    /// Adds to `cluster` how old each unit failure is, and which machines hold reboot locks.
+    fn add_timers_and_locks(&mut self, cluster: &mut ClusterState) {
+        for unit in cluster.unreadable_units.difference(&self.logged_unreadable_units) {
+            if let Some(error) = self.cache.snapshot.unit_error(unit) {
+                tracing::error!(%unit, %error, "invalid unit record or placement; the unit is left unchanged");
             }
         }
-        self.logged_unreadable_units = self.cache.record_errors.keys().cloned().collect();
+        self.logged_unreadable_units.clone_from(&cluster.unreadable_units);
         let now = self.scheduler.epoch.elapsed();
         let failed = cluster.failed.iter().map(|(unit, failure)| (unit.clone(), failure.generation));
         let failed = self.failure_ages.update(failed.collect(), now);
         for ((unit, _), age) in failed {
             cluster.failed.entry(unit).and_modify(|failure: &mut UnitFailure| failure.age = age);
         }
-        cluster.reboot_lock_holders = self.mirrors.reboot_lock_holders();
-        cluster.budgets = self.mirrors.budgets.read(super::budget::parse_budgets).flatten();
+        cluster.reboot_lock_holders = self.cache.reboot_lock_holders();
     }
 }
 

@@ -1,4 +1,4 @@
-//! Plans the next steps of updates in each full scheduling round, and writes their progress.
+//! Plans the next steps of updates and writes their progress.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use super::ActiveScheduler;
 use crate::client::{GetOptions, Mirror};
 use crate::ids::UnitName;
 use crate::model::records::update::{UpdateProgress, progress_key};
-use crate::model::{HEARTBEATS_DIR, unit_record_key};
+use crate::model::{HEARTBEATS_DIR, MACHINES_DIR, unit_record_key};
 use crate::schedule::cluster::ClusterState;
 use crate::schedule::plan::PlacementAction;
 use crate::schedule::workloads::updates::{self, ReplicaReport, ReplicaTimers, UpdatePlan};
@@ -33,6 +33,15 @@ pub(super) struct RunningUpdates {
 }
 
 impl ActiveScheduler<'_> {
+    /// Checks the updates without planning all units. A step needs budget slots, so it is left to a full round.
+    pub(super) async fn check_updates(&mut self, cluster: &ClusterState) {
+        let mut steps = Vec::new();
+        self.next_update_check_at = self.advance_updates(cluster, &mut steps).await;
+        if !steps.is_empty() {
+            self.next_full_plan_at = Some(Instant::now());
+        }
+    }
+
     /// Adds the next steps of updates to `actions`, and writes their progress. Returns the time of the next check.
     pub(super) async fn advance_updates(
         &mut self,
@@ -58,9 +67,8 @@ impl ActiveScheduler<'_> {
         let write = |(template, progress): (&UnitName, &Option<UpdateProgress>)| {
             (progress_key(template), progress.as_ref().and_then(|it| serde_json::to_string(it).ok()))
         };
-        let (mirror, indexes) = (&self.mirrors.units.placements, &mut self.cache.modified_indexes);
-        let written =
-            self.writer.write_if_unchanged(mirror, indexes, progress.iter().map(write).collect()).await;
+        let indexes = &mut self.cache.modified_indexes;
+        let written = self.writer.write_if_unchanged(indexes, progress.iter().map(write).collect()).await;
         for ((template, next), _) in progress.iter().zip(&written).filter(|(_, written)| **written) {
             log_phase_change(template, cluster.updates.get(template), next.as_ref());
         }
@@ -99,7 +107,7 @@ impl ActiveScheduler<'_> {
         }
         let heartbeats =
             heartbeats.get_or_insert_with(|| Mirror::open(&self.scheduler.client, HEARTBEATS_DIR));
-        let (machines, heartbeats) = (self.mirrors.units.machines.lock(), heartbeats.lock());
+        let (machines, heartbeats) = (self.cache.mirrors().get(MACHINES_DIR).lock(), heartbeats.lock());
         let (machines, heartbeats) = (machines.tree()?, heartbeats.tree()?);
         Some(updates::plan_updates(
             cluster,

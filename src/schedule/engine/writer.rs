@@ -8,20 +8,17 @@ use tokio::time::Instant;
 
 use super::lease::LeaseReceiver;
 use super::metrics::SchedulerMetrics;
-use crate::client::{Client, DeleteOptions, Mirror, PutOptions, WriteOp};
+use crate::client::{Client, DeleteOptions, PutOptions, WriteOp};
+use crate::cluster::Mirrors;
 use crate::cluster::id_claim::MachineIdClaim;
-use crate::model::tree::VersionedValue;
 
 /// Maps each store key to its `modifiedIndex` at the time when the scheduler read it. The scheduler uses these indexes
 /// for compare-and-swap. Keys that did not exist have no entry.
 pub(in crate::schedule) type ModifiedIndexByKey = BTreeMap<String, u64>;
 
-pub(in crate::schedule) fn key_and_modified_index((key, file): (&String, &VersionedValue)) -> (String, u64) {
-    (key.clone(), file.modified_index)
-}
-
 pub(in crate::schedule) struct SchedulerWriter {
     pub client: Client,
+    pub mirrors: Mirrors,
     pub id_claim: MachineIdClaim,
     pub metrics: Arc<SchedulerMetrics>,
     pub lease: LeaseReceiver,
@@ -35,10 +32,9 @@ pub(in crate::schedule) struct SchedulerWriter {
 
 impl SchedulerWriter {
     /// Writes each key by compare-and-swap against its index in `read_indexes`. A value of `None` deletes the key. Updates
-    /// `mirror` and `read_indexes` after each successful write, and returns which writes succeeded.
+    /// the mirrors and `read_indexes` after each successful write, and returns which writes succeeded.
     pub async fn write_if_unchanged(
         &mut self,
-        mirror: &Mirror,
         read_indexes: &mut ModifiedIndexByKey,
         writes: Vec<(String, Option<String>)>,
     ) -> Vec<bool> {
@@ -73,7 +69,7 @@ impl SchedulerWriter {
                 Ok(response) => {
                     self.min_generation =
                         self.min_generation.max(response.index).max(response.node.modified_index);
-                    mirror.apply_response(&response);
+                    self.mirrors.apply_response(&response);
                     match write {
                         WriteOp::Put(key, _) => read_indexes.insert(key, response.node.modified_index),
                         WriteOp::Delete(key, _) => read_indexes.remove(&key),

@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::cluster::Snapshot;
 use crate::model::records::budget::Budget;
-use crate::model::tree::VersionedValue;
-use crate::model::{self, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR};
+use crate::model::{self, ASSIGNMENTS_DIR, MACHINES_DIR, UNITS_DIR};
 use crate::schedule::assignments::plan_assignments;
 use crate::schedule::budget::budget_members;
-use crate::schedule::cluster::RawClusterEntries;
 use crate::schedule::placement::{add_job_steps, placement_record};
 use crate::schedule::plan::plan;
 
@@ -45,25 +44,9 @@ impl Simulation {
     }
 
     fn cluster(&self) -> ClusterState {
-        let below = |directory: &str| -> BTreeMap<String, VersionedValue> {
-            let own = self.store.iter().filter(|(key, _)| key.starts_with(directory));
-            own.map(|(key, value)| {
-                (key.clone(), VersionedValue { value: value.to_string(), modified_index: 1 })
-            })
-            .collect()
-        };
-        let [units, placements, machines, settings, assignments] =
-            &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR, ASSIGNMENTS_DIR].map(below);
-        let entries = RawClusterEntries {
-            units,
-            placements,
-            machines,
-            settings,
-            assignments,
-            reboots: &BTreeMap::new(),
-        };
-        let (cluster, errors) = ClusterState::read(&entries);
-        assert_eq!(errors, BTreeMap::new());
+        let snapshot = Snapshot::from_values(&self.store);
+        assert_eq!(snapshot.invalid, BTreeMap::new());
+        let cluster = ClusterState::new(&snapshot);
         ClusterState { may_declare_dead: true, ..cluster }
     }
 

@@ -7,6 +7,7 @@ use url::Url;
 
 use super::{MachinesAndUnits, MemberReport, ReportPart, StatusReport};
 use crate::client::{Client, ClientError};
+use crate::cluster::Snapshot;
 use crate::enrollment::EnrollmentError;
 use crate::enrollment::certificates::{ca_warnings, indicates_machine_removed, is_rejected_by_members};
 use crate::heartbeat::HeartbeatError;
@@ -15,12 +16,14 @@ use crate::model::records::reboot::RebootGroup;
 use crate::reboot::RebootError;
 use crate::reboot::member_probe::probe_members;
 use crate::reboot::overview::RebootGroupStatus;
-use crate::status::ClusterView;
 use crate::status::problems::store_warnings;
+use crate::status::{ALL_RECORDS, ClusterView};
 
 /// Fetches the status report. If one part cannot be read, the report contains the error in its place.
 pub async fn fetch_report(client: &Client, group: &RebootGroup) -> StatusReport {
-    let cluster = async { Ok(MachinesAndUnits::new(ClusterView::load(client).await?)) };
+    let cluster = async {
+        Ok(MachinesAndUnits::new(ClusterView::new(Snapshot::load_permitted(client, ALL_RECORDS).await?)))
+    };
     let heartbeats = async { list_heartbeats(client, None).await.map(|listing| listing.heartbeats) };
     build_report(client, cluster, RebootGroupStatus::read(client, group), heartbeats, ca_warnings(client))
         .await

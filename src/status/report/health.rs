@@ -5,6 +5,7 @@ use serde::Serialize;
 
 use super::{ReportPart, StatusReport};
 use crate::enrollment::certificates::MACHINE_REMOVED_MESSAGE;
+use crate::status::invalid_records::invalid_record_problems;
 use crate::status::members::{member_name, unhealthy_members_problem};
 use crate::status::problems::{
     stopped_patch_problem, stuck_reboot_problems, unavailable_machines_problem, units_not_running_problem,
@@ -60,6 +61,7 @@ pub fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHealth, V
     let mut problems = member_problems(report, now);
     problems.extend(report.store_warnings.iter().cloned());
     if let ReportPart::Read(cluster) = &report.cluster {
+        problems.extend(invalid_record_problems(&cluster.view.snapshot).into_iter().map(|(_, text)| text));
         problems.extend(unavailable_machines_problem(&cluster.view));
         problems.extend(units_not_running_problem(&cluster.view, &cluster.units));
         problems.extend(unknown_units_problem(&cluster.view));

@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{MachinesAndUnits, StatusReport, fetch};
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
-use crate::cluster::EnrolledMachines;
+use crate::cluster::Snapshot;
 use crate::cluster::patch::PatchRecords;
 use crate::enrollment::certificates::ca_warnings;
 use crate::heartbeat::HeartbeatError;
@@ -16,14 +16,11 @@ use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
 use crate::heartbeat::mirror::HeartbeatMirror;
 use crate::ids::MachineId;
 use crate::model::builtin_roles::STORE_USER_PREFIX;
-use crate::model::records::certificate::AdmissionRecord;
 use crate::model::records::reboot::RebootGroup;
-use crate::model::tree::DirectoryTree;
-use crate::model::{CERTIFICATES_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR};
+use crate::model::{CERTIFICATES_DIR, MACHINES_DIR, REBOOT_DIR};
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
-use crate::schedule::UnitMirrors;
-use crate::status::ClusterView;
+use crate::status::{ALL_RECORDS, ClusterView, LiveClusterView};
 
 /// Maximum time to wait for the local copies of the store's directories to load before the first report is printed.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,9 +36,7 @@ pub struct StatusWatcher<'a> {
     client: &'a Client,
     group: &'a RebootGroup,
     needs_ttls: bool,
-    units: UnitMirrors,
-    machine_settings: Mirror,
-    refused_machines: Mirror,
+    cluster: LiveClusterView,
     heartbeats: HeartbeatMirror,
     /// Machines that were online when the previous status report was built.
     present_machines: BTreeSet<MachineId>,
@@ -52,7 +47,6 @@ pub struct StatusWatcher<'a> {
     reboot_lock_index: Option<u64>,
     /// Store index of the last change to the patch rollout, which is polled too.
     patch_index: Option<u64>,
-    enrolled_machines: CachedReportPart<EnrolledMachines>,
     ca_warnings: CachedReportPart<Vec<String>>,
     reboot: CachedReportPart<RebootGroupStatus>,
 }
@@ -60,38 +54,30 @@ pub struct StatusWatcher<'a> {
 impl<'a> StatusWatcher<'a> {
     /// With `needs_ttls`, reports include the heartbeats' remaining TTLs even in a large cluster.
     pub async fn open(client: &'a Client, group: &'a RebootGroup, needs_ttls: bool) -> Self {
-        let open = |dir| Mirror::open(client, dir);
-        let certificates = open(CERTIFICATES_DIR);
-        let units = UnitMirrors::open(client);
-        let heartbeats = HeartbeatMirror::with_machines_mirror(client, units.machines.clone());
-        let mut live = Self {
+        let cluster = LiveClusterView::with_directories(client, ALL_RECORDS);
+        let [machines, certificates, reboots] =
+            [MACHINES_DIR, CERTIFICATES_DIR, REBOOT_DIR].map(|dir| cluster.mirrors().get(dir).clone());
+        let heartbeats = HeartbeatMirror::with_machines_mirror(client, machines);
+        let live = Self {
             client,
             group,
             needs_ttls,
-            units,
-            machine_settings: open(MACHINE_SETTINGS_DIR),
-            refused_machines: open(REFUSED_MACHINES_DIR),
+            cluster,
             heartbeats,
             present_machines: BTreeSet::new(),
             running_agents: BTreeSet::new(),
             reboot_lock_index: None,
             patch_index: None,
-            enrolled_machines: CachedReportPart::new(certificates.clone()),
             ca_warnings: CachedReportPart::new(certificates),
-            reboot: CachedReportPart::new(open(REBOOT_DIR)),
+            reboot: CachedReportPart::new(reboots),
         };
         // After a timeout, `report` reads the store directly and shows any error.
         let _ = timeout(LOAD_TIMEOUT, live.wait_until_loaded()).await;
         live
     }
 
-    async fn wait_until_loaded(&mut self) {
-        for mirror in self.units.all().into_iter().chain([&self.machine_settings, &self.refused_machines]) {
-            let mut mirror = mirror.clone();
-            while mirror.read(|_| ()).is_none() {
-                mirror.changed().await;
-            }
-        }
+    async fn wait_until_loaded(&self) {
+        self.cluster.mirrors().clone().wait_until_loaded().await;
         self.heartbeats.wait_until_loaded().await;
     }
 
@@ -99,10 +85,7 @@ impl<'a> StatusWatcher<'a> {
         let (client, group) = (self.client, self.group);
         // The local mirrors go stale during a store outage, so use them only if this quorum read succeeds.
         let semaphore = client.read_tree(&group.semaphore_key()).await;
-        let view = self.machine_settings.read(|settings| ClusterView::from_mirrors(&self.units, settings));
-        let (Ok(semaphore), Some(mut view), Some(refused)) =
-            (semaphore, view.flatten(), self.refused_machines.read(Clone::clone))
-        else {
+        let (Ok(semaphore), Some(view)) = (semaphore, self.cluster.view()) else {
             return fetch::fetch_report(client, group).await;
         };
         // The reboot status reports a lasting error of this read.
@@ -121,14 +104,8 @@ impl<'a> StatusWatcher<'a> {
             self.reboot.value = None;
         }
         self.invalidate_ca_warnings(&view);
-        let cluster = async {
-            view.add_unregistered_machines(
-                &self.enrolled_machines.get(EnrolledMachines::load(client)).await?,
-                &refused,
-            );
-            Ok(MachinesAndUnits::new(view))
-        };
-        let (reboots, machines) = (self.reboot.source.clone(), &self.units.machines);
+        let cluster = async { Ok(MachinesAndUnits::new(view)) };
+        let (reboots, machines) = (self.reboot.source.clone(), self.cluster.mirrors().get(MACHINES_DIR));
         let reboot = self.reboot.get(async move {
             // Copy the records only here, after `get` has cleared the list of pending changes. A change made after an
             // earlier copy could be cleared unseen.
@@ -154,17 +131,14 @@ impl<'a> StatusWatcher<'a> {
             return;
         }
         let started = &online - &self.running_agents;
-        let has_member_started = self.ca_warnings.source.read(|tree| includes_store_member(tree, &started));
-        self.ca_warnings
-            .value
-            .take_if(|(warnings, _)| !warnings.is_empty() || has_member_started == Some(true));
+        let has_member_started = includes_store_member(&view.snapshot, &started);
+        self.ca_warnings.value.take_if(|(warnings, _)| !warnings.is_empty() || has_member_started);
         self.running_agents = online;
     }
 }
 
-fn includes_store_member(certificates: &DirectoryTree, machines: &BTreeSet<MachineId>) -> bool {
-    let files = certificates.files.values();
-    files.filter_map(|file| serde_json::from_str::<AdmissionRecord>(&file.value).ok()).any(|record| {
+fn includes_store_member(snapshot: &Snapshot, machines: &BTreeSet<MachineId>) -> bool {
+    snapshot.admissions.all_valid().any(|(_, record)| {
         record.machine.as_ref().is_some_and(|id| machines.contains(id))
             && record.common_names.iter().any(|name| name.starts_with(STORE_USER_PREFIX))
     })
@@ -232,13 +206,13 @@ mod tests {
 
     #[test]
     fn store_members_are_recognized_by_their_admissions() {
-        let (mut tree, time) = (DirectoryTree::default(), "2026-01-31T12:00:00Z");
+        let (mut snapshot, time) = (Snapshot::default(), "2026-01-31T12:00:00Z");
         for (id, name) in [("m1", "store:m1"), ("m2", "machine:m2")] {
             let record = serde_json::json!({"names": [name], "machine": id, "since": time, "until": time});
             let file = VersionedValue { value: record.to_string(), modified_index: 1 };
-            tree.files.insert(format!("{ADMISSIONS_DIR}/{id}"), file);
+            snapshot.set(&format!("{ADMISSIONS_DIR}/{:0>16}", &id[1..]), Some(&file));
         }
-        let is_member = |id: &str| includes_store_member(&tree, &BTreeSet::from([id.parse().unwrap()]));
+        let is_member = |id: &str| includes_store_member(&snapshot, &BTreeSet::from([id.parse().unwrap()]));
         assert_eq!(["m1", "m2", "m3"].map(is_member), [true, false, false]);
     }
 }

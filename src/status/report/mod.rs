@@ -5,6 +5,7 @@ pub mod health;
 pub mod live;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::json;
@@ -70,7 +71,7 @@ pub struct MemberReport {
 #[derive(Debug, Serialize)]
 pub struct MachinesAndUnits {
     #[serde(skip)]
-    pub view: ClusterView,
+    pub view: Arc<ClusterView>,
     /// The machines, in the JSON format of `muster machine ls`.
     pub machines: Vec<serde_json::Value>,
     /// The units, as `muster unit ls` lists them.
@@ -78,7 +79,8 @@ pub struct MachinesAndUnits {
 }
 
 impl MachinesAndUnits {
-    pub fn new(view: ClusterView) -> Self {
+    pub fn new(view: impl Into<Arc<ClusterView>>) -> Self {
+        let view: Arc<ClusterView> = view.into();
         Self { machines: machines_to_json(&view), units: unit_rows(&view, false), view }
     }
 }

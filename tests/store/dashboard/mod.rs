@@ -1,6 +1,7 @@
 //! The dashboard's server: sign-in, rights, the event stream and actions. `contrib/ui/tests` drives the page itself.
 
 pub mod browser;
+mod invalid_records;
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::error::AgentApiError;
 use crate::client::Client;
 use crate::ids::MachineId;
-use crate::model::{self, MACHINE_SETTINGS_DIR, MACHINES_DIR, MachineKey, parse_machine_key};
+use crate::model::{self, MACHINE_SETTINGS_DIR, MACHINES_DIR};
 use crate::ops::MachineChange;
 use crate::ops::machine::is_metadata_key;
 
@@ -37,8 +37,7 @@ pub async fn patch_metadata(client: &Client, body: &[u8]) -> Result<(), AgentApi
     let (machines, settings) =
         tokio::try_join!(client.read_tree(MACHINES_DIR), client.read_tree(MACHINE_SETTINGS_DIR))?;
     for id in changes.keys() {
-        let is_registered =
-            machines.files.keys().any(|key| parse_machine_key(key) == Some((id.clone(), MachineKey::Info)));
+        let is_registered = machines.files.contains_key(&model::machine_info_key(id));
         if !is_registered && !settings.files.contains_key(&model::machine_settings_key(id)) {
             return Err(AgentApiError::not_found(format!("machine {id} does not exist")));
         }

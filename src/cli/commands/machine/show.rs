@@ -14,6 +14,7 @@ use crate::config::ClientSettings;
 use crate::ids::MachineId;
 use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::machine;
+use crate::status::invalid_records::describe_invalid_record;
 use crate::status::machines::{MachineNote, claimed_amounts, machines_with_duplicate_id};
 use crate::status::report::{absent_machine_json, present_machine_json};
 
@@ -48,6 +49,15 @@ pub(super) async fn print_machine_status(
     Ok(())
 }
 
+fn accepted_units(view: &ClusterView, id: &MachineId) -> &'static str {
+    match view.settings.get(id).map(|it| (it.drain, it.cordon)).unwrap_or_default() {
+        _ if view.snapshot.settings.invalid(id).is_some() => "no new units (cordoned, invalid settings)",
+        (true, _) => "no units (drained, existing units move away); run `muster machine undrain` to undo",
+        (false, true) => "no new units (cordoned); run `muster machine uncordon` to undo",
+        (false, false) => "new units",
+    }
+}
+
 fn format_status(
     view: &ClusterView,
     id: &MachineId,
@@ -60,11 +70,6 @@ fn format_status(
         |label: &str, text: String| lines.push(format!("  {label:<11}{}", strip_controls(&text)));
     add_line("Machine-id:", format!(" {id}"));
     let settings = view.settings.get(id).cloned().unwrap_or_default();
-    let accepts = match (settings.drain, settings.cordon) {
-        (true, _) => "no units (drained, existing units move away); run `muster machine undrain` to undo",
-        (false, true) => "no new units (cordoned); run `muster machine uncordon` to undo",
-        (false, false) => "new units",
-    };
     match view.machines.get(id) {
         None => add_line("State:", " absent".into()),
         Some(info) => {
@@ -75,7 +80,7 @@ fn format_status(
                 _ => "present",
             };
             add_line("State:", format!(" {state} since {}", info.since));
-            add_line("Accepts:", format!(" {accepts}"));
+            add_line("Accepts:", format!(" {}", accepted_units(view, id)));
             add_line("Addresses:", format!(" {}", info.addresses.join(", ")));
             let metadata = machine::effective_metadata(info, &settings);
             let metadata: Vec<String> =
@@ -102,6 +107,9 @@ fn format_status(
             add_line("Muster:", format!(" {}", info.version));
             add_line("Boot:", format!(" {}", info.boot_id));
         }
+    }
+    for invalid in view.snapshot.machines.invalid(id).into_iter().chain(view.snapshot.settings.invalid(id)) {
+        add_line("Problem:", format!(" {}", describe_invalid_record(invalid)));
     }
     for other in machines_with_duplicate_id(view, id) {
         add_line("Refused:", format!(" {}", MachineNote::DuplicateId(other)));

@@ -386,7 +386,7 @@ mod tests {
             absent_machines: [("9999".parse().unwrap(), Some("gone".into()))].into(),
             ..ClusterView::default()
         };
-        MachinesAndUnits { machines: vec![], units: unit::unit_rows(&view, false), view }
+        MachinesAndUnits { machines: vec![], units: unit::unit_rows(&view, false), view: view.into() }
     }
 
     fn report(cluster: MachinesAndUnits) -> StatusReport {

@@ -11,10 +11,10 @@ use crate::cli::terminal::tree::read_tree;
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::clock::wall_time;
-use crate::cluster::MachineLookup;
+use crate::cluster::{MachineLookup, Snapshot};
 use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
-use crate::model::records::adoption::{self, ADOPTED_UNITS_DIR, AdoptedUnit, AdoptionRecord};
+use crate::model::records::adoption::{ADOPTED_UNITS_DIR, AdoptedUnit, AdoptionRecord};
 use crate::model::records::budget::{self, BUDGETS_DIR};
 use crate::ops;
 use crate::ops::adoption::{
@@ -129,8 +129,7 @@ async fn warn_missing_budgets(client: &Client, names: &[String]) -> Result<(), F
 }
 
 pub(super) async fn release_units(client: &Client, args: ReleaseArgs, format: Format) -> Result<(), Failure> {
-    let records = read_tree(client, ADOPTED_UNITS_DIR).await?.files;
-    let adopted = adoption::adopted_units(&records, &Default::default());
+    let adopted = Snapshot::load(client, &[ADOPTED_UNITS_DIR]).await?.adopted_units();
     // Add the machine IDs from the adoption records, because a machine that has left the cluster is not listed
     // elsewhere.
     let lookup = MachineLookup::load(client, adopted.iter().map(|it| (it.machine.clone(), None))).await?;

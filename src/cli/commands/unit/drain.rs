@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use crate::cli::Failure;
 use crate::client::Client;
@@ -36,59 +36,48 @@ pub(in crate::cli) async fn drain(
     ask: impl AsyncFn() -> Result<(), Failure>,
 ) -> Result<DrainResult, Failure> {
     let began = Instant::now();
-    let until = began + patience;
     let mut live = LiveClusterView::open(client);
-    let mut open: Option<BTreeMap<UnitName, String>> = None;
-    let mut drained = DrainResult::default();
-    loop {
-        if let Some(view) = live.view() {
-            let first = open.is_none();
-            let open = open.get_or_insert_with(|| {
-                units_to_drain(&view, machine).into_iter().map(|unit| (unit, NOT_PLACED.into())).collect()
-            });
-            if first {
-                if !open.is_empty() {
-                    let names: Vec<&str> = open.keys().map(UnitName::as_str).collect();
-                    errln!("waiting for units to move to other machines: {}", names.join(", "));
-                }
-                ask().await?;
-            }
-            open.retain(|unit, at| match drain_state(&view, unit, machine) {
-                DrainState::Moved(how) => {
-                    errln!("{unit}: {how}");
-                    drained.moved.push(unit.clone());
-                    false
-                }
-                DrainState::Finished => {
-                    errln!("{unit}: finished");
-                    false
-                }
-                DrainState::Failed(why) => {
-                    errln!("{unit}: failed to start elsewhere: {why}");
-                    drained.failed.push((unit.clone(), why));
-                    false
-                }
-                DrainState::Unplaceable(why) => {
-                    errln!("{unit}: cannot be moved: {why}");
-                    drained.remaining.push((unit.clone(), why));
-                    false
-                }
-                DrainState::Pending(where_it_is) => {
-                    *at = where_it_is;
-                    true
-                }
-            });
-            if open.is_empty() {
-                return Ok(drained);
-            }
-        }
-        let until = if open.is_none() { began + FIRST_READ_TIMEOUT } else { until };
-        tokio::select! {
-            () = live.changed() => {}
-            () = sleep_until(until) => break,
-        }
+    let units = live.wait_until(began + FIRST_READ_TIMEOUT, |view| Some(units_to_drain(view, machine))).await;
+    let units = units.ok_or_else(|| Failure::new("timed out waiting for the store"))?;
+    let mut open: BTreeMap<UnitName, String> =
+        units.into_iter().map(|unit| (unit, NOT_PLACED.into())).collect();
+    if !open.is_empty() {
+        let names: Vec<&str> = open.keys().map(UnitName::as_str).collect();
+        errln!("waiting for units to move to other machines: {}", names.join(", "));
     }
-    let Some(open) = open else { return Err(Failure::new("timed out waiting for the store")) };
+    ask().await?;
+    let mut drained = DrainResult::default();
+    let moves = live.wait_until(began + patience, |view| {
+        open.retain(|unit, at| match drain_state(view, unit, machine) {
+            DrainState::Moved(how) => {
+                errln!("{unit}: {how}");
+                drained.moved.push(unit.clone());
+                false
+            }
+            DrainState::Finished => {
+                errln!("{unit}: finished");
+                false
+            }
+            DrainState::Failed(why) => {
+                errln!("{unit}: failed to start elsewhere: {why}");
+                drained.failed.push((unit.clone(), why));
+                false
+            }
+            DrainState::Unplaceable(why) => {
+                errln!("{unit}: cannot be moved: {why}");
+                drained.remaining.push((unit.clone(), why));
+                false
+            }
+            DrainState::Pending(where_it_is) => {
+                *at = where_it_is;
+                true
+            }
+        });
+        open.is_empty().then_some(())
+    });
+    if moves.await.is_some() {
+        return Ok(drained);
+    }
     for (unit, at) in with_blocking_budgets(client, open).await {
         errln!("{unit}: timed out: {at}");
         drained.remaining.push((unit, at));

@@ -187,7 +187,10 @@ async fn follow_logs(
             let agents = AgentClient::new(settings, &changed.machines, local_id.clone())?;
             followers.set_agent_client(agents);
         }
-        view = ClusterView { absent_machines: std::mem::take(&mut view.absent_machines), ..changed };
+        view = ClusterView {
+            absent_machines: std::mem::take(&mut view.absent_machines),
+            ..ClusterView::clone(&changed)
+        };
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use super::{WaitArgs, combine_failures};
 use crate::cli::Failure;
@@ -28,35 +28,18 @@ pub(super) async fn wait_for_unit_states(
     goals: BTreeMap<UnitName, AwaitedUnitState>,
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
+    if goals.is_empty() {
+        return Ok(());
+    }
     let mut live = LiveClusterView::open(client);
     let deadline = Instant::now() + wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
-    let mut pending: BTreeMap<UnitName, (AwaitedUnitState, String)> = goals
-        .into_iter()
-        .map(|(unit, goal)| (unit, (goal, "no response from the store".to_string())))
-        .collect();
-    let mut failures = Vec::new();
-    let mut lines = StatusLines::new();
-    while !pending.is_empty() {
-        tokio::select! {
-            () = live.changed() => {}
-            _ = tokio::signal::ctrl_c() => {
-                lines.clear();
-                let units: Vec<&str> = pending.keys().map(UnitName::as_str).collect();
-                let units = units.join(" ");
-                let reason = format!("interrupted; the operation continues in the cluster; run `muster unit status {units}` to check it");
-                return Err(Failure::with_code(INTERRUPTED_EXIT_STATUS, reason));
-            }
-            () = sleep_until(deadline) => {
-                lines.clear();
-                let hint = no_scheduler_hint(client).await;
-                let timed_out = pending.iter().map(|(unit, (_, status))| Failure::new(format!("{unit}: timed out: {status}{hint}")));
-                failures.extend(timed_out);
-                break;
-            }
-        }
-        let Some(view) = live.view() else { continue };
+    let unknown = |(unit, goal)| (unit, (goal, "no response from the store".to_string()));
+    let mut pending: BTreeMap<UnitName, (AwaitedUnitState, String)> =
+        goals.into_iter().map(unknown).collect();
+    let (mut failures, mut lines) = (Vec::new(), StatusLines::new());
+    let mut report_progress = |view: &ClusterView| -> Result<_, Failure> {
         let (mut reached, mut retry_errors) = (Vec::new(), Vec::new());
-        pending.retain(|unit, (goal, status)| match unit_operation_status(&view, unit, *goal) {
+        pending.retain(|unit, (goal, status)| match unit_operation_status(view, unit, *goal) {
             UnitOperationStatus::Reached(message) => {
                 reached.push(format!("{unit}: {message}"));
                 false
@@ -66,7 +49,7 @@ pub(super) async fn wait_for_unit_states(
                 false
             }
             UnitOperationStatus::Blocked(reason) if wait_args.wait.is_none() => {
-                failures.push(unplaceable_error(&view, unit, &reason));
+                failures.push(unplaceable_error(view, unit, &reason));
                 false
             }
             UnitOperationStatus::Retrying(reason) => {
@@ -87,9 +70,33 @@ pub(super) async fn wait_for_unit_states(
             outln!("{line}");
         }
         lines.show(pending.iter().map(|(unit, (_, status))| format!("{unit}: {status}")));
-    }
+        Ok(pending.is_empty().then_some(()))
+    };
+    let is_interrupted = tokio::select! {
+        printed = live.wait_until(deadline, |view| report_progress(view).transpose()) => printed.transpose().map(|_| false)?,
+        _ = tokio::signal::ctrl_c() => true,
+    };
     lines.clear();
+    if is_interrupted {
+        return Err(interrupted(pending.keys()));
+    }
+    if !pending.is_empty() {
+        let hint = no_scheduler_hint(client).await;
+        failures.extend(
+            pending
+                .iter()
+                .map(|(unit, (_, status))| Failure::new(format!("{unit}: timed out: {status}{hint}"))),
+        );
+    }
     combine_failures(failures)
+}
+
+fn interrupted<'a>(pending: impl Iterator<Item = &'a UnitName>) -> Failure {
+    let units = pending.map(UnitName::as_str).collect::<Vec<_>>().join(" ");
+    let reason = format!(
+        "interrupted; the operation continues in the cluster; run `muster unit status {units}` to check it"
+    );
+    Failure::with_code(INTERRUPTED_EXIT_STATUS, reason)
 }
 
 fn unplaceable_error(view: &ClusterView, unit: &UnitName, reason: &str) -> Failure {

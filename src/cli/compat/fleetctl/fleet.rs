@@ -16,13 +16,13 @@ use crate::agent::api::fleet::entity::FleetApiUnit;
 use crate::cli::Failure;
 use crate::cli::terminal::this_machine;
 use crate::client::{AgentClient, Client, GetOptions, send_json_request};
+use crate::cluster::machine_infos;
 use crate::config::{ClientFragment, ClientSettings, ClientTls, ClientTlsFragment, Config};
 use crate::daemon::http::HttpPeer;
-use crate::ids::{MachineId, UnitName};
+use crate::ids::UnitName;
 use crate::model::ActiveState;
-use crate::model::records::machine::MachineInfo;
 use crate::model::records::unit::PlacementRecord;
-use crate::model::{self, MACHINES_DIR, MachineKey};
+use crate::model::{self, MACHINES_DIR};
 
 /// Well-known socket paths of the local fleet API. If `--endpoint` names one of them, the `fleetctl` emulation bypasses
 /// the socket and connects to the store.
@@ -211,13 +211,7 @@ impl FleetClient {
     pub(super) async fn agent_client(&self) -> Option<AgentClient> {
         let Self::Local(local) = self else { return None };
         let machines = local.client.read_tree(MACHINES_DIR).await.ok()?;
-        let infos = machines.files.iter().filter_map(|(key, file)| match model::parse_machine_key(key) {
-            Some((id, MachineKey::Info)) => {
-                Some((id, serde_json::from_str::<MachineInfo>(&file.value).ok()?))
-            }
-            _ => None,
-        });
-        let infos: BTreeMap<MachineId, MachineInfo> = infos.collect();
+        let infos = machine_infos(&machines.files).to_map();
         AgentClient::new(&local.settings, &infos, this_machine::machine_id_or_local(None).ok()).ok()
     }
 }

@@ -8,6 +8,7 @@ use proptest::test_runner::RngSeed;
 use serde_json::json;
 
 use super::{ReplicaReport, ReplicaTimers, plan_updates, unfinished_updates};
+use crate::cluster::Snapshot;
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::UnitOptions;
 use crate::model::records::budget::Budget;
@@ -17,7 +18,7 @@ use crate::model::tree::VersionedValue;
 use crate::model::{self, RecordTime};
 use crate::schedule::assignments::plan_assignments;
 use crate::schedule::budget::updates::update_budget_slots;
-use crate::schedule::cluster::{ClusterState, RawClusterEntries};
+use crate::schedule::cluster::ClusterState;
 use crate::schedule::placement::placement_record;
 use crate::schedule::workloads::runs::RunsSnapshot;
 use crate::schedule::{PlacementAction, plan};
@@ -143,14 +144,9 @@ impl Simulation {
             .copies
             .iter()
             .map(|((id, unit), copy)| (model::unit_state_key(id, unit), entry(&copy.state())));
-        let (cluster, _) = ClusterState::read(&RawClusterEntries {
-            units: &[(model::unit_record_key(&template()), entry(&self.record))].into(),
-            placements: &self.schedule,
-            machines: &self.machines.iter().map(info).chain(states).collect(),
-            settings: &Entries::new(),
-            assignments: &Entries::new(),
-            reboots: &Entries::new(),
-        });
+        let mut files: Entries = self.machines.iter().map(info).chain(states).collect();
+        files.insert(model::unit_record_key(&template()), entry(&self.record));
+        let cluster = ClusterState::new(&Snapshot::from_files(files.iter().chain(&self.schedule)));
         ClusterState { may_declare_dead: true, ..cluster }
     }
 

@@ -1,0 +1,91 @@
+//! Tells from a key which record it holds.
+
+use crate::ids::{AdmissionId, MachineId, UnitName};
+use crate::model::records::run::{self, RunId, RunKeyKind};
+use crate::model::records::{adoption, budget, certificate, store_nodes, update};
+use crate::model::{self, CA_RECORD_KEY, MachineKey, REBALANCE_REQUEST_KEY};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecordKey {
+    Unit(UnitName),
+    Placement(UnitName),
+    Update(UnitName),
+    State((UnitName, MachineId)),
+    Assignment((UnitName, MachineId)),
+    Adoption((MachineId, UnitName)),
+    AdoptionReport((MachineId, UnitName)),
+    Machine(MachineId),
+    Settings(MachineId),
+    RefusedMachine(MachineId),
+    LeaseGuard(MachineId),
+    RebalanceRequest,
+    Budget(String),
+    Reboot(MachineId),
+    RebootRequest,
+    RebootPause,
+    RebootShare,
+    RebootdInfo,
+    HandledTriggers,
+    Run,
+    RunExecution,
+    RunAssignment((MachineId, RunId)),
+    RunFailureNotice((MachineId, RunId)),
+    Admission(AdmissionId),
+    Revocation(AdmissionId),
+    Authority,
+    StoreNodes,
+}
+
+impl RecordKey {
+    /// Returns `None` for a key that a snapshot does not interpret, such as a heartbeat, whose value may be any text.
+    pub fn parse(key: &str) -> Option<Self> {
+        let (directory, rest) = key.strip_prefix(model::ROOT)?.strip_prefix('/')?.split_once('/')?;
+        match directory {
+            "units" => model::parse_unit_key(key).map(Self::Unit),
+            "schedule" => update::parse_progress_key(key)
+                .map(Self::Update)
+                .or_else(|| model::parse_unit_key(key).map(Self::Placement)),
+            "machines" => match model::parse_machine_key(key) {
+                Some((id, MachineKey::Info)) => Some(Self::Machine(id)),
+                Some((id, MachineKey::Unit(unit))) => Some(Self::State((unit, id))),
+                None => adoption::parse_report_key(key).map(Self::AdoptionReport),
+            },
+            "assignments" => model::parse_assignment_key(key)
+                .map(|(id, unit)| Self::Assignment((unit, id)))
+                .or_else(|| run::parse_run_assignment_key(key).map(Self::RunAssignment))
+                .or_else(|| run::parse_failure_notice_key(key).map(Self::RunFailureNotice)),
+            "settings" => adoption::parse_record_key(key)
+                .map(Self::Adoption)
+                .or_else(|| model::parse_machine_settings_key(key).map(Self::Settings)),
+            "refused" => model::parse_refused_machine_key(key).map(Self::RefusedMachine),
+            "guards" => model::parse_lease_guard_key(key).map(Self::LeaseGuard),
+            "budgets" => budget::parse_budget_key(key).map(|name| Self::Budget(name.into())),
+            "reboot" => Self::parse_below_reboot_group(rest.split_once('/')?.1),
+            "runs" => match run::parse_run_key(key)?.1 {
+                RunKeyKind::Run => Some(Self::Run),
+                RunKeyKind::Execution(_) | RunKeyKind::AbandonedExecution(_) => Some(Self::RunExecution),
+                RunKeyKind::BlockedReason => None,
+            },
+            _ if key == REBALANCE_REQUEST_KEY => Some(Self::RebalanceRequest),
+            _ if key == CA_RECORD_KEY => Some(Self::Authority),
+            _ if key == store_nodes::STORE_NODES_KEY => Some(Self::StoreNodes),
+            _ if key.starts_with(model::REVOCATIONS_DIR) => {
+                certificate::parse_admission_key(key).map(Self::Revocation)
+            }
+            _ => certificate::parse_admission_key(key).map(Self::Admission),
+        }
+    }
+
+    fn parse_below_reboot_group(path: &str) -> Option<Self> {
+        match path.split_once('/').map(|(kind, id)| (kind, id.parse())) {
+            Some(("holders", Ok(id))) => Some(Self::Reboot(id)),
+            Some(("requests", Ok(_))) => Some(Self::RebootRequest),
+            Some(("pauses", Ok(_))) => Some(Self::RebootPause),
+            Some(("members", Ok(_))) => Some(Self::RebootdInfo),
+            Some(("answered", Ok(_))) => Some(Self::HandledTriggers),
+            None if path == "pause" => Some(Self::RebootPause),
+            None if path == "share" => Some(Self::RebootShare),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The parsed records of one kind.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::de::DeserializeOwned;
+
+use crate::ids::{MachineId, UnitName};
+use crate::model::Stored;
+use crate::model::tree::VersionedValue;
+
+/// A record that cannot be parsed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("cannot parse {key}: {cause}")]
+pub struct Invalid {
+    pub key: String,
+    pub cause: String,
+}
+
+/// Limit on [`Invalid::cause`], which can quote a stored value of any length.
+const MAX_CAUSE_CHARS: usize = 300;
+
+impl Invalid {
+    pub(super) fn new(key: &str, cause: &dyn std::error::Error) -> Self {
+        let cause: String = cause.to_string().chars().take(MAX_CAUSE_CHARS).collect();
+        Self { key: key.into(), cause: cause.replace(char::is_control, "\u{fffd}") }
+    }
+}
+
+#[derive(Debug)]
+pub struct Row<V> {
+    /// Store index of the key's last write, for compare-and-swap.
+    pub index: u64,
+    pub record: Result<V, Invalid>,
+}
+
+impl<V> Row<V> {
+    pub fn valid(&self) -> Option<&V> {
+        self.record.as_ref().ok()
+    }
+}
+
+impl<V: DeserializeOwned> Row<V> {
+    pub(super) fn parse(key: &str, file: &VersionedValue) -> Self {
+        let record = serde_json::from_str(&file.value).map_err(|cause| Invalid::new(key, &cause));
+        Self { index: file.modified_index, record }
+    }
+}
+
+/// Records by name. Clones share the records.
+#[derive(Clone, Debug)]
+pub struct Table<K, V>(BTreeMap<K, Arc<Row<V>>>);
+
+impl<K, V> Default for Table<K, V> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<K: Ord + Clone, V: Clone + DeserializeOwned> Table<K, V> {
+    /// Parses and stores the value of `key`, or removes the row if `file` is `None`. Returns the parse error, if any.
+    pub(super) fn set(&mut self, name: &K, key: &str, file: Option<&VersionedValue>) -> Option<Invalid> {
+        let row = file.map(|file| Arc::new(Row::<V>::parse(key, file)));
+        let invalid = row.as_ref().and_then(|row| row.record.as_ref().err().cloned());
+        set_entry(&mut self.0, name, row);
+        invalid
+    }
+
+    /// Returns the row of an existing key, whether its record is valid or not.
+    pub fn row(&self, name: &K) -> Option<&Row<V>> {
+        self.0.get(name).map(Arc::as_ref)
+    }
+
+    pub fn rows(&self) -> impl Iterator<Item = (&K, &Row<V>)> {
+        self.0.iter().map(|(name, row)| (name, row.as_ref()))
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = &K> {
+        self.0.keys()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn valid(&self, name: &K) -> Option<&V> {
+        self.row(name)?.valid()
+    }
+
+    pub fn invalid(&self, name: &K) -> Option<&Invalid> {
+        self.row(name)?.record.as_ref().err()
+    }
+
+    /// Returns a valid record with its index.
+    pub fn stored(&self, name: &K) -> Option<Stored<V>> {
+        let row = self.row(name)?;
+        Some(Stored { record: row.valid()?.clone(), index: row.index })
+    }
+
+    pub fn all_valid(&self) -> impl Iterator<Item = (&K, &V)> {
+        self.rows().filter_map(|(name, row)| Some((name, row.valid()?)))
+    }
+
+    /// Returns copies of the valid records.
+    pub fn to_map(&self) -> BTreeMap<K, V> {
+        self.all_valid().map(|(name, record)| (name.clone(), record.clone())).collect()
+    }
+}
+
+impl<V> Table<(UnitName, MachineId), V> {
+    pub fn of_unit<'a>(&'a self, unit: &'a UnitName) -> impl Iterator<Item = (&'a MachineId, &'a Row<V>)> {
+        let rows = self.0.range((unit.clone(), MachineId::lower_bound())..);
+        rows.take_while(move |((name, _), _)| name == unit).map(|((_, id), row)| (id, row.as_ref()))
+    }
+}
+
+impl<V> Table<(MachineId, String), V> {
+    pub fn of_machine<'a>(&'a self, id: &'a MachineId) -> impl Iterator<Item = &'a Row<V>> {
+        let rows = self.0.range((id.clone(), String::new())..);
+        rows.take_while(move |((other, _), _)| other == id).map(|(_, row)| row.as_ref())
+    }
+}
+
+/// Inserts `value`, or removes the entry if it is `None`. Returns the previous value.
+pub fn set_entry<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, name: &K, value: Option<V>) -> Option<V> {
+    match value {
+        Some(value) => map.insert(name.clone(), value),
+        None => map.remove(name),
+    }
+}

@@ -1,0 +1,89 @@
+//! Derives the unit records that take effect from those that are stored.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::snapshot::{Changes, Snapshot};
+use super::table::set_entry;
+use crate::ids::UnitName;
+use crate::model::records::unit::{PlacementRecord, UnitRecord};
+use crate::model::records::update::{self, UpdateProgress};
+use crate::model::{replicas, timer_services};
+
+/// Adds the replicas of templates to `units`, each in the version that it should run, and links timers to their
+/// services. The results must not be stored. Returns the records of timers and their services without the links.
+pub fn expand_units(
+    units: &mut BTreeMap<UnitName, UnitRecord>,
+    placements: &BTreeMap<UnitName, PlacementRecord>,
+    updates: &BTreeMap<UnitName, UpdateProgress>,
+) -> BTreeMap<UnitName, UnitRecord> {
+    replicas::expand_templates(units);
+    update::select_replica_versions(units, placements, updates);
+    timer_services::colocate_with_timers(units)
+}
+
+impl Snapshot {
+    /// Applies `changes` to a reader's expanded `units` and to its valid `placements` and `updates`. Returns the units of
+    /// which anything may have changed, including a state or an assignment.
+    pub fn refresh_units(
+        &self,
+        changes: &Changes,
+        units: &mut BTreeMap<UnitName, UnitRecord>,
+        placements: &mut BTreeMap<UnitName, PlacementRecord>,
+        updates: &mut BTreeMap<UnitName, UpdateProgress>,
+    ) -> BTreeSet<UnitName> {
+        let changed = &changes.definitions;
+        for unit in changed {
+            set_entry(placements, unit, self.placements.valid(unit).cloned());
+        }
+        for template in &changes.updates {
+            set_entry(updates, template, self.updates.valid(template).cloned());
+        }
+        let mut affected: BTreeSet<_> =
+            changes.copies.iter().map(|(unit, _)| unit).chain(changed).cloned().collect();
+        if changed.is_empty() {
+            return affected;
+        }
+        if units.is_empty() || self.may_affect_other_units(changed, units) {
+            let before = std::mem::replace(units, self.units.to_map());
+            expand_units(units, placements, updates);
+            let different = units.iter().filter(|(unit, record)| before.get(*unit) != Some(*record));
+            let removed = before.keys().filter(|unit| !units.contains_key(*unit));
+            // A placed instance without a record depends on whether its template is invalid or missing.
+            let instances =
+                placements.keys().filter(|unit| unit.template().is_some_and(|it| changed.contains(&it)));
+            affected.extend(different.map(|(unit, _)| unit).chain(removed).chain(instances).cloned());
+        } else {
+            let sources = changed.iter().cloned().chain(changed.iter().filter_map(UnitName::template));
+            let mut derived =
+                sources.filter_map(|unit| Some((unit.clone(), self.units.valid(&unit)?.clone()))).collect();
+            expand_units(&mut derived, placements, updates);
+            for unit in changed {
+                set_entry(units, unit, derived.remove(unit));
+            }
+        }
+        affected
+    }
+
+    /// Returns whether a `changed` unit has replicas, or may take part in the link between a timer and its service.
+    fn may_affect_other_units(
+        &self,
+        changed: &BTreeSet<UnitName>,
+        before: &BTreeMap<UnitName, UnitRecord>,
+    ) -> bool {
+        let services: BTreeSet<_> =
+            timer_services::timers_with_services(before).map(|(_, service)| service).collect();
+        // A timer is not linked if a chain of `MachineOf=` already joins it to its service.
+        let may_link = |record: &UnitRecord| {
+            let versions = record.update.iter().flat_map(|update| &update.previous).map(|it| &it.options);
+            versions
+                .chain([&record.options])
+                .any(|it| it.job.service.is_some() || !services.is_empty() && !it.machine_of.is_empty())
+        };
+        changed.iter().any(|unit| {
+            let template = unit.template().and_then(|template| self.units.valid(&template));
+            unit.is_template()
+                || services.contains(unit)
+                || [before.get(unit), self.units.valid(unit), template].into_iter().flatten().any(may_link)
+        })
+    }
+}
