@@ -327,8 +327,41 @@ heartbeat_is_alive() { on "$1" muster heartbeat ls | grep -q '^beater.*alive'; }
 
 hook_said() { on "$1" grep -qs "beater: $2" /root/events; }
 
+units_follow_conditions() {
+    say "g. A key starts a service. Its standby runs while its heartbeat is missing."
+    unit_file primary.service <<'TEXT'
+[Service]
+ExecStart=/bin/sleep infinity
+
+[X-Muster]
+RunWhile=key:/muster/flags/primary
+Heartbeat=yes
+HeartbeatTTL=3
+TEXT
+    unit_file standby.service <<'TEXT'
+[Service]
+ExecStart=/bin/sleep infinity
+
+[X-Muster]
+RunWhile=!heartbeat:primary
+TEXT
+    show 2 grep RunWhile /root/units/primary.service /root/units/standby.service
+    show 2 muster unit start /root/units/primary.service
+    show 1 muster kv set /muster/flags/primary on
+    check "the key starts the service" on 1 muster wait heartbeat:primary --timeout 30
+    show 2 muster unit start /root/units/standby.service
+    local home
+    for home in 1 2 3; do
+        is_active primary.service "$home" && break
+    done
+    show "$home" systemctl kill --signal=KILL primary.service
+    check "the lost heartbeat starts the standby" on 1 muster wait unit:standby --timeout 30
+    show 1 muster why standby
+    show 1 muster kv rm /muster/flags/primary
+}
+
 the_store_is_away() {
-    say "g. All store nodes stop for 20 s, twice the presence TTL. systemd keeps the units running."
+    say "h. All store nodes stop for 20 s, twice the presence TTL. systemd keeps the units running."
     local before machine
     before=$(all_main_processes)
     for machine in 1 2 3; do

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{MachineId, UnitName};
 use crate::model;
+use crate::model::records::conditions::StartPermit;
 use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
 use crate::model::tree::DirectoryTree;
 
@@ -18,6 +19,33 @@ pub struct MachineAssignments {
     /// Units that are moving to another machine. Each unit keeps running on this machine until it is healthy on the new
     /// machine.
     pub moved_away: BTreeMap<UnitName, UnitMove>,
+    permits: BTreeMap<UnitName, StartPermit>,
+}
+
+impl MachineAssignments {
+    /// Postpones the starts that conditions allowed for an earlier agent process, until the scheduler has checked them again.
+    pub fn postpone_outdated_starts(
+        &mut self,
+        agent_session: &str,
+        completed: impl Fn(&UnitName) -> Option<UnitRequest>,
+    ) {
+        for (unit, permit) in self.permits.iter().filter(|(_, permit)| permit.agent_session != agent_session)
+        {
+            if !completed(unit)
+                .is_some_and(|it| it.generation >= permit.generation && it.request >= permit.unit_generation)
+            {
+                self.units.insert(unit.clone(), UnitAssignment::Unchanged);
+            }
+        }
+    }
+}
+
+pub(super) fn valid_records(
+    assignments: &DirectoryTree,
+) -> impl Iterator<Item = (UnitName, AssignmentRecord)> {
+    assignments.files.iter().filter_map(|(key, file)| {
+        Some((model::parse_assignment_key(key)?.1, serde_json::from_str(&file.value).ok()?))
+    })
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,14 +66,8 @@ pub fn parse_assignments(assignments: &DirectoryTree, managed: &BTreeSet<UnitNam
             desired.units.insert(unit, UnitAssignment::Unchanged);
             continue;
         };
-        let AssignmentRecord {
-            hash,
-            generation,
-            unit_generation: request,
-            job_type: verb,
-            stop_seconds: stop_within,
-            ..
-        } = record;
+        let request = UnitRequest::new(&record);
+        let AssignmentRecord { hash, generation, stop_seconds: stop_within, .. } = record;
         match (record.desired, record.moved_to) {
             (DesiredUnitState::Inactive, _) => {}
             (_, Some(to)) => {
@@ -53,16 +75,10 @@ pub fn parse_assignments(assignments: &DirectoryTree, managed: &BTreeSet<UnitNam
                     desired.moved_away.insert(unit, UnitMove { to, generation });
                 }
             }
-            (state, None) => {
-                let unit_request = UnitRequest {
-                    generation,
-                    request,
-                    launched: state == DesiredUnitState::Launched,
-                    job_type: verb,
-                };
-                desired
-                    .units
-                    .insert(unit, UnitAssignment::Assigned { hash, request: unit_request, stop_within });
+            (_, None) => {
+                let permit = record.conditions.and_then(|state| state.permit).filter(|_| request.launched);
+                desired.permits.extend(permit.map(|permit| (unit.clone(), permit)));
+                desired.units.insert(unit, UnitAssignment::Assigned { hash, request, stop_within });
             }
         }
     }
@@ -92,8 +108,13 @@ mod tests {
     fn loaded_and_launched_units_are_assigned() {
         for (state, launched) in [("launched", true), ("loaded", false)] {
             let record = format!(r#"{{"hash":"h","desired":"{state}","generation":7,"request":3}}"#);
-            let unit_request =
-                UnitRequest { generation: 7, request: 3, launched, job_type: UnitJobType::Start };
+            let unit_request = UnitRequest {
+                generation: 7,
+                request: 3,
+                launched,
+                job_type: UnitJobType::Start,
+                conditions: Default::default(),
+            };
             let here =
                 UnitAssignment::Assigned { hash: "h".into(), request: unit_request, stop_within: None };
             assert_eq!(read_one(&record, false).units, BTreeMap::from([(unit(), here)]));

@@ -47,6 +47,7 @@ use heartbeats::{AdoptedUnitObserver, UnitHeartbeatSender};
 pub use metrics::AgentMetrics;
 use presence::{MachinePresence, UnitStates};
 use units::files::{AgentFileError, AgentFiles};
+use units::key_environment::KeyEnvironments;
 use units::saved_units;
 use units::saved_units::SavedUnits;
 
@@ -91,18 +92,20 @@ async fn run_services(
 ) -> Result<(), AgentError> {
     let (epoch, ttl) = (Instant::now(), settings.presence_ttl);
     let reachability = Arc::new(Mutex::new(StoreReachability::new(ttl, epoch.elapsed())));
-    let assignments = Mirror::open(&client, &model::assignments_dir(&info.id));
     let (states, published) = watch::channel(UnitStates::new());
     let (registered, registrations) = watch::channel(None);
     let mut id_claim = MachineIdClaim::new(registrations);
     let (saved, saved_sender, _saver) = open_saved_units(settings, &info);
     let (losses, lost) = watch::channel(LostHeartbeats::new());
+    let files = AgentFiles::open(&settings.run_directory, &settings.systemd_directory)?;
     let context = DriverContext {
         client: client.clone(),
         systemd,
-        files: AgentFiles::open(&settings.run_directory, &settings.systemd_directory)?,
+        environments: KeyEnvironments::new(&client, &files, &info.id),
+        agent_session: info.agent_session(),
+        files,
         machine_id: info.id.clone(),
-        assignments,
+        assignments: Mirror::open(&client, &model::assignments_dir(&info.id)),
         saved_units: saved_sender,
         states,
         id_claim: id_claim.clone(),
@@ -117,8 +120,7 @@ async fn run_services(
     let mut driver = UnitDriver::new(context).await?;
     let (me, store_status) = (info.id.clone(), Arc::clone(&reachability));
     let presence = MachinePresence::new(&client, info, settings, &reachability, epoch, published, registered);
-    notify::ready();
-    notify::status("registering this machine");
+    report_ready();
     let shutdown = stop.child_token();
     let engine = settings.may_run_scheduler.then(|| Scheduler {
         client,
@@ -147,9 +149,7 @@ async fn run_services(
         shutdown.cancel();
         outcome
     };
-    let (outcome, ()) =
-        heartbeats.run_until(adopted, Box::pin(async { tokio::join!(keep_presence, work) })).await;
-    Ok(outcome?)
+    Ok(heartbeats.run_until(adopted, Box::pin(async { tokio::join!(keep_presence, work) })).await.0?)
 }
 
 /// Loads the units that ran before the reboot. Also returns a sender for later versions of that list, and the task that
@@ -163,6 +163,11 @@ fn open_saved_units(
     let (sender, updates) = watch::channel(saved.clone());
     let saving = saved_units::save_changes(settings.state_directory.clone(), updates);
     (saved, sender, AbortOnDropHandle::new(process::spawn(saving)))
+}
+
+fn report_ready() {
+    notify::ready();
+    notify::status("registering this machine");
 }
 
 fn report_registered() {

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::UnitName;
 use crate::model::records::unit::UnitJobType;
+use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
 
 /// A request to start, stop, restart or reload a unit. The agent acts on it exactly once, so a unit that is stopped
 /// manually afterwards stays stopped.
@@ -27,6 +28,63 @@ pub struct UnitRequest {
     #[serde(default)]
     #[serde(rename = "verb")]
     pub job_type: UnitJobType,
+    #[serde(default, skip_serializing_if = "RequestConditions::is_empty")]
+    pub conditions: RequestConditions,
+}
+
+/// The part of a request that follows from `WaitFor=` and the related options.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestConditions {
+    pub is_waiting: bool,
+    restart_digest: u64,
+    reload_digest: u64,
+}
+
+impl RequestConditions {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl UnitRequest {
+    pub fn new(assignment: &AssignmentRecord) -> Self {
+        let conditions = assignment.conditions.as_ref().map(|state| RequestConditions {
+            is_waiting: state.stopped,
+            restart_digest: state.digests.restart,
+            reload_digest: state.digests.reload,
+        });
+        Self {
+            generation: assignment.generation,
+            request: assignment.unit_generation,
+            launched: assignment.desired == DesiredUnitState::Launched,
+            job_type: assignment.job_type,
+            conditions: conditions.unwrap_or_default(),
+        }
+    }
+
+    /// Returns the generation for the unit's drop-in. A waiting unit gets that of its next start.
+    fn installed_generation(&self) -> u64 {
+        self.generation.saturating_add(self.conditions.is_waiting.into())
+    }
+
+    /// Returns the job that makes the unit run. A restart or reload applies once, to a unit that was here before the
+    /// request. After a boot, a move or a wait, the unit needs a plain start.
+    pub fn job_type_after(&self, completed: Option<Self>, is_running: bool) -> UnitJobType {
+        let Some(completed) = completed.filter(|it| !it.conditions.is_waiting) else {
+            return UnitJobType::Start;
+        };
+        let (old, new, follows_keys) =
+            (completed.conditions, self.conditions, is_running && completed.launched);
+        if follows_keys && old.restart_digest != new.restart_digest {
+            UnitJobType::Restart
+        } else if completed.request < self.request && !self.job_type.is_start() {
+            self.job_type
+        } else if follows_keys && old.reload_digest != new.reload_digest {
+            UnitJobType::Reload
+        } else {
+            UnitJobType::Start
+        }
+    }
 }
 
 /// Desired state of a unit on this machine. A unit without an assignment is removed.
@@ -56,6 +114,8 @@ pub struct ObservedUnit {
     pub is_running: Option<bool>,
     /// Whether systemd is stopping the unit, which still counts as running.
     pub is_stopping: bool,
+    /// Whether systemd is starting the unit or waiting to restart it, which also counts as running.
+    pub is_activating: bool,
     /// Whether systemd has loaded any unit file of this name.
     pub loaded: bool,
     pub needs_reload: bool,
@@ -156,10 +216,13 @@ pub fn plan_steps(
                 if let Some(step) = recovery_step(&unit, request, running, actual) {
                     jobs.push(step);
                 } else if actual.file_hash.as_ref() == Some(hash)
-                    && actual.generation == Some(request.generation)
+                    && actual.generation == Some(request.installed_generation())
                 {
                     jobs.extend(step_for_request(unit, request, running, actual));
-                } else if actual.file_hash.as_ref().is_some_and(|file| file != hash)
+                } else if actual
+                    .file_hash
+                    .as_ref()
+                    .is_some_and(|file| file != hash || request.conditions.is_waiting)
                     && running
                     && (is_fetched || !request.launched)
                 {
@@ -167,7 +230,8 @@ pub fn plan_steps(
                     // file is fetched.
                     jobs.push(UnitStep::Stop { unit, request: None });
                 } else if is_fetched {
-                    let (hash, generation, stop_within) = (hash.clone(), request.generation, *stop_within);
+                    let (hash, generation, stop_within) =
+                        (hash.clone(), request.installed_generation(), *stop_within);
                     files.push(UnitStep::Write { unit: unit.clone(), hash, generation, stop_within });
                     // Timers, paths, sockets and automounts always need a daemon-reload, which makes systemd look up
                     // the unit that they activate.
@@ -267,11 +331,13 @@ fn step_for_request(
     if completed == Some(request) {
         return None;
     }
-    // Restart or reload a running unit only if this machine has completed an earlier request for it. Without one, the
-    // unit is new on this machine and is left running.
-    let needs_job = !request.job_type.is_start()
-        && completed.is_some_and(|completed| completed.request < request.request);
+    let needs_job = !request.job_type_after(completed, running).is_start();
+    // A key of `ReloadOn=` starts nothing, and systemd reloads only an active unit.
+    let only_reloads =
+        completed.is_some_and(|it| UnitRequest { conditions: request.conditions, ..it } == request);
     Some(match (request.launched, running) {
+        (true, false) if only_reloads => UnitStep::MarkCompleted { unit, request },
+        (true, true) if only_reloads && (actual.is_activating || actual.is_stopping) => return None,
         (true, false) => UnitStep::Start { unit, request },
         (true, true) if needs_job => UnitStep::Start { unit, request },
         // A later reconciliation starts the unit, once it has stopped.
@@ -290,7 +356,13 @@ mod tests {
     }
 
     fn unit_request(generation: u64, request: u64, launched: bool) -> UnitRequest {
-        UnitRequest { generation, request, launched, job_type: UnitJobType::Start }
+        UnitRequest {
+            generation,
+            request,
+            launched,
+            job_type: UnitJobType::Start,
+            conditions: Default::default(),
+        }
     }
 
     /// Plans the steps for `a.service`, with the unit file `new` already fetched.

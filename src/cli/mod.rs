@@ -94,6 +94,7 @@ enum Command {
     Dns(dns::Args),
     Lock(lock::Args),
     Elect(lock::ElectArgs),
+    Wait(commands::wait::Args),
     Backup(backup::Args),
     Restore(restore::Args),
     /// Create, list and revoke join tokens
@@ -219,6 +220,7 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Heartbeat(args) => heartbeat::run(args, context),
         Command::Dns(args) => dns::run(args, context),
         Command::Lock(args) => lock::run(args, context),
+        Command::Wait(args) => commands::wait::run(args, context),
         Command::Elect(args) => lock::run_election(args, context),
         Command::Backup(args) => backup::run(args, context),
         Command::Restore(args) => restore::run(args, context),

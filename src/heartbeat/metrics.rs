@@ -36,6 +36,7 @@ pub async fn serve(client: &Client, server: HttpServer) -> Infallible {
     let listen = watch(
         client,
         None,
+        async |_| Ok(()),
         |change| {
             count_event(&mut event_counts.lock().expect("event counts lock poisoned"), &change);
             async { Ok::<(), Infallible>(()) }

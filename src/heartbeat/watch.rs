@@ -17,13 +17,15 @@ const WATCH_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Durati
 /// in order. If the store is unavailable, calls `on_error` and catches up when the store is back.
 ///
 /// # Errors
-/// Returns only when `on_change` fails.
+/// Returns only when a callback fails.
 pub async fn watch<E, Fut: Future<Output = Result<(), E>>>(
     client: &Client,
     name: Option<&str>,
+    on_first_listing: impl AsyncFnOnce(Vec<list::HeartbeatStatus>) -> Result<(), E>,
     mut on_change: impl FnMut(HeartbeatChange) -> Fut,
     mut on_error: impl FnMut(String),
 ) -> Result<Infallible, E> {
+    let mut on_first_listing = Some(on_first_listing);
     let mut services = ServiceNamesByHeartbeat::default();
     let mut tracker = HeartbeatTracker::default();
     let mut backoff = WATCH_RETRY_BACKOFF;
@@ -40,9 +42,10 @@ pub async fn watch<E, Fut: Future<Output = Result<(), E>>>(
             }
         };
         outage_log.reset();
-        services.0.extend(
-            listing.heartbeats.iter().map(|status| (status.name.clone(), status.service().to_string())),
-        );
+        if let Some(report) = on_first_listing.take() {
+            report(listing.heartbeats.clone()).await?;
+        }
+        services.0.extend(listing.heartbeats.iter().map(|it| (it.name.clone(), it.service().to_string())));
         for change in
             tracker.resync(&listing.keys).into_iter().filter(|change| services.matches(change, name))
         {

@@ -6,7 +6,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::FLAGS_DIR;
 use super::records::patch::PATCH_DIR;
+use super::records::token::TOKENS_DIR;
 use super::{
     ASSIGNMENTS_DIR, CA_RECORD_KEY, CERTIFICATES_DIR, HEARTBEATS_DIR, LEASE_GUARDS_DIR, LOCKSMITH_DIR,
     MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, REBOOT_DIR,
@@ -28,6 +30,8 @@ pub const ROOT: &str = "root";
 /// Role for managing units and reboots. A cluster with a built-in CA also has a user of this name.
 pub const OPERATOR: &str = "operator";
 
+/// Role that all machines share.
+pub const MACHINE: &str = "machine";
 /// Name of the read-only role and its user.
 pub const VIEWER: &str = "viewer";
 
@@ -70,6 +74,18 @@ impl RolePermissions {
 }
 
 impl BuiltinRole {
+    /// Returns the permissions in `current` that a repair revokes. Machines keep the read access that was granted for the
+    /// keys that units follow, unless it covers the join tokens.
+    pub fn excess_permissions(&self, current: &RolePermissions) -> RolePermissions {
+        let mut excess = current.without(&self.permissions);
+        let covers_tokens = |pattern: &String| {
+            pattern.starts_with(TOKENS_DIR)
+                || pattern.split_once('*').is_some_and(|(prefix, _)| TOKENS_DIR.starts_with(prefix))
+        };
+        excess.read.retain(|pattern| self.name != MACHINE || covers_tokens(pattern));
+        excess
+    }
+
     fn new(
         name: impl Into<String>,
         read: impl IntoIterator<Item = String>,
@@ -100,7 +116,7 @@ pub fn parse_machine_or_store_user(name: &str) -> Option<MachineId> {
 }
 
 pub fn machine_role_names(id: &MachineId) -> [String; 2] {
-    ["machine".into(), machine_user_name(id)]
+    [MACHINE.into(), machine_user_name(id)]
 }
 
 /// Returns the roles `machine`, `operator` and `viewer`.
@@ -129,6 +145,7 @@ fn shared_machine_role() -> BuiltinRole {
         BUDGETS_DIR,
         HEARTBEATS_DIR,
         RUNS_DIR,
+        FLAGS_DIR,
         // Agents enforce the same revocations as the store.
         REVOCATIONS_DIR,
     ]
@@ -143,7 +160,7 @@ fn shared_machine_role() -> BuiltinRole {
         subtree_pattern(LOCKSMITH_DIR),
     ];
     BuiltinRole::new(
-        "machine",
+        MACHINE,
         read.into_iter().chain(other_keys),
         [
             descendants_pattern(PLACEMENTS_DIR),
@@ -182,6 +199,7 @@ fn operator_role() -> BuiltinRole {
         descendants_pattern(UNIT_FILES_DIR),
         descendants_pattern(MACHINE_SETTINGS_DIR),
         descendants_pattern(BUDGETS_DIR),
+        descendants_pattern(FLAGS_DIR),
         descendants_pattern(RUNS_DIR),
         REBALANCE_REQUEST_KEY.into(),
         format!("{REBOOT_DIR}/*/requests/*"),
@@ -203,6 +221,7 @@ fn operator_role() -> BuiltinRole {
 
 fn viewer_role() -> BuiltinRole {
     let subtrees = [
+        FLAGS_DIR,
         MACHINES_DIR,
         MACHINE_SETTINGS_DIR,
         REFUSED_MACHINES_DIR,

@@ -1,5 +1,6 @@
 //! Fuzz target for unit files; see [`crate::fuzzing`].
 
+use super::options::conditions::{Condition, CopySpecifiers};
 use super::options::{UnitOptions, UnitPatterns};
 use super::unitfile::{UnitFileEntry, parse};
 use crate::ids::UnitName;
@@ -26,6 +27,13 @@ pub fn unit_file(input: &[u8]) {
         for patterns in [&options.conflicts, &options.replaces] {
             UnitPatterns::new(patterns).matches(&unit);
         }
+    }
+}
+
+pub fn condition(input: &[u8]) {
+    if let Ok(condition) = String::from_utf8_lossy(input).parse::<Condition>() {
+        assert_eq!(condition.to_string().parse().as_ref(), Ok(&condition));
+        condition.expand(&CopySpecifiers::without_machine(&web())).has_specifier("Hm");
     }
 }
 

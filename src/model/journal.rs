@@ -245,6 +245,12 @@ pub fn split_instance_name(unit: &str) -> Option<(&str, &str, &str)> {
 pub enum TimelineKey<'a> {
     Unit(&'a str),
     Placement(&'a str),
+    Assignment {
+        machine: &'a str,
+        unit: &'a str,
+    },
+    /// A key below `/muster/flags`.
+    Flag,
     Update(&'a str),
     UnitState {
         machine: &'a str,
@@ -285,6 +291,8 @@ impl<'a> TimelineKey<'a> {
             ["schedule", "updates"] | ["settings", "adopted"] => return None,
             ["schedule", unit] => Self::Placement(unit),
             ["schedule", "updates", unit] => Self::Update(unit),
+            ["assignments", machine, unit] => Self::Assignment { machine, unit },
+            ["flags", _, ..] => Self::Flag,
             ["machines", id] => Self::Presence(id),
             ["machines", id, "info"] => Self::MachineInfo(id),
             ["machines", machine, "units" | "adopted", unit] => Self::UnitState { machine, unit },
@@ -338,7 +346,11 @@ pub fn journal_topics_for_key(key: &str, values: [&[u8]; 2]) -> Vec<String> {
             add_unit(unit);
             topics.extend(referenced().map(|id| machine_units_topic(&id)));
         }
-        TimelineKey::UnitState { machine, unit } | TimelineKey::Heartbeat { machine, name: unit } => {
+        // Only the assignment of a global unit with conditions says more than the placement.
+        TimelineKey::Assignment { .. } if !values.into_iter().any(explains_conditions) => return Vec::new(),
+        TimelineKey::Assignment { machine, unit }
+        | TimelineKey::UnitState { machine, unit }
+        | TimelineKey::Heartbeat { machine, name: unit } => {
             add_unit(unit);
             topics.push(machine_units_topic(machine));
         }
@@ -354,9 +366,15 @@ pub fn journal_topics_for_key(key: &str, values: [&[u8]; 2]) -> Vec<String> {
         | TimelineKey::PatchOrder(_)
         | TimelineKey::PatchProgress(_)
         | TimelineKey::SchedulerLease
+        | TimelineKey::Flag
         | TimelineKey::Record(..) => {}
     }
     topics
+}
+
+fn explains_conditions(assignment: &[u8]) -> bool {
+    str::from_utf8(assignment)
+        .is_ok_and(|json| json.contains("\"waits_for\":") || json.contains("\"cause\":"))
 }
 
 /// Serializes a [`Timestamp`] as RFC 3339 text with milliseconds.

@@ -14,6 +14,7 @@ pub mod lookup;
 pub mod nearest;
 pub mod options;
 mod pattern;
+pub mod providers;
 pub mod records;
 pub mod replicas;
 pub mod time;
@@ -71,6 +72,8 @@ pub const MACHINE_SETTINGS_DIR: &str = "/muster/settings";
 /// Directory of machines that were refused because of a duplicate id.
 pub const REFUSED_MACHINES_DIR: &str = "/muster/refused";
 
+/// Directory of the keys that units may follow without a further grant.
+pub const FLAGS_DIR: &str = "/muster/flags";
 pub const HEARTBEATS_DIR: &str = "/muster/heartbeats";
 
 /// Store directory of the distributed locks that applications take with `muster lock`.

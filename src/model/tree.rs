@@ -45,6 +45,14 @@ pub fn is_at_or_below(path: &str, ancestor: &str) -> bool {
 }
 
 impl DirectoryTree {
+    /// Returns the key `path`, or the keys below it if it is a directory.
+    pub fn files_at(&self, path: &str) -> impl Iterator<Item = (&String, &VersionedValue)> + use<'_> {
+        self.files
+            .get_key_value(path)
+            .into_iter()
+            .chain(self.files.range([path, "/"].concat()..[path, "0"].concat()))
+    }
+
     /// Applies a key change to this local copy of the store directory `dir`, and returns whether the copy changed. The
     /// key may be `dir` itself, a key below it, or an ancestor. A change is ignored if the copy already has a newer
     /// version of the key.
@@ -89,7 +97,7 @@ impl DirectoryTree {
         };
         self.exists |= is_at_or_below(key, dir);
         let newer = self.files.get(key).is_none_or(|file| file.modified_index < index);
-        let Some(value) = value.filter(|_| newer && is_at_or_below(key, dir) && key != dir) else {
+        let Some(value) = value.filter(|_| newer && is_at_or_below(key, dir)) else {
             return existed != self.exists;
         };
         let file = VersionedValue { value: value.into(), modified_index: index };

@@ -42,7 +42,7 @@ fn replayed(changes: &[GeneratedChange]) -> (bool, BTreeMap<String, VersionedVal
         match change {
             GeneratedChange::File(key, value) => {
                 exists |= is_at_or_below(key, DIR);
-                if is_at_or_below(key, DIR) && *key != DIR {
+                if is_at_or_below(key, DIR) {
                     let file = VersionedValue { value: value.to_string(), modified_index: at as u64 + 1 };
                     files.insert(key.to_string(), file);
                 }

@@ -8,6 +8,7 @@
 
 pub mod adoption;
 pub mod budget;
+mod conditions;
 mod error;
 pub mod folder;
 pub mod machine;

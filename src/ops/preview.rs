@@ -31,6 +31,7 @@ impl PlanPreview {
             PlacementAction::Wait { unit, reason } => format!("{unit}: pending ({reason})"),
             PlacementAction::Preempt { unit, reason, .. } => format!("{unit}: stopped ({reason})"),
             PlacementAction::Resize { unit, claim } => format!("{unit}: now claims {claim}"),
+            PlacementAction::Restart { unit, .. } => format!("{unit}: restarted"),
             PlacementAction::Forget { unit } => format!("{unit}: placement removed"),
             PlacementAction::Finish { unit } => format!("{unit}: finished"),
             PlacementAction::Update { unit, step } => format!("{unit}: {step}"),

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::partition;
+use crate::model::records::conditions::ConditionState;
 use crate::model::records::unit::{
     AssignmentRecord, DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord,
 };
@@ -17,6 +18,7 @@ use crate::model::records::update::replaced_file_hash;
 use crate::model::unitfile::trigger::is_trigger_unit;
 
 use super::cluster::ClusterState;
+use super::conditions::{ConditionStep, gate_assignment, is_undecided};
 use super::planner::claims::{self, StartResourceCheck};
 use super::planner::constraints::global_unit_copies;
 use super::workloads::jobs::assignment_for_scheduled_job;
@@ -102,7 +104,10 @@ pub fn plan_assignments_for_units<'a>(
         if let Some((placement, id)) =
             placement.and_then(|placement| Some((placement, placement.machine.as_ref()?)))
         {
-            wanted.insert((id, unit), assignment_for_placement(cluster, unit, record, placement, &triggered));
+            wanted.extend(
+                assignment_for_placement(cluster, unit, record, placement, &triggered)
+                    .map(|it| ((id, unit), it)),
+            );
             pairs.insert((id, unit));
         }
     }
@@ -225,7 +230,9 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
         }
         let Some(placement) = cluster.placements.get(unit) else { continue };
         let Some(id) = &placement.machine else { continue };
-        wanted.push(((id, unit), assignment_for_placement(cluster, unit, record, placement, &triggered)));
+        wanted.extend(
+            assignment_for_placement(cluster, unit, record, placement, &triggered).map(|it| ((id, unit), it)),
+        );
         let template =
             record.service_template.as_ref().and_then(|template| cluster.units.get_key_value(template));
         if let Some((template, record)) = template {
@@ -235,8 +242,7 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
     }
     if has_globals {
         for (id, unit) in global_unit_copies(cluster) {
-            let record = &cluster.units[unit];
-            wanted.push(((id, unit), new_assignment(record, record.generation)));
+            wanted.extend(global_assignment(cluster, id, unit).map(|it| ((id, unit), it)));
         }
     }
     wanted.into_iter().collect()
@@ -244,16 +250,17 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
 
 /// Builds the record that tells a unit's machine to load or start the unit. `triggered` caches the set of units that a
 /// timer, path or socket may activate ([`triggered_units`]); it is computed on first use.
+/// Returns `None` while a condition keeps the stored assignments as they are.
 fn assignment_for_placement(
     cluster: &ClusterState,
     unit: &UnitName,
     record: &UnitRecord,
     placement: &PlacementRecord,
     triggered: &OnceCell<BTreeSet<UnitName>>,
-) -> AssignmentRecord {
+) -> Option<AssignmentRecord> {
     let assigned = new_assignment(record, placement.generation);
     if record.options.job.is_scheduled() {
-        return assignment_for_scheduled_job(placement, assigned);
+        return Some(assignment_for_scheduled_job(placement, assigned));
     }
     // A finished unit stays loaded, and must not start again after a reboot.
     let desired = if cluster.is_placement_finished(unit, record, placement) {
@@ -265,7 +272,48 @@ fn assignment_for_placement(
         && assigned.stop_seconds.is_some()
         && triggered.get_or_init(|| triggered_units(cluster)).contains(unit);
     let withdrawn = replaced_file_hash(record, placement).cloned();
-    AssignmentRecord { desired, may_be_triggered: triggered, withdrawn, ..assigned }
+    gate_assignment(
+        record,
+        placement.conditions.as_deref(),
+        AssignmentRecord { desired, may_be_triggered: triggered, withdrawn, ..assigned },
+    )
+}
+
+fn stored_assignment<'a>(
+    cluster: &'a ClusterState,
+    id: &MachineId,
+    unit: &UnitName,
+) -> Option<&'a AssignmentRecord> {
+    cluster.assignments.get(id)?.get(unit)?.as_ref()
+}
+
+/// Builds the assignment of a global unit. Conditions give each copy its own state and generation, which the stored
+/// assignment holds.
+fn global_assignment(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> Option<AssignmentRecord> {
+    let (record, stored) = (&cluster.units[unit], stored_assignment(cluster, id, unit));
+    let wanted = new_assignment(record, stored.map_or(0, |it| it.generation).max(record.generation));
+    match stored.filter(|it| it.desired > DesiredUnitState::Inactive) {
+        _ if record.options.conditions.is_none() => Some(wanted),
+        Some(stored) => {
+            gate_assignment(record, stored.conditions.as_deref(), wanted).or_else(|| Some(stored.clone()))
+        }
+        None => {
+            gate_assignment(record, Some(&ConditionState { stopped: true, ..Default::default() }), wanted)
+        }
+    }
+}
+
+pub(super) fn global_assignment_after_step(
+    cluster: &ClusterState,
+    id: &MachineId,
+    step: &ConditionStep,
+) -> Option<AssignmentRecord> {
+    let (record, stored) = (cluster.units.get(&step.unit)?, stored_assignment(cluster, id, &step.unit)?);
+    let unchanged = || AssignmentRecord { conditions: step.state.clone().map(Box::new), ..stored.clone() };
+    Some(
+        gate_assignment(record, step.state.as_ref(), new_assignment(record, step.generation))
+            .unwrap_or_else(unchanged),
+    )
 }
 
 /// Returns the units that a started timer, path or socket unit may activate. This is an estimate, because the scheduler
@@ -299,6 +347,7 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
         previous_stop_seconds: None,
         may_be_triggered: false,
         withdrawn: None,
+        conditions: None,
         moved_to: None,
     }
 }
@@ -335,13 +384,25 @@ fn is_needed_for_activation(
     is_current && triggers.any(|(trigger, _)| follows(unit, trigger) || follows(trigger, unit))
 }
 
+/// Returns whether the unit's next start has no permit yet, so that its present copy must stay.
+fn awaits_conditions(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
+    let placement =
+        cluster.placements.get(unit).filter(|_| !record.options.global && !cluster.is_finished(unit));
+    placement.is_some_and(|it| is_undecided(record, it.conditions.as_deref(), it.generation))
+}
+
 /// Returns the assignment that removes a unit from a machine.
 fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRecord {
     let (desired, job_type) = (DesiredUnitState::Inactive, UnitJobType::Start);
     match current {
-        Some(current) => {
-            AssignmentRecord { desired, job_type, moved_to: None, may_be_triggered: false, ..current.clone() }
-        }
+        Some(current) => AssignmentRecord {
+            desired,
+            job_type,
+            moved_to: None,
+            may_be_triggered: false,
+            conditions: None,
+            ..current.clone()
+        },
         None => AssignmentRecord {
             hash: String::new(),
             desired,
@@ -352,6 +413,7 @@ fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRe
             previous_stop_seconds: None,
             may_be_triggered: false,
             withdrawn: None,
+            conditions: None,
             moved_to: None,
         },
     }
@@ -377,6 +439,8 @@ fn stale_assignment_action(
         Some(record) if record.options.job.is_scheduled() => revoked(),
         Some(_) if claims::is_preempted_on(cluster, unit, id) => revoked(),
         Some(_) if cluster.move_failure(unit, id).is_some() => revoked(),
+        Some(_) if cluster.is_stopped_by_condition(unit) => revoked(),
+        Some(record) if awaits_conditions(cluster, unit, record) => return StaleAssignmentAction::Keep,
         Some(record) if !record.options.global => {
             match cluster
                 .placements

@@ -45,6 +45,7 @@ fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
         preempted: None,
         version: None,
         job: None,
+        conditions: None,
     };
     cluster.placements.insert(unit("a.service"), placement);
     cluster
@@ -62,6 +63,7 @@ fn assignment_record(desired: DesiredUnitState, moved_to: Option<&str>) -> Assig
         previous_stop_seconds: None,
         may_be_triggered: false,
         withdrawn: None,
+        conditions: None,
         moved_to: moved_to.map(id),
     }
 }
@@ -147,6 +149,7 @@ fn stopping_a_unit_also_stops_stray_copies() {
         previous_stop_seconds: None,
         may_be_triggered: false,
         withdrawn: None,
+        conditions: None,
         moved_to: None,
     };
     let both = [

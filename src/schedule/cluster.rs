@@ -9,6 +9,7 @@ use crate::model::ActiveState;
 use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::adoption::AdoptedUnit;
 use crate::model::records::budget::{BUDGETS_DIR, Budget};
+use crate::model::records::conditions::WaitKind;
 use crate::model::records::machine::{self, MachineInfo, MachineSettings};
 use crate::model::records::reboot::{RebootPhase, RebootRecord};
 use crate::model::records::unit::{
@@ -64,6 +65,8 @@ pub struct ClusterState {
     /// Whether the scheduler may treat a machine without a registration as dead. This is false for a while after a store
     /// outage, because healthy machines could not refresh their registrations during the outage.
     pub may_declare_dead: bool,
+    /// Scheduled jobs that may not run, and replicas that may not be updated, because of a condition; with the reason.
+    pub blocked_starts: BTreeMap<UnitName, (WaitKind, String)>,
 }
 
 /// A failure or a lost heartbeat of a unit, which occurred after the unit was last placed.
@@ -83,6 +86,8 @@ pub struct UnitFailure {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MachineState {
     pub hostname: String,
+    /// See [`MachineInfo::agent_session`].
+    pub agent_session: String,
     /// Configured metadata, merged with the values set at run time.
     pub metadata: BTreeMap<String, String>,
     pub addresses: Vec<String>,
@@ -123,6 +128,11 @@ impl ClusterState {
             *unit_generation == record.generation && placement.machine.as_ref() == Some(machine)
         });
         is_reported || placement.finished_generation == Some(record.generation)
+    }
+
+    /// Returns whether a condition keeps the unit stopped. Disruption budgets count such a unit as available.
+    pub fn is_stopped_by_condition(&self, unit: &UnitName) -> bool {
+        self.placements.get(unit).is_some_and(PlacementRecord::is_stopped_by_condition)
     }
 
     /// Returns whether `unit` is a scheduled job and is loaded on its machine. Disruption budgets count such a job as
@@ -288,8 +298,14 @@ impl ClusterState {
             self.units.get(&unit).is_some_and(|it| it.update.is_some() && it.hash != state.hash);
         // A unit that waits for a machine keeps running as it is; new requests do not reach it.
         let is_unplaced = self.placements.get(&unit).is_some_and(|it| it.machine.is_none());
+        let awaits_restart = self.placements.get(&unit).is_some_and(|it| {
+            it.conditions.is_some()
+                && it.machine.as_ref() == Some(&id)
+                && state.generation < it.generation
+                && state.error.is_empty()
+        });
         let awaits_request = state.unit_generation < requested && state.error.is_empty() && !is_unplaced;
-        if state.active.is_starting() || awaits_request || awaits_update {
+        if state.active.is_starting() || awaits_request || awaits_update || awaits_restart {
             self.starting.insert((unit.clone(), id.clone()));
         }
         let is_latest = self.is_unit_state_current(&unit, &id, state);
@@ -328,7 +344,9 @@ impl ClusterState {
 
     /// Records that `unit` has failed on `machine`. The caller must first check that the reported `state` is up to date.
     fn record_failure(&mut self, unit: UnitName, machine: MachineId, state: &UnitState) {
-        let Some(placement) = self.placements.get(&unit) else { return };
+        let Some(placement) = self.placements.get(&unit).filter(|it| !it.is_stopped_by_condition()) else {
+            return;
+        };
         let generation = placement.generation;
         let seconds = |time: &str| time.parse::<jiff::Timestamp>().ok().map(jiff::Timestamp::as_second);
         let ended = state
@@ -350,6 +368,7 @@ impl MachineState {
     pub fn new(info: &MachineInfo, settings: &MachineSettings) -> Self {
         Self {
             hostname: info.hostname.clone(),
+            agent_session: info.agent_session(),
             metadata: machine::effective_metadata(info, settings),
             addresses: info.addresses.clone(),
             allocatable: info.resources.allocatable,

@@ -152,3 +152,13 @@ impl ClusterCache {
         locks.read(|tree| tree.files.values().flat_map(|file| reboot::lock_holders(&file.value)).collect())
     }
 }
+
+impl ChangeScope {
+    pub fn union(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::Nothing, scope) | (scope, Self::Nothing) => scope,
+            (Self::Units(one), Self::Units(other)) => Self::Units(&one | &other),
+            _ => Self::Everything,
+        }
+    }
+}

@@ -5,11 +5,13 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::cluster::ClusterState;
+use super::conditions;
 use super::finished::has_unfinished_dependent;
 use super::plan::PlacementAction;
 use super::workloads::{jobs, updates};
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::resources::ResourceAmounts;
+use crate::model::records::conditions::ConditionState;
 use crate::model::records::unit::{PlacedVersion, PlacementRecord, Preemption};
 use crate::model::records::update::replaced_file_hash;
 
@@ -33,10 +35,6 @@ pub(super) fn placement_record(
     generation: u64,
     since: &str,
 ) -> (UnitName, Option<PlacementRecord>) {
-    // The failure history survives every move.
-    let previous = |unit: &UnitName| {
-        cluster.placements.get(unit).map(|previous| previous.failures.clone()).unwrap_or_default()
-    };
     let (mut failures, mut preempted) = (None, None);
     let (unit, machine, reason) = match action {
         PlacementAction::Place { unit, machine, reason } => (unit, Some(machine), reason),
@@ -62,6 +60,10 @@ pub(super) fn placement_record(
             let record = cluster.placements.get(&unit).map(|it| jobs::apply_step(it, step, generation));
             return (unit, record);
         }
+        PlacementAction::Restart { unit, step } => {
+            let record = cluster.placements.get(&unit).map(|it| conditions::apply_step(it, *step, since));
+            return (unit, record);
+        }
         PlacementAction::Finish { unit } => {
             let previous = cluster.placements.get(&unit).cloned();
             let finished_generation = cluster.units.get(&unit).map(|record| record.generation);
@@ -75,8 +77,9 @@ pub(super) fn placement_record(
     let moves = cluster.placements.get(&unit).is_some_and(|previous| previous.machine != machine);
     let runs_again = || is_restart || moves && has_unfinished_dependent(cluster, &unit);
     let finished = (cluster.is_finished(&unit) && !runs_again()).then_some(unit_generation);
-    let since = since.into();
-    let failures = failures.unwrap_or_else(|| previous(&unit));
+    let (previous, since) = (cluster.placements.get(&unit), since.into());
+    // The failure history survives every move.
+    let failures = failures.or_else(|| previous.map(|it| it.failures.clone())).unwrap_or_default();
     let claim = claim_for_placement(cluster, &unit, machine.as_ref()).unwrap_or_default();
     let preempted = preempted.or_else(|| ongoing_preemption(cluster, &unit, machine.as_ref()));
     let record = PlacementRecord {
@@ -90,7 +93,8 @@ pub(super) fn placement_record(
         claim,
         preempted,
         version: current_replica_version(cluster, &unit),
-        job: cluster.placements.get(&unit).and_then(|previous| previous.job.clone()),
+        job: previous.and_then(|it| it.job.clone()),
+        conditions: previous.and_then(|it| it.conditions.clone()),
     };
     (unit, Some(record))
 }
@@ -158,6 +162,11 @@ pub(super) fn log_placement(
         {
             tracing::info!(%unit, version = version.id, withdrawn = version.withdrawn, "advanced a replica to the next step of its update");
         }
+        Some(PlacementRecord { conditions, .. })
+            if previous.is_some_and(|it| it.conditions != *conditions) =>
+        {
+            tracing::info!(%unit, "restarting a unit whose keys have changed");
+        }
         Some(PlacementRecord { finished_generation: Some(_), .. }) if stays => {
             tracing::info!(%unit, "oneshot unit finished")
         }
@@ -166,5 +175,15 @@ pub(super) fn log_placement(
         }
         Some(PlacementRecord { reason, .. }) => tracing::info!(%unit, %reason, "no machine can run the unit"),
         None => tracing::info!(%unit, "removed the unit's placement"),
+    }
+}
+
+pub(super) fn log_condition_change(
+    unit: &UnitName,
+    machine: Option<&MachineId>,
+    state: Option<&ConditionState>,
+) {
+    if let Some(state) = state.filter(|it| it.permit.is_some() || it.waits_for.is_some()) {
+        tracing::info!(%unit, machine = machine.map(MachineId::as_str), %state, "evaluated the unit's conditions");
     }
 }

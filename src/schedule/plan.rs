@@ -15,6 +15,7 @@ use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::unit::Preemption;
 
 use super::cluster::ClusterState;
+use super::conditions::ConditionStep;
 use super::finished;
 use super::planner::explain;
 use super::planner::{MachineChoice, Planner, Preemptor, UnplacedReasonCache, UnplacedUnits};
@@ -59,6 +60,8 @@ pub enum PlacementAction {
     Update { unit: UnitName, step: UpdateStep },
     /// Start or end a run of a scheduled job.
     Job { unit: UnitName, step: JobStep },
+    /// Restart a unit in place, because a key of `RestartOn=` has changed.
+    Restart { unit: UnitName, step: Box<ConditionStep> },
 }
 
 impl PlacementAction {
@@ -73,6 +76,7 @@ impl PlacementAction {
             | Self::Wait { unit, .. }
             | Self::Update { unit, .. }
             | Self::Job { unit, .. }
+            | Self::Restart { unit, .. }
             | Self::Preempt { unit, .. }
             | Self::Resize { unit, .. }
             | Self::Finish { unit }

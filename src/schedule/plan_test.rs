@@ -75,6 +75,7 @@ fn placed(on: &str, generation: u64) -> PlacementRecord {
         preempted: None,
         version: None,
         job: None,
+        conditions: None,
     }
 }
 

@@ -21,6 +21,10 @@ impl StoreReachability {
         Self { presence_ttl, failing_since: None, reliable_since: now }
     }
 
+    pub fn presence_ttl(&self) -> Duration {
+        self.presence_ttl
+    }
+
     /// Records a request that was sent at `sent_at` and answered at `now`.
     pub fn record_success(&mut self, sent_at: Duration, now: Duration) {
         let since = self.failing_since.take().map_or(sent_at, |failed_at| failed_at.min(sent_at));

@@ -98,6 +98,11 @@ pub fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> 
     let new_state = view.placed_on(unit).and_then(|id| view.states.get(unit)?.get(id));
     let is_refused = new_state.is_some_and(|state| state.refused);
     match unit_operation_status(view, unit, AwaitedUnitState::Started(0)) {
+        UnitOperationStatus::Reached(message)
+            if old_state.is_some() && view.placements.get(unit).is_some_and(PlacementRecord::is_waiting) =>
+        {
+            DrainState::Pending(message)
+        }
         UnitOperationStatus::Reached(message) if old_state.is_some_and(|state| state.active.is_running()) => {
             DrainState::Pending(format!("{message}; waiting until it and its dependents are healthy there"))
         }

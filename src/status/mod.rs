@@ -6,6 +6,7 @@
 //! - [`log_entry`] parses the logs that agents serve; [`logs`] merges those of many machines.
 //! - [`report`] gathers everything that `muster status` shows, including the health of the store's [`members`].
 
+pub mod conditions;
 pub mod drain;
 mod duration;
 pub mod invalid_records;

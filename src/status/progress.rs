@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{MachineId, UnitName};
 use crate::model::ActiveState;
+use crate::model::records::conditions::WaitKind;
 use crate::model::records::unit::{DesiredUnitState, UnitJobType, UnitState};
 use crate::model::unitfile::trigger::parse_missing_target;
 use crate::status::ClusterView;
+use crate::status::conditions::wait_after_request;
 use crate::status::job_status::{is_job, job_start_text, job_state};
 
 /// The unit state that a command waits for.
@@ -60,7 +62,12 @@ pub fn unit_operation_status(
         {
             Reached("stays loaded while its timer is loaded".into())
         }
-        AwaitedUnitState::Started(generation) => unit_start_status(view, unit, generation),
+        AwaitedUnitState::Started(generation) => match wait_after_request(view, unit, generation) {
+            Some((WaitKind::Transient, text)) => Pending(text),
+            Some((WaitKind::Error, text)) => Failed(text),
+            Some((_, text)) => Reached(text),
+            None => unit_start_status(view, unit, generation),
+        },
         AwaitedUnitState::Loaded(generation) => unit_load_status(view, unit, generation),
         AwaitedUnitState::Stopped(generation) => unit_stop_status(view, unit, generation),
         AwaitedUnitState::Removed(label) => {
@@ -96,6 +103,8 @@ fn combined_replica_status(
         _ => view.units.keys().filter(is_instance).filter(|unit| !view.is_stored(unit)).collect(),
     };
     let count = instances.len();
+    let waits: Vec<_> =
+        instances.iter().filter_map(|unit| Some((*unit, wait_after_request(view, unit, 0)?.1))).collect();
     let (mut reached, mut first_pending) = (0, None);
     for unit in instances {
         match unit_operation_status(view, unit, goal) {
@@ -115,7 +124,10 @@ fn combined_replica_status(
     };
     Some(match first_pending {
         Some(text) => Pending(format!("{reached} of {count} {label}; {text}")),
-        None => Reached(format!("{count} {label}")),
+        None => Reached(match waits.first() {
+            Some((unit, text)) => format!("{} of {count} {label}; {unit} {text}", count - waits.len()),
+            None => format!("{count} {label}"),
+        }),
     })
 }
 

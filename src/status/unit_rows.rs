@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
+use super::conditions::{condition_note, is_wait_a_problem};
 use super::job_status::{has_job_failed, job_note, job_state, next_run_text};
 use super::update_status;
 use super::view::ClusterView;
@@ -57,6 +58,10 @@ impl UnitRow {
         let should_run = self.desired == Some(DesiredUnitState::Launched)
             && !self.unit.is_template()
             && !view.is_finished(&self.unit);
+        let machine = self.machine.as_ref().filter(|id| should_run && view.machines.contains_key(*id));
+        if let Some(is_problem) = machine.and_then(|id| is_wait_a_problem(view, &self.unit, id)) {
+            return is_problem || self.state.as_ref().is_some_and(|state| !state.error.is_empty());
+        }
         let Some(state) = &self.state else {
             let has_reason = |record: &PlacementRecord| record.machine.is_none() && !record.reason.is_empty();
             let is_lost = self.machine.as_ref().is_some_and(|id| !view.machines.contains_key(id));
@@ -201,7 +206,7 @@ fn explain_unit_state(
             None => pending_reason(view, unit),
         };
     }
-    if let Some(note) = job_note(view, unit) {
+    if let Some(note) = condition_note(view, unit, id).or_else(|| job_note(view, unit)) {
         return note;
     }
     if record.desired == DesiredUnitState::Loaded
@@ -245,7 +250,9 @@ fn row_without_unit_state(view: &ClusterView, unit: &UnitName, record: &UnitReco
             Some(other) => {
                 format!("pending until it is known to have stopped on {}", view.machine_name(other))
             }
-            None => "not reported by the machine yet".into(),
+            None => {
+                condition_note(view, unit, id).unwrap_or_else(|| "not reported by the machine yet".into())
+            }
         },
         None => pending_reason(view, unit),
     };

@@ -43,6 +43,9 @@ pub struct UpdateStatus {
     /// Number of replicas that are active with the new unit file.
     pub updated: usize,
     pub waiting_for: String,
+    /// The update waits for a condition that will not hold by itself soon.
+    #[serde(skip)]
+    pub is_blocked: bool,
     pub failure: String,
 }
 
@@ -93,12 +96,13 @@ impl UpdateStatus {
             replicas: names.len(),
             updated: names.iter().filter(is_updated).count(),
             waiting_for: waiting_for.into(),
+            is_blocked: progress.is_some_and(|progress| progress.blocked),
             failure: progress.map(|progress| progress.failure.clone()).unwrap_or_default(),
         })
     }
 
     pub fn is_finished_or_awaits_user(&self) -> bool {
-        !matches!(self.state, UpdateState::Running | UpdateState::Reverting)
+        self.is_blocked || !matches!(self.state, UpdateState::Running | UpdateState::Reverting)
     }
 
     pub fn summary(&self) -> String {

@@ -36,6 +36,9 @@ pub struct TimelineEvent {
     /// Reason given by a user or the scheduler, or the cause of a unit's failure. It is also part of `text`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// The condition that the unit waits or has waited for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<String>,
     /// Human-readable one-line description, without the time and the user.
     pub text: String,
 }
@@ -53,6 +56,10 @@ pub enum EventKind {
     UnitMoved,
     UnitPending,
     UnitPreempted,
+    UnitWaiting,
+    ConditionMet,
+    /// A key of `ReloadOn=` has changed.
+    ReloadRequested,
     UnitStarting,
     UnitStarted,
     UnitStopped,

@@ -9,9 +9,16 @@ use crate::model::journal::split_instance_name;
 /// Maximum length of a chain of causes. The chain of a unit in a restart loop would otherwise be endless.
 const MAX_CAUSES: usize = 8;
 
-/// Events by which a user or an update makes a unit start.
-const START_REQUEST_EVENTS: [EventKind; 6] =
-    [UnitSubmitted, UnitChanged, StartRequested, RestartRequested, UpdateFailed, UpdateRolledBack];
+/// Events by which a user, an update or a condition makes a unit start.
+const START_REQUEST_EVENTS: [EventKind; 7] = [
+    ConditionMet,
+    UnitSubmitted,
+    UnitChanged,
+    StartRequested,
+    RestartRequested,
+    UpdateFailed,
+    UpdateRolledBack,
+];
 
 const PLACEMENT_EVENTS: [EventKind; 4] = [UnitPlaced, UnitMoved, UnitPending, UnitPreempted];
 
@@ -82,7 +89,8 @@ pub(super) fn explain(subject: &ExplanationSubject, name: &str, events: &[Timeli
 }
 
 fn event_to_cause(event: &TimelineEvent) -> Cause {
-    let by = event.user.as_ref().map(|user| format!(", asked for by {user}")).unwrap_or_default();
+    let role = if event.condition.is_some() { "changed" } else { "asked for" };
+    let by = event.user.as_ref().map(|user| format!(", {role} by {user}")).unwrap_or_default();
     let TimelineEvent { index, time, kind, .. } = *event;
     Cause { index, time, kind, user: event.user.clone(), text: format!("{}{by}", event.text) }
 }
@@ -207,6 +215,9 @@ impl<'a> EventHistory<'a> {
                 return own_cause(at, State::Pending, "is pending");
             }
         }
+        if let Some(waiting) = self.waiting_state(placement.or(report)) {
+            return Some(waiting);
+        }
         let Some(at) = report else {
             let is_wanted = request.is_some_and(|at| self.has_kind(at, &[StartRequested]));
             return match is_wanted {
@@ -239,6 +250,24 @@ impl<'a> EventHistory<'a> {
             causes.insert(0, rollback);
         }
         Some(ExplainedState { at, state, summary, causes })
+    }
+
+    /// Returns the unit's state if it waits for a condition. `located` is an event that names the unit's machine.
+    fn waiting_state(&self, located: Option<usize>) -> Option<ExplainedState> {
+        let (end, machine) = (self.events.len(), located.and_then(|at| self.events[at].machine.as_deref()));
+        let at = match machine {
+            Some(_) => self.last_unit_event_on_machine(end, machine, &[UnitWaiting, ConditionMet]),
+            None => self.last_unit_event(end, &[UnitWaiting, ConditionMet]),
+        };
+        let at = at
+            .max(self.last_unit_event(end, &[StopRequested, UnitRemoved]))
+            .filter(|at| self.has_kind(*at, &[UnitWaiting]))?;
+        Some(ExplainedState {
+            at,
+            state: State::Pending,
+            summary: self.events[at].text.clone(),
+            causes: vec![at],
+        })
     }
 
     /// Returns a note if the unit was asked to start or stop after the event at index `at` and has not done so yet.

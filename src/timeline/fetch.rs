@@ -13,11 +13,14 @@ use super::event::{
 use super::explain::{explain, is_template_of};
 use super::interpret::{JournalInterpreter, hostname_or_id};
 use crate::client::{Client, ClientError, GetOptions, JournalError};
+use crate::cluster::Snapshot;
 use crate::model::journal::{
     CLUSTER_TOPIC, JournalChange, JournalEntry, JournalKeyChange, JournalPosition, JournalQuery,
     JournalSelector, MAX_PAGE_ENTRIES, TimelineKey, journal_topics_for_key, journal_topics_for_unit,
     machine_topic, machine_units_topic,
 };
+use crate::model::options::conditions::Condition;
+use crate::model::providers::Providers;
 use crate::model::tree::DirectoryTree;
 use crate::model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR};
 
@@ -30,6 +33,8 @@ const MAX_EXPLANATION_ENTRIES: usize = 5000;
 /// Maximum number of machines whose events `muster why` reads for one unit.
 const MAX_EXPLANATION_MACHINES: usize = 32;
 
+/// Maximum length of a chain of waiting units that `muster why` follows.
+const MAX_AWAITED_UNITS: usize = 4;
 /// Maximum number of host names to look up one by one. For more, all machines are listed in one request.
 const MAX_HOSTNAME_LOOKUPS: usize = 32;
 
@@ -216,6 +221,34 @@ pub async fn fetch_explanation(
     client: &Client,
     subject: &ExplanationSubject,
 ) -> Result<Explanation, JournalError> {
+    let records = Box::pin(read_records_as_entries(client)).await?;
+    let (mut explanation, mut awaited) = explain_one(client, subject, &records).await?;
+    for depth in 0..MAX_AWAITED_UNITS {
+        let Some(unit) = awaited.and_then(|condition| provider_of(&condition, &records)) else { break };
+        let (of_provider, next) = explain_one(client, &ExplanationSubject::Unit(unit), &records).await?;
+        // The summary already names the wait.
+        explanation.causes.retain(|_| depth > 0 || of_provider.causes.is_empty());
+        explanation.causes.extend(of_provider.causes);
+        awaited = next;
+    }
+    Ok(explanation)
+}
+
+/// Returns the unit or template that a heartbeat or unit condition is about.
+fn provider_of(condition: &Condition, records: &[JournalEntry]) -> Option<String> {
+    let values = records.iter().filter_map(key_change_of).filter(|it| it.key.starts_with(UNITS_DIR));
+    let mut units =
+        Snapshot::from_values(values.filter_map(|it| Some((&it.key, it.value.as_ref()?)))).units.to_map();
+    crate::model::replicas::expand_templates(&mut units);
+    Providers::new(&units).of(&condition.subject).first().map(ToString::to_string)
+}
+
+/// Explains one subject from its own events. Also returns the condition that it waits for, if any.
+async fn explain_one(
+    client: &Client,
+    subject: &ExplanationSubject,
+    records: &[JournalEntry],
+) -> Result<(Explanation, Option<Condition>), JournalError> {
     let read = |topics: Vec<String>| async move {
         let selector = JournalSelector::Topics(topics);
         let query = JournalQuery {
@@ -230,12 +263,11 @@ pub async fn fetch_explanation(
         ExplanationSubject::Machine(id) => vec![machine_topic(id)],
     };
     let page = read(topics.clone()).await?;
-    let records = Box::pin(read_records_as_entries(client)).await?;
     let mut entries = page.entries;
     entries.reverse();
-    add_records_missing_from_journal(&mut entries, &records, &topics, page.begins_at);
+    add_records_missing_from_journal(&mut entries, records, &topics, page.begins_at);
     let mut interpreter = JournalInterpreter::default();
-    for entry in &records {
+    for entry in records {
         if matches!(&entry.change, JournalChange::Key(change) if change.key.ends_with("/info")) {
             interpreter.events_of(entry);
         }
@@ -244,10 +276,10 @@ pub async fn fetch_explanation(
         topics = related_machines(&interpreter, &entries).iter().map(|id| machine_topic(id)).collect();
         if !topics.is_empty() {
             entries.extend(read(topics.clone()).await?.entries);
-            add_records_missing_from_journal(&mut entries, &records, &topics, page.begins_at);
+            add_records_missing_from_journal(&mut entries, records, &topics, page.begins_at);
         }
     }
-    reconstruct_gap_changes(&mut entries, &records);
+    reconstruct_gap_changes(&mut entries, records);
     look_up_hostnames(client, &mut interpreter, &entries).await?;
     let events: Vec<_> = entries.iter().flat_map(|entry| interpreter.events_of(entry)).collect();
     let name = match subject {
@@ -260,7 +292,10 @@ pub async fn fetch_explanation(
     {
         explanation.notes.push("the journal begins later; this answer comes from the present records".into());
     }
-    Ok(explanation)
+    let wait = explanation.causes.first().filter(|cause| cause.kind == EventKind::UnitWaiting);
+    let wait =
+        wait.and_then(|cause| events.iter().rfind(|it| (it.index, it.kind) == (cause.index, cause.kind)));
+    Ok((explanation, wait.and_then(|event| event.condition.as_ref()?.parse().ok())))
 }
 
 /// Returns the machines that matter for explaining a unit, given the unit's journal `entries`. These are its recent

@@ -4,6 +4,7 @@
 mod common;
 
 mod calendar;
+mod conditions;
 mod demo;
 mod etcd_current_flags;
 mod etcd_link;

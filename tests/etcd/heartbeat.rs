@@ -53,7 +53,7 @@ fn spawn_watcher(client: &Client) -> (mpsc::UnboundedReceiver<HeartbeatEvent>, J
             sender.send(change.event).expect("the test listens");
             std::future::ready(Ok::<_, Infallible>(()))
         };
-        match watch(&client, None, forward, |error| eprintln!("{error}")).await {
+        match watch(&client, None, async |_| Ok(()), forward, |error| eprintln!("{error}")).await {
             Ok(never) | Err(never) => match never {},
         }
     });

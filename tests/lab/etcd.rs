@@ -89,6 +89,8 @@ fn unit_lifecycle_works_with_etcd_as_store() {
     let output = String::from_utf8_lossy(&refused.stderr);
     assert!(!refused.status.success() && output.contains("requires a Muster store"), "{output}");
 
+    crate::conditions::keys_start_reload_restart_and_stop_a_unit(one, one);
+
     // The unit must also be stopped on the machine that returns.
     lost.start();
     lost.wait_until_booted(None);
@@ -113,6 +115,10 @@ fn services_work_with_an_etcd_that_has_only_the_v3_api() {
     lock_excludes(one, two);
     reboot_takes_the_lock(&lab);
     lab.wait_until_agents_have_registered();
+
+    crate::conditions::keys_start_reload_restart_and_stop_a_unit(one, two);
+    crate::conditions::a_lost_heartbeat_starts_the_standby(one, two);
+    one.ok(&["muster", "unit", "destroy", "app", "db", "standby"]);
 
     // The second machine gets one of the units, and the first takes it over.
     one.write("/root/web@.service", "[Service]\nExecStart=/bin/sleep infinity\n[X-Muster]\nHeartbeat=yes\n");

@@ -16,6 +16,7 @@ mod availability;
 mod budgets;
 mod cloudinit;
 mod commands;
+mod conditions;
 mod containers;
 mod contract;
 mod dashboard;

@@ -8,8 +8,9 @@ use muster::ids::{MachineId, UnitName};
 use muster::model;
 use muster::model::options::resources::ResourceAmounts;
 use muster::model::records::unit::PlacementRecord;
-use muster::model::tree::VersionedValue;
+use muster::model::tree::{DirectoryTree, VersionedValue};
 use muster::schedule::balance::next_move;
+use muster::schedule::conditions::{ConditionFacts, KeyValues, MachineReports, ReportTrust, plan_conditions};
 use muster::schedule::incremental::IncrementalPlanner;
 use muster::schedule::{ClusterState, MachineState, PlacementAction, plan};
 
@@ -34,6 +35,7 @@ pub fn measure(size: usize) {
     apply(&mut cluster, actions);
     measure_one_more_unit("one more unit", &cluster, "");
     measure_resources(size);
+    measure_conditions(cluster.clone());
 
     let mut shrunk = cluster.clone();
     shrunk.machines.retain(|id, _| *id >= machine_id(size.div_ceil(10)));
@@ -83,6 +85,36 @@ fn measure_resources(size: usize) {
     });
 }
 
+/// Every unit follows a key of its own, and one of the keys is set.
+fn measure_conditions(mut cluster: ClusterState) {
+    let options = unit_record(0, "[X-Muster]\nRunWhile=!key:/muster/flags/%n\n").options;
+    cluster.units.values_mut().for_each(|record| record.options.clone_from(&options));
+    let ((snapshot, heartbeats, mut timers), mut flags) = (Default::default(), DirectoryTree::default());
+    let mut steps = |cluster: &ClusterState, flags: &DirectoryTree| {
+        let (reports, keys) = (
+            MachineReports { snapshot: &snapshot, heartbeats: &heartbeats },
+            KeyValues([(model::FLAGS_DIR, Some(flags))].into()),
+        );
+        let facts = ConditionFacts::new(cluster, reports, ReportTrust::Complete, keys);
+        plan_conditions(
+            &facts,
+            &mut timers,
+            &|_| true,
+            Duration::ZERO,
+            model::RecordTime::new(Default::default()),
+        )
+        .steps
+    };
+    for step in steps(&cluster, &flags) {
+        cluster.placements.get_mut(&step.unit).expect("a placement").conditions = step.state.map(Box::new);
+    }
+    flags.files.insert(
+        format!("/muster/flags/{}", unit_name(0)),
+        VersionedValue { value: String::new(), modified_index: 1 },
+    );
+    report_median("with conditions: one key changes", || assert_eq!(steps(&cluster, &flags).len(), 1));
+}
+
 fn report_median(name: &'static str, mut work: impl FnMut()) {
     begin_step(name);
     let mut times = Vec::new();
@@ -130,6 +162,7 @@ fn apply(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
             preempted: None,
             version: None,
             job: None,
+            conditions: None,
         };
         cluster.reported_by.insert(unit.clone(), [machine.clone()].into());
         cluster.running.insert(unit.clone(), [machine].into());

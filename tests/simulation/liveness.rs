@@ -146,7 +146,11 @@ impl World {
             let is_edge = self.settings(number).metadata.get("role").is_none_or(|role| role == "edge");
             let belongs = if record.options.global { is_edge } else { placed == Some(number) };
             let state = self.machines[number].manager.state(unit);
-            if belongs && record.desired == DesiredUnitState::Launched && !record.options.job.is_scheduled() {
+            if belongs
+                && self.may_run(unit)
+                && record.desired == DesiredUnitState::Launched
+                && !record.options.job.is_scheduled()
+            {
                 self.check_launched_copy(number, unit, record, placement.as_ref(), hash)?;
             } else {
                 ensure!(state.is_down(), "L1: {unit} should not run on m{number}, but is {state:?}");
@@ -178,6 +182,10 @@ impl World {
                 && unit.suffix() == "service"
                 && began_at < self.history.requested_at[unit];
             ensure!(!awaits_restart, "L1: m{number} has not restarted {unit}");
+            ensure!(
+                !self.has_missed_key_change(unit, began_at),
+                "L1: {unit} runs with outdated keys on m{number}"
+            );
             return Ok(());
         }
         let has_succeeded = self

@@ -14,6 +14,8 @@ macro_rules! require {
 }
 
 mod command_line;
+mod condition_scenarios;
+mod conditions;
 mod contracts;
 mod faults;
 mod fixed_seeds;

@@ -57,6 +57,10 @@ pub enum Operation {
     Rebalance,
     /// `muster run` on all machines, optionally within the budgets.
     RunCommand(bool),
+    /// Sets a key to a number, with an optional TTL.
+    SetFlag(&'static str, u64, Option<u64>),
+    /// Removes a key or directory.
+    Remove(&'static str),
     /// Puts the next version into the package repository.
     Publish,
     Patch(PatchChange),
@@ -144,6 +148,14 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
                 json!({ "units": [format!("{}*", template.stem())], "max_unavailable": limit }),
             )
             .await?;
+        }
+        Operation::SetFlag(key, value, ttl) => drop(
+            client
+                .put(key, &PutOptions { value: Some(value.to_string()), ttl, ..Default::default() })
+                .await?,
+        ),
+        Operation::Remove(key) => {
+            drop(client.delete(key, &DeleteOptions { recursive: true, ..Default::default() }).await?)
         }
         Operation::Publish => with(|world| world.machines.iter_mut().for_each(|it| it.packages.offered += 1)),
         Operation::Patch(ref change) => drop(change_rollout(&patches, change).await?),

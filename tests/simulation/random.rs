@@ -12,7 +12,7 @@ use crate::script::{boot, inject, run, submit, submit_on};
 use crate::seeded_rng::SeededRng;
 use crate::store::MemberState;
 use crate::systemd::{LOCAL_UNIT, name};
-use crate::workloads::{GROUPS, PLAIN, QUICK, Workload};
+use crate::workloads::{CONDITION_GROUPS, CONFIG, GROUPS, ON, PLAIN, QUICK, READY, Workload};
 use crate::world::{Outcome, Setup, millis, now, seconds, simulate, with};
 
 use muster::ops::patch::PatchChange;
@@ -142,6 +142,7 @@ struct Generator {
     machines: usize,
     /// Without faults, the properties allow for less delay.
     has_faults: bool,
+    has_conditions: bool,
     workloads: Vec<Workload>,
     faults: Vec<Draw<Fault>>,
     operations: Vec<Draw<Vec<Operation>>>,
@@ -164,7 +165,8 @@ pub fn run_seed(seed: u64) -> Outcome {
         hook_time: *rng.pick(&[millis(10), seconds(1), seconds(10)]),
         latency: millis(*rng.pick(&[2, 2, 10, 40])),
     };
-    let workloads = subset(&mut rng, GROUPS, 1, 4).concat();
+    let has_conditions = seed.is_multiple_of(4);
+    let workloads = subset(&mut rng, if has_conditions { CONDITION_GROUPS } else { GROUPS }, 1, 4).concat();
     let (faults, operations, calls) =
         (subset(&mut rng, FAULTS, 1, 5), subset(&mut rng, OPERATIONS, 0, 3), subset(&mut rng, CALLS, 1, 5));
     let has_faults = rng.percent(90);
@@ -172,6 +174,7 @@ pub fn run_seed(seed: u64) -> Outcome {
         rng,
         machines,
         has_faults,
+        has_conditions,
         workloads,
         faults,
         operations,
@@ -236,10 +239,26 @@ impl Generator {
                 }
             }
         }
+        if self.has_conditions {
+            // A move or update rightly waits for ever while its `WaitFor=` is false.
+            with(|world| world.faults.triggers.clear());
+            sleep(with(|world| world.faults.end.saturating_sub(now())) + seconds(30)).await;
+            run(Operation::SetFlag(READY, 0, None)).await;
+        }
         settle().await;
     }
 
     fn step(&mut self, unit_share: usize) {
+        if self.has_conditions && self.rng.percent(35) {
+            let (flag, value) = (*self.rng.pick(&[ON, READY]), now().as_millis() as u64);
+            let changes = [
+                Operation::SetFlag(flag, 0, None),
+                Operation::SetFlag(ON, 0, Some(9)),
+                Operation::Remove(flag),
+                Operation::SetFlag(CONFIG, value, None),
+            ];
+            with(|world| world.begin(self.rng.pick(&changes).clone()));
+        }
         if self.rng.percent(unit_share) {
             let workload = self.rng.pick(&self.workloads);
             with(|world| {

@@ -48,6 +48,9 @@ pub struct CopyHistory {
 
 #[derive(Default)]
 pub struct History {
+    pub flag_changes: crate::conditions::FlagChanges,
+    /// Time and generation of each start.
+    pub starts: BTreeMap<UnitName, Vec<(Duration, u64)>>,
     pub copies: BTreeMap<(usize, UnitName), CopyHistory>,
     /// When a unit or machine last changed its state.
     pub last_progress: Duration,
@@ -146,7 +149,7 @@ impl World {
             .collect()
     }
 
-    fn staleness(&self) -> Duration {
+    pub fn staleness(&self) -> Duration {
         let had_faults = !self.faults.end.is_zero() && now() < self.faults.end + MAX_STALENESS;
         if had_faults { MAX_STALENESS } else { NORMAL_STALENESS }
     }
@@ -204,6 +207,7 @@ impl World {
     }
 
     fn check_start(&mut self, number: usize, unit: &UnitName, origin: Origin, spec: &Spec) {
+        self.history.starts.entry(unit.clone()).or_default().push((now(), spec.generation));
         let copy = self.history.copy(number, unit);
         let is_first = std::mem::replace(&mut copy.began_at, now()).is_zero();
         if unit.as_str().starts_with("muster-run-") {
@@ -320,6 +324,7 @@ impl World {
     /// Checks a change of the store. `before` is the key's previous value.
     pub fn check_write(&mut self, key: &str, before: Option<&str>) {
         self.history.last_write = (now(), key.into());
+        self.check_condition_write(key, before);
         if let Some((machine, unit)) = model::parse_assignment_key(key) {
             let (old, new) = (parse::<AssignmentRecord>(before), self.store.read(key));
             let request = |it: &Option<AssignmentRecord>| {

@@ -12,7 +12,7 @@ use crate::workloads::*;
 use crate::world::{Setup, seconds, simulate, with};
 
 /// Runs a script under several seeds on a booted cluster, and lets the cluster settle.
-fn check_with(setup: Setup, script: impl AsyncFnOnce() + Copy + Send + 'static) {
+pub fn check_with(setup: Setup, script: impl AsyncFnOnce() + Copy + Send + 'static) {
     for seed in 1..=4 {
         let outcome = simulate(seed, setup.clone(), async move || {
             boot().await;
@@ -31,12 +31,12 @@ fn usual() -> Setup {
     Setup { schedulers: vec![0], ..Setup::default() }
 }
 
-fn check(script: impl AsyncFnOnce() + Copy + Send + 'static) {
+pub fn check(script: impl AsyncFnOnce() + Copy + Send + 'static) {
     check_with(usual(), script);
 }
 
 /// Starts units on m1, and gives them time to run.
-async fn launch(workloads: &[Workload]) {
+pub async fn launch(workloads: &[Workload]) {
     submit_on(1, workloads).await;
     wait(8).await;
 }

@@ -47,6 +47,8 @@ fn scripts() -> Vec<Case> {
         case(&[GLOBAL], &[(Reboot(1), 50)]),
         case(&[], &[(RunCommand(false), 8)]),
         case(&[], &[(Operation::SetRebootSlots(3), 0), (Reboot(1), 0), (Reboot(2), 15)]),
+        case(&[FLAGGED, FLAGGED_ONCE], &[(Operation::SetFlag(ON, 0, Some(5)), 8)]),
+        case(&[TUNED], &[(Operation::SetFlag(CONFIG, 0, None), 12)]),
     ]
 }
 

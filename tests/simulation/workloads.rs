@@ -147,3 +147,47 @@ pub const GROUPS: &[&[Workload]] = &[
     &[DATABASE],
     &[VICTIM, PREEMPTING],
 ];
+
+pub const ON: &str = "/muster/flags/on";
+pub const READY: &str = "/muster/flags/ready";
+pub const CONFIG: &str = "/muster/flags/config";
+
+pub const FLAGGED: Workload = Workload {
+    unit: "flagged.service",
+    file: "[Service]; ExecStart=/root/work hold; Restart=always; RestartSec=3; TimeoutStopSec=2; \
+           [X-Muster]; OnPartition=stop; RunWhile=key:/muster/flags/on",
+    operations: ALL,
+};
+pub const FLAGGED_ONCE: Workload = Workload {
+    unit: "task.service",
+    file: "[Service]; Type=oneshot; ExecStart=/root/work 0-2; [X-Muster]; RunWhile=key:/muster/flags/on",
+    ..ONCE
+};
+pub const UNLESS_FLAGGED: Workload = Workload {
+    unit: "unflagged.service",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; \
+           [X-Fleet]; Global=true; MachineMetadata=role=edge; \
+           [X-Muster]; RunWhile=!key:/muster/flags/on; RestartOn=key:/muster/flags/config",
+    operations: ALL,
+};
+pub const PATIENT: Workload = Workload {
+    unit: "patient.service",
+    file: "[Service]; ExecStart=/root/work hold 0-3; [X-Muster]; OnFailure=restart; WaitFor=key:/muster/flags/ready",
+    operations: ALL,
+};
+pub const STANDBY: Workload = Workload {
+    unit: "standby.service",
+    file: "[Service]; ExecStart=/root/work hold; [X-Muster]; OnFailure=move; RunWhile=!heartbeat:quick",
+    operations: ALL,
+};
+pub const TUNED: Workload = Workload {
+    unit: "tuned@.service",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; Environment=WARM_UP=4; \
+           [X-Muster]; Replicas=3; Update=rolling; UpdateHealthy=3s; UpdateDeadline=30s; Heartbeat=yes; \
+           HealthCheck=/root/check %n; RestartOn=key:/muster/flags/config",
+    operations: &[Start, Update, Scale(3), Scale(4)],
+};
+
+/// The groups of the runs that also change flags.
+pub const CONDITION_GROUPS: &[&[Workload]] =
+    &[&[FLAGGED], &[FLAGGED_ONCE], &[UNLESS_FLAGGED], &[PATIENT], &[QUICK, STANDBY], &[TUNED]];

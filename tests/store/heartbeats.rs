@@ -121,7 +121,8 @@ async fn collect_losses(client: Client, lost: LostHeartbeats) {
         }
         async { Ok::<(), Infallible>(()) }
     };
-    let Err(never) = watch(&client, None, on_change, |error| println!("  the watcher: {error}")).await;
+    let Err(never) =
+        watch(&client, None, async |_| Ok(()), on_change, |error| println!("  the watcher: {error}")).await;
     match never {}
 }
 

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::OptionFuture;
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
@@ -128,8 +129,9 @@ impl DriverTasks {
         tracing::info!(%unit, action = job_name, "running a systemd job");
         let (number, name) = (self.next_job_number(), unit.clone());
         let (is_guarded, is_offline) = (start && units[&unit].is_guarded(), self.offline_units.is_some());
-        let (systemd, client) = (context.systemd.clone(), context.client.clone());
-        let (me, files) = (context.machine_id.clone(), context.files.clone());
+        let (systemd, files) = (context.systemd.clone(), context.files.clone());
+        let preparation =
+            request.filter(|_| start && !is_offline).map(|it| prepare_start(context, &unit, it));
         let has_failed = units[&unit].status.as_ref().is_some_and(|status| status.active.is_failed());
         // A start in the journal proves nothing if the unit is already starting, or if its start check may refuse it.
         let is_stopped = units[&unit].status.as_ref().is_some_and(|status| !status.is_running());
@@ -146,11 +148,8 @@ impl DriverTasks {
             DriverTaskResult::Job { unit, number, request, start, ended }
         };
         let task = self.spawn_task(unit.clone(), on_panic, async move {
-            // After an outage the mirror may be stale, so confirm the assignment with the store.
-            if let (true, false, Some(request)) = (start, is_offline, &request)
-                && let Err(error) = start_permission::confirm_assignment(&client, &me, &unit, request.generation).await
-            {
-                return DriverTaskResult::Deferred { unit, problem: error.to_string() };
+            if let Some(Err(problem)) = OptionFuture::from(preparation).await {
+                return DriverTaskResult::Deferred { unit, problem };
             }
             // A new request resets systemd's start limit (`StartLimitBurst=`).
             if start
@@ -285,6 +284,23 @@ pub(super) fn handle_job_end(
             units.slot(&unit).is_start_interrupted = true;
             units.retry_after_transient_error(unit, problem);
         }
+    }
+}
+
+/// Reads the unit's variables from their keys, and confirms its assignment with the store, because the mirror may be stale
+/// after an outage.
+fn prepare_start(
+    context: &DriverContext,
+    unit: &UnitName,
+    request: UnitRequest,
+) -> impl Future<Output = Result<(), String>> + use<> {
+    let (client, me) = (context.client.clone(), context.machine_id.clone());
+    let (environments, unit) = (context.environments.clone(), unit.clone());
+    async move {
+        environments.refresh(&unit).await?;
+        start_permission::confirm_assignment(&client, &me, &unit, request.generation)
+            .await
+            .map_err(|error| error.to_string())
     }
 }
 

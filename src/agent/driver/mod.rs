@@ -58,6 +58,8 @@ use lease_loss::restart_after_guard_failure;
 use lost_heartbeats::wait_for_heartbeat_losses;
 use unit_table::{UnitSlot, UnitTable};
 
+use super::units::key_environment::KeyEnvironments;
+
 pub use lost_heartbeats::{LostHeartbeat, LostHeartbeats};
 
 /// Minimum time between two reconciliation rounds. Changes that arrive in this time are handled together.
@@ -68,6 +70,9 @@ pub struct DriverContext {
     pub client: Client,
     pub systemd: Systemd,
     pub files: AgentFiles,
+    pub environments: KeyEnvironments,
+    /// Identifies this process in the start permits of units with conditions.
+    pub agent_session: String,
     pub machine_id: MachineId,
     /// Mirror of this machine's assignment records.
     pub assignments: Mirror,
@@ -146,6 +151,8 @@ impl UnitDriver {
             id_claim.clone(),
         );
         let _cleanup = AbortOnDropHandle::new(process::spawn(cleanup));
+        let variables = self.context.environments.clone().follow_assignments(assignments.clone());
+        let _variables = AbortOnDropHandle::new(process::spawn(variables));
         loop {
             let wake = self.reconcile_once().await;
             if stop.run_until_cancelled(self.wait_for_changes(wake)).await.is_none() {
@@ -243,6 +250,7 @@ impl UnitDriver {
         cancel_obsolete_fetches(&mut self.units, desired);
         self.dependents.resume_dependents(&self.context, &mut self.units, desired);
         self.apply_steps(desired).await;
+        self.units.reset_failed_waiting_units(&self.context.systemd).await;
         self.units.update_problems(desired);
     }
 
@@ -252,6 +260,8 @@ impl UnitDriver {
         let assignments = self.context.assignments.read(DirectoryTree::clone)?;
         let managed = self.units.managed_names().cloned().collect();
         let mut desired = assignments::parse_assignments(&assignments, &managed);
+        desired
+            .postpone_outdated_starts(&self.context.agent_session, |unit| self.units.completed_request(unit));
         // A moved unit keeps running here until it is healthy on its new machine.
         let is_running =
             |unit: &UnitName| self.units[unit].status.as_ref().is_none_or(UnitStatus::is_running);

@@ -7,11 +7,13 @@ use tokio::time::Instant;
 
 use super::UnitDriver;
 use super::interrupted_starts::resolve_interrupted_starts;
+use crate::agent::assignments::valid_records;
 use crate::agent::steps::{UnitAssignment, UnitRequest};
 use crate::agent::units::saved_units::{SavedUnit, SavedUnits};
 use crate::ids::UnitName;
+use crate::model::options::conditions::ConditionOptions;
 use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
-use crate::model::{self, unitfile};
+use crate::model::unitfile;
 
 impl UnitDriver {
     /// Starts the units that were running before the reboot, and leaves all other units alone. Does not contact the
@@ -51,10 +53,11 @@ impl UnitDriver {
     }
 
     /// Returns the assignment that starts a saved unit. Returns `None` if the agent has handled the unit since the
-    /// boot, or if the unit has `OnPartition=stop`.
+    /// boot, or if the unit has `OnPartition=stop`, `RunWhile=` or `KeyEnvironment=`.
     fn offline_assignment(&self, unit: &UnitName, saved: &SavedUnit) -> Option<UnitAssignment> {
         let (assigned, installed) = (&saved.assignment, self.units[unit].managed.as_ref());
         if assigned.stop_seconds.is_some()
+            || !ConditionOptions::of_unit_file(unit, &saved.text).allows_offline_start()
             || installed.is_some_and(|it| it.completed.is_some() || it.stop_within.is_some())
         {
             return None;
@@ -63,25 +66,16 @@ impl UnitDriver {
         let (hash, generation) = installed
             .and_then(|installed| Some((installed.hash.clone(), installed.generation?)))
             .unwrap_or_else(|| (unitfile::hash(&saved.text), assigned.generation));
-        let request = UnitRequest {
-            generation,
-            request: assigned.unit_generation,
-            launched: true,
-            job_type: assigned.job_type,
-        };
+        let request = UnitRequest { generation, ..UnitRequest::new(assigned) };
         Some(UnitAssignment::Assigned { hash, request, stop_within: None })
     }
 
     /// Updates the saved list of running units if their assignments have changed. After a reboot, the agent starts the
     /// units on this list if the store is unreachable.
     pub(super) fn save_running_units(&self) {
-        let Some(assigned) = self.context.assignments.read(|tree| {
-            let entry = tree.files.iter().filter_map(|(key, file)| {
-                let (_, unit) = model::parse_assignment_key(key)?;
-                Some((unit, serde_json::from_str::<AssignmentRecord>(&file.value).ok()?))
-            });
-            entry.collect::<BTreeMap<_, _>>()
-        }) else {
+        let Some(assigned) =
+            self.context.assignments.read(|tree| valid_records(tree).collect::<BTreeMap<_, _>>())
+        else {
             return;
         };
         let runs = |unit: &UnitName, assigned: &AssignmentRecord| {

@@ -9,6 +9,7 @@ use super::*;
 use crate::agent::AgentMetrics;
 use crate::agent::driver::DriverContext;
 use crate::agent::units::files::AgentFiles;
+use crate::agent::units::key_environment::KeyEnvironments;
 use crate::client::{Client, Mirror};
 use crate::cluster::id_claim::MachineIdClaim;
 use crate::config::{ClientFragment, ClientSettings};
@@ -26,12 +27,16 @@ async fn start_offline(directory: &Path, systemd: &FakeSystemd, units: &[(&str, 
     let ((_registered, registrations), (_losses, lost_heartbeats)) =
         (watch::channel(None), watch::channel(Default::default()));
     let (states, mut published) = watch::channel(Default::default());
+    let (files, machine_id) =
+        (AgentFiles::open(directory, &directory.join("systemd")).unwrap(), "m1".parse().unwrap());
     let context = DriverContext {
+        environments: KeyEnvironments::new(&client, &files, &machine_id),
+        agent_session: String::new(),
         assignments: Mirror::open(&client, "/muster/assignments/m1"),
         client,
         systemd: Systemd::new(systemd.clone()),
-        files: AgentFiles::open(directory, &directory.join("systemd")).unwrap(),
-        machine_id: "m1".parse().unwrap(),
+        files,
+        machine_id,
         saved_units: watch::Sender::default(),
         states,
         id_claim: MachineIdClaim::new(registrations),

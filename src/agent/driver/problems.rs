@@ -111,7 +111,13 @@ mod tests {
     }
 
     fn desired(request: u64) -> BTreeMap<UnitName, UnitAssignment> {
-        let ticket = UnitRequest { generation: 7, request, launched: true, job_type: Default::default() };
+        let ticket = UnitRequest {
+            generation: 7,
+            request,
+            launched: true,
+            job_type: Default::default(),
+            conditions: Default::default(),
+        };
         [(unit(), UnitAssignment::Assigned { hash: "h".into(), request: ticket, stop_within: None })].into()
     }
 

@@ -69,7 +69,8 @@ impl UnitDriver {
             // loaded.
             let was_done = status.is_unloaded_oneshot
                 && completed.is_some_and(|completed| completed.request.launched && !completed.failed);
-            let finished = state.finished || was_done && problem.is_empty();
+            let finished = state.finished && !completed.is_some_and(|it| it.request.conditions.is_waiting)
+                || was_done && problem.is_empty();
             let lost = self.context.lost_heartbeats.borrow().get(unit).map(|loss| loss.since);
             let failed_moves = self.pending_moves.failures(unit);
             Some((

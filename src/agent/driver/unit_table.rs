@@ -93,6 +93,10 @@ impl UnitSlot {
         self.managed.as_ref().is_some_and(|installed| installed.stop_within.is_some())
     }
 
+    pub fn is_waiting(&self) -> bool {
+        self.completed().is_some_and(|it| it.request.conditions.is_waiting)
+    }
+
     pub fn is_running(&self) -> bool {
         self.status.as_ref().is_some_and(UnitStatus::is_running)
     }
@@ -218,6 +222,7 @@ impl UnitTable {
             generation: installed.and_then(|it| it.generation),
             is_partly_installed: installed.is_some_and(|it| it.generation.is_none()),
             is_running: status.filter(|_| !slot.is_status_stale).map(UnitStatus::is_running),
+            is_activating: status.is_some_and(|status| status.active.is_starting()),
             is_stopping: status.is_some_and(|status| status.active.is_stopping()),
             loaded: status.is_none_or(|status| status.load != "not-found"),
             completed: self.completed_request(unit),
@@ -261,12 +266,23 @@ impl UnitTable {
         self.problems.update(desired, |unit| self.slots.get(unit).is_some_and(is_retried));
     }
 
-    /// Returns the job that makes `unit` run. A restart or reload applies once, to a unit that was here before the
-    /// request. After a boot or a move the unit needs a plain start.
     pub fn job_type_for(&self, unit: &UnitName, request: UnitRequest) -> UnitJobType {
-        let is_new =
-            self.completed_request(unit).is_some_and(|completed| completed.request < request.request);
-        if is_new { request.job_type } else { UnitJobType::Start }
+        request.job_type_after(self.completed_request(unit), self[unit].is_running())
+    }
+
+    /// Clears the failures of units that wait for a condition, such as an unclean exit at their stop. They would keep the
+    /// system `degraded`, which blocks reboots.
+    pub async fn reset_failed_waiting_units(&mut self, systemd: &Systemd) {
+        let has_failed =
+            |slot: &UnitSlot| slot.status.as_ref().is_some_and(|status| status.active.is_failed());
+        for unit in self.names_where(|slot| {
+            slot.is_waiting() && has_failed(slot) && slot.job.is_none() && slot.retry_at.is_none()
+        }) {
+            match systemd.reset_failed(&unit).await {
+                Ok(()) => self.slot(&unit).is_status_stale = true,
+                Err(error) => self.retry_after_transient_error(unit, format_error_chain(&error)),
+            }
+        }
     }
 
     pub fn completed_request(&self, unit: &UnitName) -> Option<UnitRequest> {

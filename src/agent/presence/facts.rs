@@ -74,6 +74,7 @@ pub fn gather_machine_info(settings: &AgentSettings, since: String) -> Result<Ma
         agent_stopped: false,
         leaving: false,
         can_adopt: true,
+        can_follow_conditions: true,
     })
 }
 

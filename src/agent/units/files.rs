@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use url::Url;
 
 use crate::ids::{MachineId, UnitName};
+use crate::model::options::conditions::ConditionOptions;
 use crate::model::options::partition;
 use crate::model::unitfile;
 use crate::model::unitfile::{start_check, trigger};
@@ -139,6 +141,8 @@ pub struct AgentFiles {
     health_history_dir: PathBuf,
     /// Directory for each container's [`QuadletOrigin`] and the output of image pulls. It is created when first needed.
     quadlets_dir: PathBuf,
+    /// Directory for the variables of `KeyEnvironment=`. It is created when first needed.
+    variables_dir: PathBuf,
     systemd_dir: PathBuf,
     /// `Environment=` line that is added to each drop-in.
     environment: String,
@@ -155,6 +159,7 @@ impl AgentFiles {
             pending_starts_dir,
             health_history_dir,
             quadlets_dir: run_dir.join("quadlets"),
+            variables_dir: run_dir.join("environment"),
             systemd_dir: systemd_dir.into(),
             environment: String::new(),
         };
@@ -326,6 +331,12 @@ impl AgentFiles {
         }
         let file = self.unit_path(unit);
         let source = || std::fs::read_to_string(&file).map_err(file_error("cannot read", &file));
+        if !ConditionOptions::of_unit_file(unit, &self.read_unit_source(unit).unwrap_or_default())
+            .environment
+            .is_empty()
+        {
+            text.push_str(&format!("EnvironmentFile={}\n", self.environment_path(unit).display()));
+        }
         if unit.suffix() == "timer" {
             text.push_str(&trigger::timer_first_run_directives(&source()?));
         }
@@ -339,6 +350,21 @@ impl AgentFiles {
             std::fs::create_dir_all(directory).map_err(file_error("cannot create", directory))?;
         }
         write_atomically(&path, &text)
+    }
+
+    /// The file is named by a hash, because systemd would take a backslash in a unit name for part of a pattern.
+    fn environment_path(&self, unit: &UnitName) -> PathBuf {
+        self.variables_dir.join(unitfile::hash(unit.as_str()))
+    }
+
+    pub fn write_environment(&self, unit: &UnitName, text: &str) -> Result<(), AgentFileError> {
+        let directory = &self.variables_dir;
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(directory)
+            .map_err(file_error("cannot create", directory))?;
+        write_atomically(&self.environment_path(unit), text)
     }
 
     pub fn write_pending_start(&self, unit: &UnitName, start: &PendingStart) -> Result<(), AgentFileError> {
@@ -399,6 +425,7 @@ impl AgentFiles {
         }
         for path in [
             &drop_in,
+            &self.environment_path(unit),
             &self.pending_start_path(unit),
             &self.completed_request_path(unit),
             &self.health_history_dir.join(unit.as_str()),
@@ -481,7 +508,13 @@ mod tests {
         assert_eq!(files.scan_units().unwrap(), BTreeMap::from([(unit.clone(), half.clone())]));
 
         files.write_drop_in(&unit, &half.hash, 42, Some(20)).unwrap();
-        let ticket = UnitRequest { generation: 42, request: 1, launched: true, job_type: Default::default() };
+        let ticket = UnitRequest {
+            generation: 42,
+            request: 1,
+            launched: true,
+            job_type: Default::default(),
+            conditions: Default::default(),
+        };
         let completed =
             CompletedRequest { problem: "p".into(), failed: true, ..CompletedRequest::from(ticket) };
         files.write_completed_request(&unit, &completed).unwrap();
@@ -518,7 +551,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let files = AgentFiles::open(directory.path(), directory.path()).unwrap();
         let unit: UnitName = "a.service".parse().unwrap();
-        let request = UnitRequest { generation: 4, request: 1, launched: true, job_type: Default::default() };
+        let request = UnitRequest {
+            generation: 4,
+            request: 1,
+            launched: true,
+            job_type: Default::default(),
+            conditions: Default::default(),
+        };
         let start = PendingStart { request, requested_at_us: 7 };
         assert!(!files.pending_starts_dir.exists(), "the guard's sandbox could not create it");
         let changes: [&dyn Fn() -> Result<(), AgentFileError>; 3] = [
@@ -537,6 +576,7 @@ mod tests {
     #[test]
     fn pending_start_is_superseded_by_the_same_or_a_later_request() {
         let request = |generation, request| UnitRequest {
+            conditions: Default::default(),
             generation,
             request,
             launched: true,

@@ -4,6 +4,7 @@ pub(super) mod containers;
 pub(super) mod drift;
 pub mod files;
 pub mod host_units;
+pub mod key_environment;
 pub(super) mod name_check;
 pub mod saved_units;
 pub(super) mod unit_text;

@@ -22,3 +22,4 @@ pub(super) mod status;
 pub(super) mod timeline;
 pub(super) mod token;
 pub(super) mod unit;
+pub(super) mod wait;

@@ -31,6 +31,7 @@ topics! {
     "backups", "backup";
     "bootstrap", "bootstrap";
     "certificates", "certificates";
+    "conditions", "conditions";
     "containers", "containers";
     "dashboard", "dashboard";
     "etcd-api", "store";

@@ -66,7 +66,7 @@ impl Client {
         self.ensure_user(&builtin_roles::store_user_name(id), &[builtin_roles::ROOT.into()]).await
     }
 
-    /// Ensures that a role exists with exactly the permissions in `desired`. Returns whether anything changed.
+    /// Ensures that a role exists with the permissions in `desired`, and without excess ones. Returns whether anything changed.
     pub async fn ensure_role(&self, desired: &BuiltinRole) -> Result<bool, ClientError> {
         let BuiltinRole { name, permissions } = desired;
         retry_on_conflict(async || {
@@ -77,7 +77,7 @@ impl Client {
                 }
                 Err(error) => return Err(error),
             };
-            let (grant, revoke) = (permissions.without(&current), current.without(permissions));
+            let (grant, revoke) = (permissions.without(&current), desired.excess_permissions(&current));
             if grant.is_empty() && revoke.is_empty() {
                 return Ok(false);
             }

@@ -10,6 +10,7 @@ pub mod batch;
 pub mod certificates;
 pub mod directory;
 pub mod ensure;
+mod followed_keys;
 pub mod journal;
 pub mod members;
 pub mod one_off;

@@ -58,8 +58,9 @@ async fn prepare<'a>(
     let (view, cluster) = tokio::try_join!(ClusterView::load(client), load_cluster(client))?;
     let (running, restarts_all) =
         (effect.describe_running_copies(&view), effect.restarts_several_copies(&view));
+    let notes = plan.condition_notes(client).await?;
     let (preview, plan) =
-        context.dashboard.run_blocking(move || (plan.preview(&view, &cluster), plan)).await?;
+        context.dashboard.run_blocking(move || (plan.preview(&view, &cluster, &notes), plan)).await?;
     let mut change =
         PreparedChange::new(headline, async move { Ok(plan.apply_one(client).await.map(|_| Vec::new())?) });
     change.lines.extend(running);

@@ -42,7 +42,7 @@ impl AuthState {
         self.user(name.as_bytes()).is_some_and(|(name, user)| user.roles(name).any(|role| role == ROOT))
     }
 
-    fn role_allows(&self, name: &str, access: KeyAccess, lookups: &mut OperationCount) -> bool {
+    pub fn role_allows(&self, name: &str, access: KeyAccess, lookups: &mut OperationCount) -> bool {
         if name == ROOT {
             return true;
         }

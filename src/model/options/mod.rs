@@ -1,6 +1,7 @@
 //! Scheduling options in a unit file's `[X-Fleet]` and `[X-Muster]` sections.
 
 pub mod affinity;
+pub mod conditions;
 pub mod failure;
 pub mod heartbeat;
 pub mod partition;
@@ -19,6 +20,7 @@ use super::records::job::JobOptions;
 use super::unitfile::quadlet;
 use super::unitfile::{self, OptionsError, UnitFileEntry, UnitFileError};
 use affinity::Affinity;
+use conditions::ConditionOptions;
 use failure::{OnFailure, OnHeartbeatLost};
 use resources::ResourceOptions;
 use update_policy::UpdatePolicy;
@@ -77,6 +79,11 @@ pub struct UnitOptions {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "heartbeat")]
     pub has_heartbeat: bool,
+    /// The service name in `Heartbeat=NAME`, by which conditions can refer to this unit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub heartbeat_service: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub conditions: Option<Box<ConditionOptions>>,
     /// The unit file is a Quadlet file, so the unit needs a machine with Podman.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub quadlet: bool,
@@ -84,7 +91,7 @@ pub struct UnitOptions {
 
 pub(super) const MUSTER_SECTION: &str = "X-Muster";
 
-/// `[X-Muster]` options that are not about affinity, heartbeats, resources, jobs or updates.
+/// `[X-Muster]` options that are not about affinity, heartbeats, resources, jobs, updates or conditions.
 const GENERAL_MUSTER_OPTIONS: [&str; 6] =
     ["OnPartition", "OnFailure", "FailureLimit", "Budget", ON_HEARTBEAT_LOST_OPTION, REPLICAS_OPTION];
 
@@ -136,11 +143,16 @@ impl UnitOptions {
         }
         options.job = JobOptions::parse(unit, &entries)?;
         options.quadlet = quadlet::is_quadlet(&entries);
-        options.parse_update_options(&entries)?;
+        options.conditions = ConditionOptions::parse(unit, &entries)?.map(Box::new);
+        options.parse_update_options(unit, &entries)?;
         Ok(options)
     }
 
-    fn parse_update_options(&mut self, entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
+    fn parse_update_options(
+        &mut self,
+        unit: &UnitName,
+        entries: &[UnitFileEntry],
+    ) -> Result<(), UnitFileError> {
         let muster_entries = || entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION);
         let own: Vec<_> =
             muster_entries().filter(|entry| UpdatePolicy::OPTIONS.contains(&&*entry.key)).collect();
@@ -150,6 +162,8 @@ impl UnitOptions {
         self.update = UpdatePolicy::parse(&own)?.map(Box::new);
         let heartbeat = muster_entries().rfind(|entry| entry.key == "Heartbeat");
         self.has_heartbeat = heartbeat.is_some_and(|entry| unitfile::parse_bool(&entry.value) != Some(false));
+        let named = heartbeat.filter(|entry| unitfile::parse_bool(&entry.value).is_none());
+        self.heartbeat_service = named.map(|entry| expand_specifiers(unit, &entry.value));
         Ok(())
     }
 
@@ -157,10 +171,10 @@ impl UnitOptions {
         GENERAL_MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).chain(Self::separately_parsed_options())
     }
 
-    /// Returns the names of the `[X-Muster]` options for heartbeats, resources, jobs and updates. Each group has its
-    /// own parser.
+    /// Returns the names of the `[X-Muster]` options whose groups have parsers of their own.
     fn separately_parsed_options() -> impl Iterator<Item = &'static str> {
-        let groups = [ResourceOptions::OPTIONS, JobOptions::OPTIONS, UpdatePolicy::OPTIONS];
+        let groups =
+            [ResourceOptions::OPTIONS, JobOptions::OPTIONS, UpdatePolicy::OPTIONS, ConditionOptions::OPTIONS];
         HEARTBEAT_OPTIONS.into_iter().chain(groups.into_iter().flatten().copied())
     }
 
@@ -201,6 +215,7 @@ impl UnitOptions {
         lines.extend(self.affinity.to_unit_file_lines());
         lines.extend(self.resources.to_unit_file_lines());
         lines.extend(self.job.to_unit_file_lines());
+        lines.extend(self.conditions.iter().flat_map(|conditions| conditions.to_unit_file_lines()));
         lines.extend(self.update.iter().flat_map(|policy| policy.to_unit_file_lines()));
         lines
     }

@@ -62,6 +62,16 @@ pub struct MachineInfo {
     /// Whether this machine's agent supports adopted units. Agents of earlier releases do not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_adopt: bool,
+    /// Whether this machine's agent supports `WaitFor=` and the related options. Agents of earlier releases ignore them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_follow_conditions: bool,
+}
+
+impl MachineInfo {
+    /// Identifies the agent's process. The boot id alone would survive a soft-reboot.
+    pub fn agent_session(&self) -> String {
+        format!("{} {}", self.boot_id, self.since)
+    }
 }
 
 /// Record of a machine that could not register because a running machine has the same id. It is stored at

@@ -3,6 +3,7 @@
 pub mod adoption;
 pub mod budget;
 pub mod certificate;
+pub mod conditions;
 pub mod heartbeat;
 pub mod job;
 pub(super) mod key;

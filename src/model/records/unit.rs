@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{MachineId, UnitName};
 use crate::model::ActiveState;
 
+use super::conditions::ConditionState;
 use super::job::JobState;
 use crate::model::RecordTime;
 use crate::model::options::UnitOptions;
@@ -247,6 +248,19 @@ pub struct PlacementRecord {
     pub version: Option<PlacedVersion>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<JobState>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub conditions: Option<Box<ConditionState>>,
+}
+
+impl PlacementRecord {
+    /// Returns whether the unit's next start waits for a condition. An earlier copy may still run.
+    pub fn is_waiting(&self) -> bool {
+        self.conditions.as_ref().is_some_and(|state| state.waits_for.is_some())
+    }
+
+    pub fn is_stopped_by_condition(&self) -> bool {
+        self.conditions.as_ref().is_some_and(|state| state.stopped)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -302,6 +316,8 @@ pub struct AssignmentRecord {
     /// with that file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub conditions: Option<Box<ConditionState>>,
 }
 
 const MAX_STOP_SECONDS: u64 = 365 * 24 * 60 * 60;

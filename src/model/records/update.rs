@@ -60,6 +60,9 @@ pub struct UpdateProgress {
     /// Human-readable description of what the update waits for; empty once it has ended.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub waiting_for: String,
+    /// The update waits for a condition of the unit that will not hold by itself soon.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub blocked: bool,
     /// Human-readable cause of the update's failure.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub failure: String,

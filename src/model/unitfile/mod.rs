@@ -138,7 +138,7 @@ pub fn parse_bool(text: &str) -> Option<bool> {
 }
 
 /// Parses a time span as in systemd.time(7). A bare number means seconds.
-pub(super) fn parse_time_span(text: &str) -> Option<Duration> {
+pub fn parse_time_span(text: &str) -> Option<Duration> {
     match text.parse::<f64>() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
         Err(_) => humantime::parse_duration(text).ok(),

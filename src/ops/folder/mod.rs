@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use self::plan::{replicas_or_self, running_replicas_or_self, should_be_running, stored_record};
 use super::adoption::require_not_adopted;
 use super::budget::budget_excess;
+use super::conditions::dependency_depths;
 use super::preview::load_cluster;
 use super::unit::admission::{ChangeOrigin, require_allowed_names, require_one_schedule};
 use super::unit::plan::Plan;
@@ -89,6 +90,13 @@ pub async fn check_folder_plan(
     refuse_excess("prune", &pruned, "")?;
     checked.simulate(&mut cluster);
     add_placement_notes(plan, &cluster);
+    let notes = checked.condition_notes(client).await?;
+    let depths =
+        dependency_depths(&checked.effects.iter().filter_map(|it| it.new_record()).collect::<Vec<_>>());
+    for step in &mut plan.steps {
+        step.notes.extend(notes.iter().filter(|(unit, _)| *unit == step.unit).map(|(_, note)| note.clone()));
+        step.depth = depths.get(&step.unit).copied().unwrap_or_default();
+    }
     Ok(())
 }
 
@@ -100,7 +108,11 @@ pub async fn reserve_next_round<'a>(
     view: &ClusterView,
 ) -> Result<Vec<&'a ApplyStep>, (&'a UnitName, BudgetError)> {
     let (mut changed, mut revived, mut refusal) = (Vec::new(), Vec::new(), None);
+    let depth = pending.iter().map(|step| step.depth).min();
     for step in pending {
+        if Some(step.depth) > depth {
+            continue;
+        }
         match reserve_slots(client, &budget_slots_for_stop(&step.interrupted, "muster apply")).await {
             // Units that should already run come last: they may be down because of a file that this round repairs.
             Ok(()) if step.action == ApplyAction::Start && should_be_running(view, &step.unit) => {

@@ -13,6 +13,7 @@ use crate::ops::ParsedUnit;
 use crate::ops::preview::plan_id;
 use crate::ops::unit::change::{ChangeRequest, Replaces, UnitCommand};
 use crate::status::ClusterView;
+use crate::status::conditions::condition_state;
 use crate::status::update_status::{UpdateState, UpdateStatus};
 
 pub struct UnitFolder {
@@ -69,6 +70,9 @@ pub struct ApplyStep {
     /// Running copies that the step restarts at once, for which it waits for budget slots. Set by the check of the plan.
     #[serde(skip)]
     pub interrupted: Vec<UnitName>,
+    /// Number of rounds that must come first, for the units that this one has conditions on.
+    #[serde(skip)]
+    pub(super) depth: usize,
     pub notes: Vec<String>,
 }
 
@@ -259,6 +263,7 @@ fn plan_step_for_file(
         hash,
         scale_to,
         interrupted: Vec::new(),
+        depth: 0,
         notes,
     }
 }
@@ -297,8 +302,10 @@ fn machine_with_stopped_copy<'a>(view: &'a ClusterView, unit: &UnitName) -> Opti
     replicas_or_self(view, unit).iter().filter(|unit| should_be_running(view, unit)).find_map(|unit| {
         let is_global = view.units.get(unit)?.options.global;
         let (id, _) = view.states.get(unit)?.iter().find(|(id, state)| {
-            let is_expected =
-                state.finished || state.refused || state.error.starts_with(UNMET_CONDITION_PREFIX);
+            let is_expected = state.finished
+                || state.refused
+                || condition_state(view, unit, id).is_some_and(|it| it.stopped)
+                || state.error.starts_with(UNMET_CONDITION_PREFIX);
             state.active.is_inactive() && !is_expected && (is_global || view.placed_on(unit) == Some(*id))
         })?;
         Some(id)
@@ -331,6 +338,7 @@ fn prune_step(view: &ClusterView, unit: UnitName) -> ApplyStep {
         hash: None,
         scale_to: None,
         interrupted: Vec::new(),
+        depth: 0,
         notes: is_running.then(|| "stops".into()).into_iter().collect(),
         unit,
     }

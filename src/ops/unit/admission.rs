@@ -11,6 +11,7 @@ use crate::model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord}
 use crate::model::unitfile::reserved_units::reserved_name_reason;
 use crate::model::unitfile::{self, lint};
 use crate::model::{self};
+use crate::ops::conditions::check_conditions;
 use crate::ops::{OpsError, ParsedUnit, read_record, read_stored_unit_file};
 use crate::status::ClusterView;
 
@@ -51,7 +52,8 @@ pub(super) async fn admit(
     if offered.iter().filter_map(|it| it.before.as_ref()).any(|it| it.desired > DesiredUnitState::Inactive) {
         require_no_name_conflict(client, &names).await?;
     }
-    let mut warnings = Vec::new();
+    let submitted: Vec<_> = offered.iter().filter_map(|it| it.new_record()).collect();
+    let mut warnings = check_conditions(client, &submitted).await?;
     for effect in offered {
         require_unscheduled_timer_service(client, effect, effects).await?;
         if effect.change.request == UnitCommand::Submit && effect.change.unit.is_template() {

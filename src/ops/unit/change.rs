@@ -226,6 +226,10 @@ fn with_file(mut record: UnitRecord, file: &UnitRecord, context: &WriteContext) 
 }
 
 impl UnitEffect {
+    pub(in crate::ops) fn new_record(&self) -> Option<(&UnitName, &UnitRecord)> {
+        Some((&self.change.unit, self.after.as_ref()?))
+    }
+
     /// Returns the unit file if the change stores it for this unit.
     pub fn new_file(&self) -> Option<&ParsedUnit> {
         let [before, after] = [&self.before, &self.after].map(|record| record.as_ref().map(|it| &it.hash));

@@ -9,9 +9,11 @@ use super::write::UnitWriter;
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::records::budget::BudgetSlot;
+use crate::model::records::unit::DesiredUnitState;
 use crate::ops::OpsError;
 use crate::ops::adoption::require_not_adopted;
 use crate::ops::budget::interruption_warning;
+use crate::ops::conditions::describe_waits;
 use crate::schedule::budget::{budget_slots_for_stop, check_slots, reserve_slots};
 use crate::util::concurrent::run_concurrently;
 
@@ -60,6 +62,13 @@ impl Plan {
     ) -> Result<Self, OpsError> {
         let mut plan = Self::new(client, changes, caller).await?;
         if plan.refusals.is_empty() { Ok(plan) } else { Err(plan.refusals.remove(0).1) }
+    }
+
+    /// Returns a note for each started unit that would wait for a condition.
+    pub async fn condition_notes(&self, client: &Client) -> Result<Vec<(UnitName, String)>, OpsError> {
+        let mut started: Vec<_> = self.effects.iter().filter_map(UnitEffect::new_record).collect();
+        started.retain(|(_, record)| record.desired == DesiredUnitState::Launched);
+        Ok(describe_waits(client, &started).await?)
     }
 
     /// Returns the slots that [`Self::apply`] reserves in the disruption budgets.

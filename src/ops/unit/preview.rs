@@ -38,7 +38,13 @@ impl Plan {
     }
 
     /// Returns the units that would start in place, and the placements that would change.
-    pub fn preview(&self, view: &ClusterView, cluster: &ClusterState) -> PlanPreview {
+    /// `notes` come from [`Self::condition_notes`].
+    pub fn preview(
+        &self,
+        view: &ClusterView,
+        cluster: &ClusterState,
+        notes: &[(UnitName, String)],
+    ) -> PlanPreview {
         let actions = actions_caused_by_change(cluster, |cluster| self.simulate(cluster));
         let mut lines = Vec::new();
         for effect in self.effects.iter().filter(|it| it.change.request == UnitCommand::Start) {
@@ -50,6 +56,9 @@ impl Plan {
         }
         let mut preview = PlanPreview::new(cluster, &actions);
         preview.lines.splice(0..0, lines);
+        if !preview.lines.is_empty() {
+            preview.lines.extend(notes.iter().map(|(unit, note)| format!("{unit}: {note}")));
+        }
         preview
     }
 }

@@ -189,6 +189,7 @@ mod tests {
         assert_eq!(previous_ids(&fifth), [1, 2, 3, 4], "the scheduler has not begun");
         let (waiting_for, failure) = Default::default();
         let progress = UpdateProgress {
+            blocked: false,
             target: 5,
             stable: 2,
             phase: UpdatePhase::Running,

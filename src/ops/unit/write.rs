@@ -13,6 +13,7 @@ use crate::clock::wall_time;
 use crate::ids::UnitName;
 use crate::model::RecordTime;
 use crate::model::records::unit::UnitRecord;
+use crate::ops::conditions::dependency_depths;
 use crate::ops::{OpsError, ParsedUnit};
 use crate::util::concurrent::run_concurrently;
 
@@ -53,8 +54,17 @@ impl UnitWriter<'_> {
             outcome?;
         }
         let mut outcomes = Vec::new();
-        for batch in [submits, others, services] {
-            outcomes.extend(self.write_batch(batch).await);
+        let depths =
+            dependency_depths(&effects.iter().filter_map(UnitEffect::new_record).collect::<Vec<_>>());
+        for mut batch in [submits, others, services] {
+            batch.sort_by_key(|it| depths.get(&it.unit));
+            let levels: Vec<_> = batch
+                .chunk_by(|a, b| depths.get(&a.unit) == depths.get(&b.unit))
+                .map(<[_]>::to_vec)
+                .collect();
+            for level in levels {
+                outcomes.extend(self.write_batch(level).await);
+            }
         }
         let replaced = effects.iter().filter(|it| it.after.is_none() || it.replaces_file());
         let hashes =

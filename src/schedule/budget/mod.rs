@@ -80,7 +80,10 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
         }
         coverage.members.insert(unit.to_string());
         let is_available = record.desired == DesiredUnitState::Launched
-            && (is_unit_running(cluster, unit) || cluster.is_finished(unit) || cluster.is_loaded_job(unit));
+            && (is_unit_running(cluster, unit)
+                || cluster.is_finished(unit)
+                || cluster.is_loaded_job(unit)
+                || cluster.is_stopped_by_condition(unit));
         if !is_available && !timer_services.contains(unit) {
             coverage.down.insert(unit.to_string());
         }

@@ -179,6 +179,7 @@ fn required_budget_slot(
         PlacementAction::Place { unit, machine, reason } => (unit, Some(machine), reason.as_str()),
         PlacementAction::Preempt { unit, reason, .. } => (unit, None, reason.as_str()),
         PlacementAction::Update { unit, step } if step.is_disruptive() => (unit, None, "update"),
+        PlacementAction::Restart { unit, .. } => (unit, None, "RestartOn="),
         _ => return None,
     };
     // A unit that is waiting for a machine has no placement, but keeps running on its previous machine.
@@ -223,6 +224,7 @@ fn can_release_slot(
             let Some(record) = cluster.units.get(&unit) else { return true };
             let stays_inactive = record.desired != DesiredUnitState::Launched
                 || cluster.is_finished(&unit)
+                || cluster.is_stopped_by_condition(&unit)
                 || has_running_timer(cluster, &unit);
             is_alone && is_unit_running(cluster, &unit) || running.is_none() && stays_inactive
         }
@@ -244,6 +246,7 @@ fn can_release_slot(
                     is_unit_running(cluster, &unit)
                         || cluster.is_finished(&unit)
                         || cluster.is_loaded_job(&unit)
+                        || cluster.is_stopped_by_condition(&unit)
                         || has_running_timer(cluster, &unit)
                 })
         }

@@ -125,6 +125,7 @@ fn reason_label(cluster: &ClusterState, action: &PlacementAction) -> &'static st
         PlacementAction::Forget { .. } => return "unwanted",
         PlacementAction::Update { .. } => return "update",
         PlacementAction::Job { .. } => return "job",
+        PlacementAction::Restart { .. } => return "key_changed",
     };
     let from = cluster.placements.get(unit).and_then(|record| record.machine.as_ref());
     let Some(from) = from else { return "new" };

@@ -4,6 +4,7 @@
 //! therefore cannot overwrite its successor's decisions.
 
 mod budgets;
+mod conditions;
 mod heartbeats;
 pub(super) mod lease;
 pub(super) mod metrics;
@@ -142,6 +143,7 @@ struct ActiveScheduler<'a> {
     /// The most recently logged error from reading the disruption budgets, kept to avoid duplicate log lines.
     budget_error: Option<String>,
     updates: RunningUpdates,
+    conditions: conditions::ConditionStage,
     /// Local copy of the store's heartbeat directory. It exists only while the scheduler waits for a moved replica's
     /// heartbeat in order to release a disruption budget slot.
     slot_heartbeats: Option<Mirror>,
@@ -176,6 +178,9 @@ impl<'a> ActiveScheduler<'a> {
             logged_waiting_units: BTreeSet::new(),
             budget_error: None,
             updates: RunningUpdates::default(),
+            conditions: conditions::ConditionStage::new(
+                scheduler.reachability.lock().expect("reachability lock poisoned").presence_ttl(),
+            ),
             slot_heartbeats: None,
             replicas_without_heartbeat: Vec::new(),
         }
@@ -189,10 +194,11 @@ impl<'a> ActiveScheduler<'a> {
         loop {
             tokio::select! {
                 () = mirrors.changed() => {}
+                () = self.conditions.sources.changed() => {}
                 () = wait_for_lease_loss(&mut lease_watch, self.writer.lease_term) => return,
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     let began = Instant::now();
-                    due = self.schedule_once().await;
+                    due = self.schedule_once().await.into_iter().chain(self.conditions.recheck_at.take()).min();
                     earliest_round = Instant::now() + (began.elapsed() / 2).clamp(MIN_SCHEDULING_DELAY, MAX_SCHEDULING_DELAY);
                     continue;
                 }
@@ -212,7 +218,9 @@ impl<'a> ActiveScheduler<'a> {
                 self.next_rebuild_at = now + FULL_PLAN_INTERVAL;
             }
         }
-        let Some((scope, index)) = self.cache.refresh() else { return recheck_at };
+        let Some((scope, index)) = self.refresh_with_conditions(may_declare_dead).await else {
+            return recheck_at;
+        };
         let is_unchanged =
             scope == ChangeScope::Nothing && may_declare_dead == self.cache.cluster.may_declare_dead;
         let planner = self.incremental_planner.take_if(|_| !is_unchanged).filter(|_| may_declare_dead);
@@ -233,6 +241,15 @@ impl<'a> ActiveScheduler<'a> {
         }
         self.cache.cluster = cluster;
         self.next_full_plan_at.into_iter().chain(self.next_update_check_at).min()
+    }
+
+    /// Refreshes the cache, including the decisions about conditions that follow from the changes.
+    async fn refresh_with_conditions(&mut self, may_declare_dead: bool) -> Option<(ChangeScope, u64)> {
+        let (scope, index) = self.cache.refresh()?;
+        if !Box::pin(self.conditions.run(&mut self.cache, &mut self.writer, may_declare_dead)).await {
+            return Some((scope, index));
+        }
+        self.cache.refresh().map(|(more, index)| (scope.union(more), index))
     }
 
     /// Plans only the `changed` units and writes the results to the store. Returns false if all units must be planned
@@ -288,6 +305,7 @@ impl<'a> ActiveScheduler<'a> {
         metrics.record_plan_time(began.elapsed());
         let healthy_at = self.keep_budget_slots_until_heartbeat(cluster);
         self.next_update_check_at = self.advance_updates(cluster, &mut actions).await;
+        self.conditions.add_restarts(cluster, &mut actions);
         let jobs_at = add_job_steps(cluster, &mut actions, wall_time()).map(|wait| Instant::now() + wait);
         let runs = self.read_runs().await;
         let wants_balance =

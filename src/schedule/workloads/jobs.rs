@@ -205,7 +205,12 @@ impl JobPlanner<'_> {
             && state.unit_generation == self.record.generation;
         let is_alone = self.cluster.reported_by.get(self.unit).is_none_or(|machines| machines.len() == 1);
         let stays = !machine.agent_stopped && constraints::eviction_reason(machine).is_none();
-        (is_loaded && is_idle(state) && is_alone && stays).then_some((id, &machine.hostname))
+        (is_loaded
+            && is_idle(state)
+            && is_alone
+            && stays
+            && !self.cluster.blocked_starts.contains_key(self.unit))
+        .then_some((id, &machine.hostname))
     }
 
     fn start_if_due(&self, job: &mut JobState) {
@@ -268,7 +273,12 @@ impl JobPlanner<'_> {
         }
         if self.placement.generation != run.generation {
             let is_absent = !self.cluster.machines.contains_key(&run.start.machine);
-            let problem = if is_absent { "its machine was lost" } else { &self.placement.reason };
+            let reason = self
+                .cluster
+                .blocked_starts
+                .get(self.unit)
+                .map_or(&self.placement.reason, |(_, reason)| reason);
+            let problem = if is_absent { "its machine was lost" } else { reason };
             return Some(ended(RunOutcome::Interrupted, problem));
         }
         // The machine has not started the run. The run can no longer start if its unit file has been replaced.

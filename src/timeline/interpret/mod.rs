@@ -4,6 +4,7 @@
 //! untyped JSON, because the journal may hold records that older releases wrote.
 
 mod change;
+mod conditions;
 mod machines;
 mod patching;
 mod units;
@@ -45,6 +46,7 @@ impl JournalInterpreter {
             user: entry.user.clone().filter(is_person),
             state: None,
             reason: None,
+            condition: None,
             text: String::new(),
         };
         let mut events = match &entry.change {
@@ -83,7 +85,14 @@ impl JournalInterpreter {
             TimelineKey::Unit(unit) => return units::unit_record_events(&change, unit),
             TimelineKey::Presence(id) => return machines::presence_events(&change, id),
             TimelineKey::RebootLock => return machines::reboot_lock_events(&change),
-            TimelineKey::Placement(unit) => units::placement_event(&change, unit),
+            TimelineKey::Placement(unit) => {
+                let condition = change.new["machine"]
+                    .as_str()
+                    .and_then(|id| conditions::condition_event(&change, unit, id));
+                return units::placement_event(&change, unit).into_iter().chain(condition).collect();
+            }
+            TimelineKey::Assignment { machine, unit } => conditions::condition_event(&change, unit, machine),
+            TimelineKey::Flag => conditions::flag_event(&change),
             TimelineKey::Update(unit) => units::rolling_update_event(&change, unit),
             TimelineKey::UnitState { machine, unit } => units::unit_state_event(&change, machine, unit),
             TimelineKey::Heartbeat { machine, name } => units::heartbeat_event(&change, machine, name),

@@ -6,6 +6,7 @@ use crate::cli::terminal::say;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::clock::wall_time;
+use crate::heartbeat::list::HeartbeatStatus;
 use crate::heartbeat::tracker::HeartbeatChange;
 use crate::heartbeat::watch::watch;
 use crate::model::RecordTime;
@@ -21,6 +22,9 @@ pub(super) struct Args {
     /// MUSTER_HEARTBEAT_EVENT (lost, back or stopped)
     #[arg(long, value_name = "COMMAND")]
     exec: Option<String>,
+    /// First report the present state: the event "alive" for each heartbeat, or "missing" once if there is none
+    #[arg(long)]
+    initial: bool,
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
@@ -28,38 +32,56 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let output = context.output;
     block_on(async {
         let command = args.exec.as_deref();
-        let on_change = |change: HeartbeatChange| async move {
-            say::print_formatted(output, &(format_change(&change, output) + "\n"))?;
+        let report = async |name: &str, machine: &str, event: &str| {
+            say::print_formatted(output, &(format_event(name, machine, event, output) + "\n"))?;
             if let Some(command) = command {
-                run_exec_command(command, &change).await;
+                run_exec_command(command, name, machine, event).await;
             }
             Ok::<_, Failure>(())
         };
+        let report = &report;
+        let on_change = |it: HeartbeatChange| async move {
+            report(it.name.as_str(), it.machine.as_str(), &it.event.to_string()).await
+        };
+        let initial = async |all: Vec<HeartbeatStatus>| {
+            if !args.initial {
+                return Ok(());
+            }
+            let alive: Vec<_> =
+                all.iter().filter(|it| args.name.as_ref().is_none_or(|name| it.matches_name(name))).collect();
+            for heartbeat in &alive {
+                report(heartbeat.name.as_str(), heartbeat.machine.as_str(), "alive").await?;
+            }
+            if alive.is_empty() {
+                report(args.name.as_deref().unwrap_or("-"), "-", "missing").await
+            } else {
+                Ok(())
+            }
+        };
         let trouble = |trouble| errln!("muster: {trouble}; still watching");
-        match watch(&client, args.name.as_deref(), on_change, trouble).await? {}
+        match watch(&client, args.name.as_deref(), initial, on_change, trouble).await? {}
     })
 }
 
-fn format_change(change: &HeartbeatChange, output: Format) -> String {
+fn format_event(name: &str, machine: &str, event: &str, output: Format) -> String {
     let at = RecordTime::new(wall_time());
     match output {
         Format::Json => {
-            let HeartbeatChange { name, machine, event } = change;
             serde_json::json!({"at": at, "name": name, "machine": machine, "event": event}).to_string()
         }
         Format::Simple | Format::Extended => {
-            format!("{at} {} {} {}", change.name, change.machine, change.event)
+            format!("{at} {name} {machine} {event}")
         }
     }
 }
 
 /// Runs the `--exec` command and waits for it. A failure is printed but not retried.
-async fn run_exec_command(command: &str, change: &HeartbeatChange) {
+async fn run_exec_command(command: &str, name: &str, machine: &str, event: &str) {
     let status = Command::new("/bin/sh")
         .args(["-c", command])
-        .env("MUSTER_HEARTBEAT_NAME", change.name.as_str())
-        .env("MUSTER_HEARTBEAT_MACHINE", change.machine.as_str())
-        .env("MUSTER_HEARTBEAT_EVENT", change.event.to_string())
+        .env("MUSTER_HEARTBEAT_NAME", name)
+        .env("MUSTER_HEARTBEAT_MACHINE", machine)
+        .env("MUSTER_HEARTBEAT_EVENT", event)
         .status()
         .await;
     match status {

@@ -30,6 +30,9 @@ pub(super) struct ExecWatch {
     #[command(flatten)]
     target: WatchScopeArgs,
 
+    /// First run the command once for the present state, with the action "get", or "delete" if the key is missing
+    #[arg(long, conflicts_with = "after_index")]
+    initial: bool,
     /// Command to run
     #[arg(last = true, required = true, value_name = "CMD")]
     command: Vec<OsString>,
@@ -38,10 +41,17 @@ pub(super) struct ExecWatch {
 impl ExecWatch {
     pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let mut signals = ShutdownSignals::listen()?;
-        let mut watch = tokio::select! {
-            watch = self.target.watch(&self.key, client, output) => watch?,
+        let (present, mut watch) = tokio::select! {
+            started = self.target.read_and_watch(&self.key, client, output) => started?,
             _ = signals.recv() => return Ok(()),
         };
+        if self.initial
+            && forward_signals_until_exit(spawn_command(&self.command, &present)?, &mut signals)
+                .await?
+                .is_some()
+        {
+            return Ok(());
+        }
         run_on_changes(&mut watch, &self.command, &mut signals, output).await.map(drop)
     }
 }

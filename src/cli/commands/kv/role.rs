@@ -83,7 +83,7 @@ enum RoleSubcommand {
     /// Revoke a permission from a role
     Revoke(PermissionChangeArgs),
     /// Create or reset the built-in roles: machine, operator, viewer, and machine:ID for each machine's own keys.
-    /// Permissions added to them are removed
+    /// Permissions added to them are removed, except read access of the role machine
     Setup {
         /// Machines by ID, host name or a prefix of either; a machine that has not joined needs its full ID [default:
         /// all present machines]

@@ -17,21 +17,30 @@ pub(super) struct WatchScopeArgs {
 }
 
 impl WatchScopeArgs {
-    /// Starts a watch. Fails if the store is unreachable now; once started, the watch survives outages.
-    pub async fn watch(
+    /// Returns the key's present state as an event, and a watch. Fails if the store is unreachable now; once started, the
+    /// watch survives outages.
+    pub async fn read_and_watch(
         &self,
         key: &str,
         client: &Client,
         output: &KvOutput,
-    ) -> Result<client::KeyWatch, Failure> {
-        let current_index = match client.get(key, &GetOptions::linearizable()).await {
-            Ok(response) => response.index,
+    ) -> Result<(client::WatchEvent, client::KeyWatch), Failure> {
+        let (action, node, index) = match client.get(key, &GetOptions::linearizable()).await {
+            Ok(response) => ("get", response.node, response.index),
             Err(error) => match error.etcd_error() {
-                Some(api) if error.is_not_found() => api.index,
+                Some(api) if error.is_not_found() => {
+                    let key = format!("/{}", key.trim_matches('/'));
+                    (
+                        "delete",
+                        client::KeyNode { key, modified_index: api.index, ..Default::default() },
+                        api.index,
+                    )
+                }
                 _ => return Err(output.report_store_error(error)),
             },
         };
-        Ok(client.watch(key, self.recursive, Some(self.after_index.unwrap_or(current_index))))
+        let present = client::WatchEvent { action: action.into(), node, prev_node: None, index };
+        Ok((present, client.watch(key, self.recursive, Some(self.after_index.unwrap_or(index)))))
     }
 }
 
@@ -66,7 +75,7 @@ impl Watch {
     }
 
     async fn print_changes(&self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
-        let mut watch = self.target.watch(&self.key, client, output).await?;
+        let (_, mut watch) = self.target.read_and_watch(&self.key, client, output).await?;
         loop {
             match print_changes(&mut watch, self.target.recursive, self.forever, output).await {
                 Ok(()) => return Ok(()),

@@ -132,7 +132,8 @@ impl Changes {
         if *dry_run != DryRunArgs::default() {
             combine_failures(label_failures_by_unit(std::mem::take(&mut failures)))?;
             let view = ClusterView::load(client).await?;
-            if !dry_run.print_or_verify_plan(client, |cluster| plan.preview(&view, cluster)).await? {
+            let notes = plan.condition_notes(client).await?;
+            if !dry_run.print_or_verify_plan(client, |cluster| plan.preview(&view, cluster, &notes)).await? {
                 return Ok(());
             }
         }

@@ -20,6 +20,7 @@ use crate::model::records::unit::{
 use crate::model::replicas;
 use crate::ops;
 use crate::status::ClusterView;
+use crate::status::conditions::condition_state;
 use crate::status::update_status::UpdateStatus;
 use crate::status::{adoption_note, job_status};
 
@@ -237,6 +238,7 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
     let mut status_texts = Vec::new();
     for (id, state) in view.states.get(unit).into_iter().flatten() {
         add_line("Machine:", format!("{}: {}", view.machine_name(id), format_state(state)));
+        condition_state(view, unit, id).into_iter().for_each(|it| add_line("Follows:", it.to_string()));
         state.drift.iter().for_each(|drift| add_line("Drift:", drift.clone()));
         if !state.error.is_empty() {
             add_line("Problem:", state.error.clone());

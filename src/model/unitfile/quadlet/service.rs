@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::bundle::{QuadletFiles, main_section};
 use super::last_value;
 use crate::ids::UnitName;
+use crate::model::options::conditions::ConditionOptions;
 use crate::model::options::expand_specifiers;
 use crate::model::unitfile::{self, UnitFileEntry};
 
@@ -80,7 +81,10 @@ impl QuadletFiles {
         };
         let is_oneshot = last_value(&self.container, "Service", "Type") == Some("oneshot");
         let sigterm = if is_oneshot { "" } else { SIGTERM_AS_SUCCESS_LINES };
-        let container = format!("{ENV_FORWARDING_LINES}{sigterm}{}", render(&self.container));
+        let variables =
+            ConditionOptions::parse(unit, &self.container).ok().flatten().unwrap_or_default().environment;
+        let variables: String = variables.keys().map(|name| format!("PodmanArgs=--env {name}\n")).collect();
+        let container = format!("{ENV_FORWARDING_LINES}{variables}{sigterm}{}", render(&self.container));
         self.companions.iter().map(companion).chain([(super::file_name(unit), container)]).collect()
     }
 

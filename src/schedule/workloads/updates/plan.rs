@@ -7,6 +7,7 @@ use super::replica::{Replica, ReplicaHealth, ReplicaReport, ReplicaTimers};
 use super::step::UpdateStep;
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::update_policy::{UpdatePolicy, UpdateStrategy};
+use crate::model::records::conditions::WaitKind;
 use crate::model::records::unit::{DesiredUnitState, UnitRecord, UpdateRequest};
 use crate::model::records::update::{self, UpdatePhase, UpdateProgress};
 use crate::model::replicas;
@@ -107,6 +108,7 @@ pub(in crate::schedule) fn plan_updates(
             plan.timed_out = Some(template.clone());
         }
         plan.is_advancing |= next.phase != UpdatePhase::Canary
+            && !next.blocked
             && !request.paused
             && record.desired == DesiredUnitState::Launched;
         // Take no steps in a round that changes the phase: the new phase must be stored first.
@@ -136,6 +138,7 @@ fn initial_update_progress(
         phase: if is_stable { UpdatePhase::Done } else { UpdatePhase::Running },
         surge: update::surge_count(request, before),
         waiting_for: "the scheduler".into(),
+        blocked: false,
         failure: String::new(),
     }
 }
@@ -173,7 +176,7 @@ impl TemplateUpdate<'_> {
     }
 
     fn plan_next_steps(&self) -> (UpdateProgress, ReplicaSteps) {
-        let mut next = UpdateProgress { waiting_for: String::new(), ..self.progress.clone() };
+        let mut next = UpdateProgress { waiting_for: String::new(), blocked: false, ..self.progress.clone() };
         let steps = match next.phase {
             UpdatePhase::Failed => self.plan_restore_steps(),
             UpdatePhase::Running | UpdatePhase::Canary
@@ -187,6 +190,14 @@ impl TemplateUpdate<'_> {
                 self.converge_to_stable_version(&mut next)
             }
         };
+        let is_rolling_out = next.phase == UpdatePhase::Running && !self.request.paused;
+        let blocker = self.all_replicas().find_map(|it| {
+            if it.version == self.request.id { it.wait.as_ref() } else { it.update_blocker.as_ref() }
+        });
+        if let Some((kind, reason)) = blocker.filter(|_| is_rolling_out && steps.is_empty()) {
+            (next.waiting_for, next.blocked) =
+                (format!("a condition: {reason}"), *kind != WaitKind::Transient);
+        }
         (next, steps)
     }
 
@@ -278,7 +289,9 @@ impl TemplateUpdate<'_> {
             next.waiting_for = self.describe_wait_reason(stable, &steps);
             return steps;
         }
-        let is_awaited = |it: &&Replica| it.health != ReplicaHealth::Healthy && it.failure_reason().is_none();
+        let is_awaited = |it: &&Replica| {
+            it.health != ReplicaHealth::Healthy && it.wait.is_none() && it.failure_reason().is_none()
+        };
         if is_launched && self.regular.iter().any(|it| is_awaited(&it)) {
             next.waiting_for = self.describe_wait_reason(stable, &ReplicaSteps::new());
             return ReplicaSteps::new();
@@ -329,6 +342,10 @@ impl TemplateUpdate<'_> {
             let restart = UpdateStep::Switch { version, restarts: true, keeps_withdrawn };
             if replica.hash == *hash {
                 return Some(UpdateStep::Switch { version, restarts: false, keeps_withdrawn });
+            }
+            // A replica that is down anyway takes the new file, and waits with that.
+            if version == self.request.id && replica.update_blocker.is_some() && replica.wait.is_none() {
+                return replica.is_withdrawn.then_some(UpdateStep::Restore);
             }
             if replica.is_withdrawn {
                 return replica.is_drained.then_some(restart);

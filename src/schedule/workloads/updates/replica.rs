@@ -7,6 +7,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::model::ActiveState;
 use crate::model::options::update_policy::UpdatePolicy;
+use crate::model::records::conditions::WaitKind;
 use crate::model::records::heartbeat::{HeartbeatRecord, heartbeat_key, machine_heartbeat_key};
 use crate::model::records::unit::{PlacementRecord, UnitRecord, UnitState};
 use crate::model::tree::DirectoryTree;
@@ -73,6 +74,10 @@ pub(super) struct Replica {
     pub version: u64,
     pub hash: String,
     pub is_placed: bool,
+    /// The condition that the replica waits for. Its deadline does not run meanwhile.
+    pub wait: Option<(WaitKind, String)>,
+    /// The condition that would keep the replica from starting with the update's file.
+    pub update_blocker: Option<(WaitKind, String)>,
     pub health: ReplicaHealth,
     pub has_heartbeat: bool,
     /// Whether the update has taken the replica's current version out of service discovery.
@@ -158,7 +163,8 @@ impl ReplicaTimers {
             replica.is_verified = lasted(*healthy, policy.min_healthy_time());
             (replica.is_drained, replica.exceeded_limit) = (is_drained, exceeded);
         }
-        let unverified = replicas.iter().filter(|(replica, _)| !replica.is_verified);
+        let unverified =
+            replicas.iter().filter(|(replica, _)| !replica.is_verified && replica.wait.is_none());
         let unverified = unverified.map(|(replica, _)| key(&replica.name, TimedReplicaCondition::Unverified));
         let ages = self.deadlines.update(unverified.collect(), now);
         let check_deadline = |(mut replica, _): (Replica, _)| {
@@ -182,7 +188,9 @@ impl Replica {
     fn new(cluster: &ClusterState, unit: &UnitName, report: &ReplicaReport) -> Option<Self> {
         let record = cluster.units.get(unit).filter(|_| !cluster.unreadable_units.contains(unit))?;
         let placement = cluster.placements.get(unit);
+        let wait = placement.and_then(|it| it.conditions.as_ref()?.waits_for.as_ref());
         let health = match placement {
+            _ if wait.is_some() => ReplicaHealth::Pending("waits for a condition".into()),
             _ if cluster.is_finished(unit) => ReplicaHealth::Healthy,
             Some(placement) if placement.machine.is_some() => {
                 health_of_placed_replica(record, placement, report)
@@ -196,6 +204,8 @@ impl Replica {
             version: record.version_id()?,
             hash: record.hash.clone(),
             is_placed: placement.is_some(),
+            wait: wait.map(|it| (it.kind, it.reason.clone())),
+            update_blocker: cluster.blocked_starts.get(unit).cloned(),
             health,
             has_heartbeat: report.has_heartbeat,
             is_withdrawn: cluster.is_withdrawn(unit),

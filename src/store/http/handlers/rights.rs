@@ -1,6 +1,7 @@
 //! Serves `GET /muster/v1/rights`. With `?user=ann&unit=web.service`, returns that user's permissions on the unit.
 //! Agents need this to authorize their own clients, because they cannot read users and roles. With `?key=/a/b`, returns
 //! the caller's permissions on the key; `muster ui` uses them to decide which controls to show.
+//! With `?machines=/a`, returns what the role `machine` may do at and below the key, for the checks of conditions.
 
 use url::form_urlencoded;
 use warp::http::{Method, StatusCode};
@@ -9,7 +10,8 @@ use warp::reply::Response;
 use crate::ids::UnitName;
 use crate::keyspace::OperationCount;
 use crate::keyspace::auth::{KeyAccess, Principal};
-use crate::model::builtin_roles::UnitPermissions;
+use crate::model::UNITS_DIR;
+use crate::model::builtin_roles::{MACHINE, UnitPermissions};
 use crate::model::unit_record_key;
 use crate::store::Consistency;
 use crate::store::http::head::RequestHead;
@@ -29,6 +31,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
             "key" => {
                 return serve_caller_permissions(api, RequestHead { path: value.as_bytes(), ..head }).await;
             }
+            "machines" => return serve_machine_permissions(api, head, &value).await,
             "unit" => name = value.parse::<UnitName>().ok(),
             _ => {}
         }
@@ -66,5 +69,21 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
 async fn serve_caller_permissions(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     let read = authorization::authorize_key(api, head, false, false).await.is_ok();
     let write = authorization::authorize_key(api, head, false, true).await.is_ok();
+    json(StatusCode::OK, serde_json::to_vec(&UnitPermissions { read, write }).unwrap_or_default().into())
+}
+
+/// Responds with the recursive permissions of the role `machine` on `key`. The caller must have read access to the units.
+async fn serve_machine_permissions(api: &HandlerContext, head: RequestHead<'_>, key: &str) -> Response {
+    if authorization::authorize_key(api, RequestHead { path: UNITS_DIR.as_bytes(), ..head }, false, false)
+        .await
+        .is_err()
+    {
+        return message_response(StatusCode::UNAUTHORIZED, b"Insufficient credentials");
+    }
+    let auth = api.store.auth().borrow().clone();
+    let [read, write] = [false, true].map(|write| {
+        let access = KeyAccess { path: key.as_bytes(), recursive: true, write };
+        !auth.is_enabled() || auth.role_allows(MACHINE, access, &mut OperationCount::default())
+    });
     json(StatusCode::OK, serde_json::to_vec(&UnitPermissions { read, write }).unwrap_or_default().into())
 }

@@ -1,0 +1,120 @@
+//! Writes the variables of `KeyEnvironment=` to a file that systemd reads at each start of the unit.
+//!
+//! The agent reads the keys itself, because any machine can forge an assignment and every viewer can read one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::files::AgentFiles;
+use super::unit_text::fetch_unit_file;
+use crate::client::{Client, Mirror};
+use crate::ids::{MachineId, UnitName};
+use crate::model::options::conditions::{ConditionOptions, CopySpecifiers, unusable_value_reason};
+use crate::model::records::machine::MachineInfo;
+use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
+use crate::model::tree::DirectoryTree;
+use crate::model::{self, Key};
+use crate::util::error_chain::format_error_chain;
+
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+pub struct KeyEnvironments {
+    client: Client,
+    files: AgentFiles,
+    me: MachineId,
+    /// Held from reading keys to writing them, so that older values never replace newer ones.
+    write_lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl KeyEnvironments {
+    pub fn new(client: &Client, files: &AgentFiles, me: &MachineId) -> Self {
+        Self { client: client.clone(), files: files.clone(), me: me.clone(), write_lock: Arc::default() }
+    }
+
+    /// Brings the variables of an installed unit up to date. The error is a message for the unit's state.
+    pub async fn refresh(&self, unit: &UnitName) -> Result<(), String> {
+        // systemd reports a missing unit file itself.
+        self.write(unit, &self.files.read_unit_source(unit).unwrap_or_default()).await
+    }
+
+    async fn write(&self, unit: &UnitName, source: &str) -> Result<(), String> {
+        let variables = ConditionOptions::of_unit_file(unit, source).environment;
+        if variables.is_empty() {
+            return Ok(());
+        }
+        let _guard = self.write_lock.lock().await;
+        let mut hostname = String::new();
+        if variables.values().any(|path| path.contains("%H")) {
+            let info =
+                self.client.read_record(&Key::<MachineInfo>::new(model::machine_info_key(&self.me))).await;
+            hostname = info
+                .map_err(|error| error.to_string())?
+                .ok_or("this machine is not registered")?
+                .record
+                .hostname;
+        }
+        let mut text = String::new();
+        for (name, path) in &variables {
+            let path =
+                CopySpecifiers { unit, machine_id: self.me.as_str(), hostname: &hostname }.expand(path);
+            let tree = self
+                .client
+                .read_tree(&path)
+                .await
+                .map_err(|error| format!("cannot read key {path}: {error}"))?;
+            let value =
+                &tree.files.get(&*path).ok_or_else(|| format!("key {path} for {name} is missing"))?.value;
+            if let Some(problem) = unusable_value_reason(value) {
+                return Err(format!("key {path} for {name} {problem}"));
+            }
+            text += &format!("{name}=\"{}\"\n", escape(value));
+        }
+        self.files.write_environment(unit, &text).map_err(|error| format_error_chain(&error))
+    }
+
+    /// Rewrites a unit's variables whenever its assignment has a new digest of them. This serves the starts that the
+    /// agent does not make, such as those of `Restart=` and timers. Never returns.
+    pub async fn follow_assignments(self, mut assignments: Mirror) {
+        let mut written = BTreeMap::new();
+        loop {
+            let wanted = assignments.read(hashes_and_digests).unwrap_or_default();
+            written.retain(|unit, version| wanted.get(unit) == Some(version));
+            for (unit, version) in &wanted {
+                if written.contains_key(unit) {
+                    continue;
+                }
+                match async {
+                    self.write(unit, &fetch_unit_file(&self.client, unit, &version.0).await?).await
+                }
+                .await
+                {
+                    Ok(()) => drop(written.insert(unit.clone(), version.clone())),
+                    Err(error) => {
+                        tracing::debug!(%unit, %error, "cannot update the unit's variables from their keys; retrying")
+                    }
+                }
+            }
+            tokio::select! {
+                () = assignments.changed() => {}
+                () = tokio::time::sleep(RETRY_DELAY), if written != wanted => {}
+            }
+        }
+    }
+}
+
+/// Returns the file hash and the digest of the variables of each assigned unit that has variables.
+fn hashes_and_digests(assignments: &DirectoryTree) -> BTreeMap<UnitName, (String, u64)> {
+    let units = crate::agent::assignments::valid_records(assignments);
+    let versions = units.filter_map(|(unit, AssignmentRecord { hash, desired, conditions, .. })| {
+        let digest = conditions?.digests.environment;
+        (digest != 0 && desired > DesiredUnitState::Inactive).then_some((unit, (hash, digest)))
+    });
+    versions.collect()
+}
+
+/// Escapes the characters that are special between double quotes in an `EnvironmentFile=`; see systemd.exec(5).
+fn escape(value: &str) -> String {
+    value.chars().flat_map(|c| "\"\\`$".contains(c).then_some('\\').into_iter().chain([c])).collect()
+}

@@ -1,0 +1,209 @@
+//! Watches the keys and heartbeats that conditions name, for the scheduler and for `muster wait`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::select_all;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::cluster::ClusterState;
+use super::conditions::{ConditionFacts, Heartbeats, KeyValues, MachineReports, ReportTrust, Verdict};
+use super::first_seen::FirstSeenTracker;
+use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, GetOptions, Mirror};
+use crate::cluster::{Directories, Snapshot, SnapshotFeed};
+use crate::model::options::conditions::{Condition, ConditionSubject};
+use crate::model::records::conditions::WaitKind;
+use crate::model::tree::DirectoryTree;
+use crate::model::{HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR};
+
+/// Interval at which a [`ConditionWatch`] checks that the store still answers.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_EVALUATION_INTERVAL: Duration = Duration::from_millis(20);
+/// Time after a store outage in which machines register again: the default of `agent.presence_ttl`.
+const RECOVERY_TIME: Duration = Duration::from_secs(10);
+const UNIT_DIRS: &[&str] = &[MACHINES_DIR, UNITS_DIR, PLACEMENTS_DIR, MACHINE_SETTINGS_DIR];
+
+/// Results of linearizable reads, by path. `None` means that access is denied.
+pub(super) type FreshKeys = BTreeMap<String, Option<DirectoryTree>>;
+
+/// The mirrors that conditions need beyond those of the cluster's records.
+#[derive(Default)]
+pub(super) struct ConditionSources {
+    keys: BTreeMap<String, Mirror>,
+    heartbeat_feeds: Vec<(&'static str, Mirror, ChangeFeed)>,
+    heartbeats: Heartbeats,
+}
+
+impl ConditionSources {
+    pub fn watch_keys(&mut self, client: &Client, paths: &BTreeSet<&str>) {
+        self.keys.retain(|path, _| paths.contains(path.as_str()));
+        for path in paths {
+            self.keys.entry(path.to_string()).or_insert_with(|| Mirror::open(client, path));
+        }
+    }
+
+    /// Parses the heartbeats that have changed. `machines` mirrors [`MACHINES_DIR`]. Returns whether all have loaded.
+    pub fn update_heartbeats(&mut self, client: &Client, machines: &Mirror) -> bool {
+        if self.heartbeat_feeds.is_empty() {
+            for (name, mirror) in
+                [(MACHINES_DIR, machines.clone()), (HEARTBEATS_DIR, Mirror::open(client, HEARTBEATS_DIR))]
+            {
+                let feed = mirror.change_feed();
+                self.heartbeat_feeds.push((name, mirror, feed));
+            }
+        }
+        self.heartbeat_feeds.iter().all(|(name, mirror, feed)| {
+            let update = |tree: &DirectoryTree| match feed.take() {
+                ChangedMirrorKeys::Everything => self.heartbeats.replace_directory(name, tree),
+                ChangedMirrorKeys::Files(keys) => {
+                    keys.iter().for_each(|key| self.heartbeats.set(key, tree.files.get(key)))
+                }
+            };
+            mirror.read(update).is_some()
+        })
+    }
+
+    /// Waits until a key or heartbeat changes. Cancel-safe.
+    pub async fn changed(&mut self) {
+        let mirrors =
+            self.keys.values_mut().chain(self.heartbeat_feeds.iter_mut().map(|(_, mirror, _)| mirror));
+        let changes: Vec<_> = mirrors.map(|mirror| Box::pin(mirror.changed())).collect();
+        if changes.is_empty() { std::future::pending().await } else { drop(select_all(changes).await) }
+    }
+
+    /// Calls `read` with the present facts. `fresh` takes precedence over the mirrors.
+    pub fn with_facts<T>(
+        &self,
+        cluster: &ClusterState,
+        snapshot: &Snapshot,
+        trust: ReportTrust,
+        fresh: &FreshKeys,
+        read: impl FnOnce(&ConditionFacts<'_>) -> T,
+    ) -> T {
+        let locked: Vec<_> = self.keys.iter().map(|(path, mirror)| (path.as_str(), mirror.lock())).collect();
+        let keys = KeyValues(locked.iter().map(|(path, guard)| (*path, guard.tree())).collect());
+        read(&ConditionFacts::new(
+            cluster,
+            MachineReports { snapshot, heartbeats: &self.heartbeats },
+            trust,
+            keys.with(fresh),
+        ))
+    }
+}
+
+/// Follows conditions outside the scheduler. Specifiers have no meaning in them.
+pub struct ConditionWatch {
+    client: Client,
+    conditions: Vec<Condition>,
+    sources: ConditionSources,
+    /// `None` if all conditions are about keys.
+    feed: Option<SnapshotFeed>,
+    snapshot: Snapshot,
+    cluster: ClusterState,
+    has_evaluated: bool,
+    /// When the store last failed to answer in time.
+    failed_at: Option<Instant>,
+}
+
+impl ConditionWatch {
+    pub fn open(client: &Client, conditions: Vec<Condition>) -> Self {
+        let mut sources = ConditionSources::default();
+        sources.watch_keys(client, &conditions.iter().filter_map(Condition::key_path).collect());
+        let needs_reports = conditions.iter().any(|it| !matches!(it.subject, ConditionSubject::Key { .. }));
+        let feed = needs_reports
+            .then(|| SnapshotFeed::open(client, Directories { required: UNIT_DIRS, optional: &[] }));
+        let (snapshot, cluster) = Default::default();
+        Self {
+            client: client.clone(),
+            conditions,
+            sources,
+            feed,
+            snapshot,
+            cluster,
+            has_evaluated: false,
+            failed_at: None,
+        }
+    }
+
+    /// Returns the verdict on each condition: at first as soon as possible, later when it may have changed. While the
+    /// store is unavailable, all are unknown.
+    pub async fn next(&mut self) -> Result<Vec<Verdict>, ClientError> {
+        loop {
+            if std::mem::replace(&mut self.has_evaluated, true) {
+                sleep(MIN_EVALUATION_INTERVAL).await;
+                let _ = timeout(PROBE_INTERVAL, self.changed()).await;
+            }
+            match self.evaluate().await {
+                Ok(Some(verdicts)) => return Ok(verdicts),
+                Ok(None) => {}
+                Err(error) if error.is_denied() => return Err(error),
+                Err(error) => {
+                    self.failed_at = Some(Instant::now());
+                    return Ok(vec![
+                        Verdict {
+                            holds: None,
+                            reason: error.to_string(),
+                            kind: WaitKind::Transient
+                        };
+                        self.conditions.len()
+                    ]);
+                }
+            }
+        }
+    }
+
+    /// Waits until a condition has been false for its grace period, and returns the reason.
+    pub async fn wait_for_end(&mut self, grace_period: Option<Duration>) -> Result<String, ClientError> {
+        let (began, mut false_ages) = (Instant::now(), FirstSeenTracker::default());
+        loop {
+            let mut verdicts = self.next().await?;
+            let positions = (0..verdicts.len()).filter(|it| verdicts[*it].holds == Some(false)).collect();
+            for (position, age) in false_ages.update(positions, began.elapsed()) {
+                if age >= grace_period.unwrap_or(self.conditions[position].default_grace_period()) {
+                    return Ok(verdicts.swap_remove(position).reason);
+                }
+            }
+        }
+    }
+
+    async fn changed(&mut self) {
+        let Some(feed) = &mut self.feed else { return self.sources.changed().await };
+        tokio::select! {
+            () = self.sources.changed() => {}
+            () = feed.mirrors.changed() => {}
+        }
+    }
+
+    /// Returns `None` until the mirrors have loaded.
+    async fn evaluate(&mut self) -> Result<Option<Vec<Verdict>>, ClientError> {
+        let (client, began, mut fresh) = (&self.client, Instant::now(), FreshKeys::new());
+        for path in self.conditions.iter().filter_map(Condition::key_path) {
+            fresh.insert(path.into(), Some(client.read_keys_at(path).await?));
+        }
+        if let Some(feed) = &mut self.feed {
+            let has_records =
+                feed.update(&mut self.snapshot).map(|it| self.cluster.refresh(&self.snapshot, &it)).is_some();
+            let has_loaded =
+                self.sources.update_heartbeats(client, feed.mirrors.get(MACHINES_DIR)) && has_records;
+            // Mirrors report neither an outage nor a denial. A read of a key that does not exist shows both cheaply.
+            for directory in UNIT_DIRS.iter().filter(|_| !has_loaded).chain([&HEARTBEATS_DIR]) {
+                match client.get(&format!("{directory}/.probe"), &GetOptions::linearizable()).await {
+                    Err(error) if !error.is_not_found() => return Err(error),
+                    _ => {}
+                }
+            }
+            if !has_loaded {
+                return Ok(None);
+            }
+        }
+        if began.elapsed() > RECOVERY_TIME / 2 {
+            self.failed_at = Some(Instant::now());
+        }
+        let is_recovering =
+            self.failed_at.is_some_and(|failed_at| failed_at.elapsed() < RECOVERY_TIME + PROBE_INTERVAL);
+        let trust = if is_recovering { ReportTrust::Nothing } else { ReportTrust::Complete };
+        Ok(Some(self.sources.with_facts(&self.cluster, &self.snapshot, trust, &fresh, |facts| {
+            self.conditions.iter().map(|condition| facts.evaluate(condition)).collect()
+        })))
+    }
+}

@@ -1,0 +1,24 @@
+//! Starts, stops, restarts and reloads units according to keys, heartbeats and other units. Does no I/O.
+//!
+//! - `keys` and `facts` say whether a condition is true, false or unknown. An unknown condition changes nothing.
+//! - `plan` decides the next `ConditionState` of each `copy`, and `restarts` orders the restarts of `RestartOn=`.
+//! - `gate` derives a copy's assignment from that state.
+//!
+//! Decisions follow from the present state alone. The `timers` restart with the scheduler, which never hastens a stop.
+
+mod copy;
+mod facts;
+mod gate;
+mod keys;
+mod plan;
+mod reports;
+mod restarts;
+mod timers;
+
+pub use copy::{ConditionStep, restart_group};
+pub use facts::{ConditionFacts, ReportTrust, Verdict};
+pub(super) use gate::{apply_step, gate_assignment, is_undecided};
+pub use keys::KeyValues;
+pub use plan::{ConditionPlan, plan_conditions};
+pub use reports::{Heartbeats, MachineReports};
+pub use timers::ConditionTimers;

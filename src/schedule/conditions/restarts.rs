@@ -1,0 +1,101 @@
+//! Chooses the copies that restart next after a key of `RestartOn=` has changed.
+
+use std::time::Duration;
+
+use super::copy::{ConditionStep, UnitCopy};
+use super::facts::{ConditionFacts, ReportTrust};
+use super::timers::ConditionTimers;
+use crate::model::records::conditions::ConditionState;
+use crate::model::records::unit::DesiredUnitState;
+
+/// Time for which a restarted copy must stay healthy before the next one restarts, unless `UpdateHealthy=` is set.
+const DEFAULT_HEALTHY_TIME: Duration = Duration::from_secs(3);
+/// One in this many copies of a global unit restarts at a time.
+const GLOBAL_COPIES_PER_RESTART: usize = 10;
+
+pub(super) fn is_restart_pending(copy: &UnitCopy<'_>) -> bool {
+    copy.state.is_some_and(|state| state.restart_pending)
+}
+
+/// Returns the restarts that may begin among the copies of one unit or template, and when to check again. Copies that are
+/// down restart at once, so a corrected value repairs what a bad one has broken.
+pub(super) fn plan_restarts(
+    facts: &ConditionFacts<'_>,
+    timers: &mut ConditionTimers,
+    group: &[UnitCopy<'_>],
+    now: Duration,
+) -> (Vec<ConditionStep>, Option<Duration>) {
+    let should_run = |it: &&UnitCopy<'_>| {
+        it.record.desired == DesiredUnitState::Launched
+            && !it.is_stopped()
+            && (it.machine.is_some() || it.is_finished)
+    };
+    if facts.trust != ReportTrust::Complete && group.len() > 1 {
+        return (Vec::new(), None);
+    }
+    let mut copies: Vec<_> =
+        group.iter().filter(should_run).map(|it| (it, available_at(facts, timers, it, now))).collect();
+    // The copy that started longest ago goes first, so that frequent changes starve none.
+    copies.sort_by_key(|(copy, _)| timers.with_copy(copy, |it| it.started_at));
+    let mut unavailable = copies.iter().filter(|(_, at)| at.is_none_or(|at| at > now)).count();
+    let mut steps = Vec::new();
+    for (copy, available_at) in copies.iter().filter(|(copy, _)| is_restart_pending(copy)) {
+        let is_counted = available_at.is_none_or(|at| at > now);
+        let has_room = unavailable - usize::from(is_counted) < max_unavailable(copy, copies.len());
+        if (has_room || available_at.is_none())
+            && let Some(step) = restart_step(facts, copy)
+        {
+            unavailable += usize::from(!is_counted);
+            steps.push(step);
+        }
+    }
+    (steps, copies.iter().filter_map(|(_, at)| at.filter(|at| *at > now)).min())
+}
+
+fn max_unavailable(copy: &UnitCopy<'_>, count: usize) -> usize {
+    let limit = match &copy.record.options.update {
+        Some(policy) => policy.max_unavailable(count.try_into().unwrap_or(u32::MAX)) as usize,
+        None if copy.record.options.global => count / GLOBAL_COPIES_PER_RESTART,
+        None => 1,
+    };
+    limit.min(count - 1).max(1)
+}
+
+/// Returns the time from which a copy has been healthy for long enough, or `None` if it is not healthy.
+fn available_at(
+    facts: &ConditionFacts<'_>,
+    timers: &mut ConditionTimers,
+    copy: &UnitCopy<'_>,
+    now: Duration,
+) -> Option<Duration> {
+    let id = copy.machine_id?;
+    let is_healthy = copy.is_finished || facts.is_healthy(copy.unit, id, copy.generation);
+    let main_pid = facts.reports.state(copy.unit, id).and_then(|state| state.main_pid);
+    let configured = copy.record.options.update.as_ref().and_then(|policy| policy.configured_healthy_time());
+    let healthy_time = configured.unwrap_or(DEFAULT_HEALTHY_TIME);
+    timers.with_copy(copy, |timers| {
+        let unchanged = timers.healthy_since.filter(|(_, pid)| *pid == main_pid);
+        timers.healthy_since = is_healthy.then(|| unchanged.unwrap_or((now, main_pid)));
+        let (since, _) = timers.healthy_since?;
+        Some(match is_restart_pending(copy) {
+            true => timers.started_at.map_or(now, |started_at| started_at + healthy_time),
+            false => since + healthy_time,
+        })
+    })
+}
+
+fn restart_step(facts: &ConditionFacts<'_>, copy: &UnitCopy<'_>) -> Option<ConditionStep> {
+    let (options, state) = (copy.record.options.conditions.as_deref()?, copy.state?);
+    let may_start = (copy.has_agent() || copy.is_finished)
+        && !facts.cluster.is_withdrawn(copy.unit)
+        && facts.start_blocker(options, &copy.specifiers()).is_none();
+    let digests = facts.digests(options, &copy.specifiers()).filter(|_| may_start)?;
+    let generation = copy.generation.saturating_add(1);
+    let state = ConditionState {
+        permit: copy.new_permit(generation),
+        restart_pending: false,
+        digests,
+        ..state.clone()
+    };
+    copy.step(generation, Some(state), Vec::new())
+}

@@ -1,0 +1,250 @@
+//! The first stage of each scheduling round: decides about conditions, and confirms the keys that the decisions rest on.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use tokio::time::{Instant, timeout};
+
+use super::writer::SchedulerWriter;
+use crate::client::{Client, ClientError};
+use crate::clock::wall_time;
+use crate::ids::UnitName;
+use crate::model::journal::JournalQuery;
+use crate::model::options::conditions::{MAX_KEY_WATCHES, watch_root};
+use crate::model::{self, MACHINES_DIR, RecordTime};
+use crate::schedule::assignments::global_assignment_after_step;
+use crate::schedule::cluster::ClusterState;
+use crate::schedule::cluster_cache::ClusterCache;
+use crate::schedule::condition_watch::{ConditionSources, FreshKeys};
+use crate::schedule::conditions::{
+    ConditionPlan, ConditionStep, ConditionTimers, ReportTrust, apply_step, plan_conditions, restart_group,
+};
+use crate::schedule::placement::log_condition_change;
+use crate::schedule::plan::PlacementAction;
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Number of keys that one round reads singly. For more, it reads their watched directories.
+const MAX_SINGLE_READS: usize = 16;
+/// Longest time for which a step waits for the name of the user who changed its key.
+const AUTHOR_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The state about conditions that the scheduler keeps from acquiring its lease until losing it.
+pub(super) struct ConditionStage {
+    pub sources: ConditionSources,
+    /// Time at which the stage must run again even if nothing changes.
+    pub recheck_at: Option<Instant>,
+    timers: ConditionTimers,
+    restarts: Vec<ConditionStep>,
+    began: Instant,
+    presence_ttl: Duration,
+    /// Whether the store has been unreliable at some time since `began`.
+    has_seen_outage: bool,
+}
+
+impl ConditionStage {
+    pub fn new(presence_ttl: Duration) -> Self {
+        let (sources, timers) = Default::default();
+        Self {
+            sources,
+            recheck_at: None,
+            timers,
+            restarts: Vec::new(),
+            began: Instant::now(),
+            presence_ttl,
+            has_seen_outage: false,
+        }
+    }
+
+    /// Writes the next steps of units with conditions. Returns whether `cache` must be refreshed before the round goes on.
+    pub async fn run(
+        &mut self,
+        cache: &mut ClusterCache,
+        writer: &mut SchedulerWriter,
+        may_declare_dead: bool,
+    ) -> bool {
+        self.recheck_at = None;
+        self.has_seen_outage |= !may_declare_dead;
+        let trust = self.update_sources(cache, &writer.client, may_declare_dead);
+        let mut plan = self.plan(cache, trust, &FreshKeys::new(), &|_| true);
+        if let Err(error) = self.confirm(&mut plan, cache, &writer.client, trust).await {
+            tracing::debug!(%error, "cannot confirm the keys of conditions; retrying");
+            // The mirrors may be what lets a job run, so only a later round may lift a block.
+            plan.blocked_starts.extend(cache.cluster.blocked_starts.clone());
+            (plan.steps, plan.restarts) = Default::default();
+            self.recheck_by(Instant::now() + RETRY_DELAY);
+        }
+        let affects_round =
+            plan.restarts != self.restarts || plan.blocked_starts != cache.cluster.blocked_starts;
+        (self.restarts, cache.cluster.blocked_starts) = (plan.restarts, plan.blocked_starts);
+        if affects_round {
+            cache.request_full_round();
+        }
+        if plan.steps.is_empty() {
+            return affects_round;
+        }
+        let since = format!("{:.0}", wall_time());
+        let (steps, writes): (Vec<_>, Vec<_>) =
+            plan.steps.iter().filter_map(|it| Some((it, write_for(&cache.cluster, it, &since)?))).unzip();
+        for (step, is_written) in
+            steps.into_iter().zip(writer.write_if_unchanged(&mut cache.modified_indexes, writes).await)
+        {
+            match is_written {
+                true => log_condition_change(&step.unit, step.global_on.as_ref(), step.state.as_ref()),
+                false => self.recheck_by(Instant::now() + RETRY_DELAY),
+            }
+        }
+        true
+    }
+
+    /// Appends the restarts of `RestartOn=`, except in groups that `actions` already changes.
+    pub fn add_restarts(&self, cluster: &ClusterState, actions: &mut Vec<PlacementAction>) {
+        if self.restarts.is_empty() {
+            return;
+        }
+        let planned: Vec<_> = actions.iter().cloned().map(PlacementAction::into_unit).collect();
+        let busy: BTreeSet<_> = planned.iter().map(restart_group).collect();
+        let is_current = |step: &&ConditionStep| {
+            !busy.contains(restart_group(&step.unit))
+                && cluster.placements.get(&step.unit).is_some_and(|it| it.generation < step.generation)
+        };
+        let action = |step: &ConditionStep| PlacementAction::Restart {
+            unit: step.unit.clone(),
+            step: Box::new(step.clone()),
+        };
+        actions.extend(self.restarts.iter().filter(is_current).map(action));
+    }
+
+    fn recheck_by(&mut self, time: Instant) {
+        self.recheck_at = Some(self.recheck_at.map_or(time, |earlier| earlier.min(time)));
+    }
+
+    /// Opens and closes watches as the units need them. Returns how far the reports can be trusted.
+    fn update_sources(
+        &mut self,
+        cache: &ClusterCache,
+        client: &Client,
+        may_declare_dead: bool,
+    ) -> ReportTrust {
+        let mut options =
+            cache.cluster.units.values().filter_map(|it| it.options.conditions.as_deref()).peekable();
+        if options.peek().is_none() {
+            self.sources = ConditionSources::default();
+            return ReportTrust::Nothing;
+        }
+        let mut roots = BTreeSet::new();
+        roots.extend(options.flat_map(|it| it.key_paths()).map(watch_root));
+        // Concurrent submissions and the old versions of replicas can exceed the limit that `submit` enforces.
+        self.sources.watch_keys(client, &roots.into_iter().take(2 * MAX_KEY_WATCHES).collect());
+        let has_heartbeats = self.sources.update_heartbeats(client, cache.mirrors().get(MACHINES_DIR));
+        let is_new = self.began.elapsed() < self.presence_ttl;
+        if is_new {
+            self.recheck_by(self.began + self.presence_ttl);
+        }
+        match is_new {
+            _ if !has_heartbeats || !may_declare_dead => ReportTrust::Nothing,
+            true if self.has_seen_outage => ReportTrust::Nothing,
+            true => ReportTrust::Presence,
+            false => ReportTrust::Complete,
+        }
+    }
+
+    fn plan(
+        &mut self,
+        cache: &ClusterCache,
+        trust: ReportTrust,
+        fresh: &FreshKeys,
+        is_selected: &dyn Fn(&UnitName) -> bool,
+    ) -> ConditionPlan {
+        let plan = self.sources.with_facts(&cache.cluster, &cache.snapshot, trust, fresh, |facts| {
+            plan_conditions(
+                facts,
+                &mut self.timers,
+                is_selected,
+                self.began.elapsed(),
+                RecordTime::new(wall_time()),
+            )
+        });
+        if let Some(offset) = plan.recheck_at {
+            self.recheck_by(self.began + offset);
+        }
+        plan
+    }
+
+    /// Plans the steps again from linearizable reads of their keys. A mirror may not have loaded yet, or may lag behind
+    /// the request that a user made after setting a key.
+    async fn confirm(
+        &mut self,
+        plan: &mut ConditionPlan,
+        cache: &ClusterCache,
+        client: &Client,
+        trust: ReportTrust,
+    ) -> Result<(), ClientError> {
+        let steps = || plan.steps.iter().chain(&plan.restarts);
+        let mut paths: BTreeSet<&str> = steps().flat_map(|it| &it.keys).map(String::as_str).collect();
+        if paths.is_empty() {
+            return Ok(());
+        }
+        if paths.len() > MAX_SINGLE_READS {
+            let options =
+                steps().filter_map(|it| cache.cluster.units.get(&it.unit)?.options.conditions.as_deref());
+            paths = options.flat_map(|it| it.key_paths()).map(watch_root).collect();
+        }
+        let trees =
+            try_join_all(paths.iter().map(|path| client.read_keys_if_permitted(path)).collect::<Vec<_>>())
+                .await?;
+        let fresh = paths.into_iter().map(String::from).zip(trees).collect();
+        let units: BTreeSet<_> = steps().map(|it| &it.unit).collect();
+        // Restarts can be planned only for whole groups.
+        let may_restart = |unit: &&UnitName| {
+            cache.cluster.units[*unit].options.conditions.as_ref().is_some_and(|it| !it.restart_on.is_empty())
+        };
+        let groups: BTreeSet<&str> = units.iter().copied().filter(may_restart).map(restart_group).collect();
+        let is_selected = |unit: &UnitName| units.contains(unit) || groups.contains(restart_group(unit));
+        let mut confirmed = self.plan(cache, trust, &fresh, &is_selected);
+        if confirmed.steps.len() < plan.steps.len() {
+            self.recheck_by(Instant::now() + RETRY_DELAY);
+        }
+        let others = plan.blocked_starts.iter().filter(|(unit, _)| !is_selected(unit));
+        confirmed.blocked_starts.extend(others.map(|(unit, blocker)| (unit.clone(), blocker.clone())));
+        add_authors(client, &mut confirmed.steps).await;
+        *plan = confirmed;
+        Ok(())
+    }
+}
+
+fn write_for(cluster: &ClusterState, step: &ConditionStep, since: &str) -> Option<(String, Option<String>)> {
+    let unit = &step.unit;
+    let (key, value) = match &step.global_on {
+        Some(id) => (
+            model::unit_assignment_key(id, unit),
+            serde_json::to_string(&global_assignment_after_step(cluster, id, step)?),
+        ),
+        None => (
+            model::placement_key(unit),
+            serde_json::to_string(&apply_step(cluster.placements.get(unit)?, step.clone(), since)),
+        ),
+    };
+    Some((key, Some(value.ok()?)))
+}
+
+/// Names in each step the user who last changed its keys, as far as the store's journal tells in time.
+async fn add_authors(client: &Client, steps: &mut [ConditionStep]) {
+    let keys: BTreeSet<String> = steps.iter().flat_map(|it| &it.causing_keys).cloned().collect();
+    let reads: Vec<_> = keys.iter().take(MAX_SINGLE_READS).map(|key| last_change(client, key)).collect();
+    let changes: BTreeMap<_, _> = keys.iter().zip(join_all(reads).await).collect();
+    for step in steps {
+        let newest = step.causing_keys.iter().filter_map(|key| changes.get(key)?.as_ref()).max();
+        if let (Some(state), Some((_, user))) = (&mut step.state, newest) {
+            state.changed_by.clone_from(user);
+        }
+    }
+}
+
+/// Returns the index and the user of the last change at or below `key`.
+async fn last_change(client: &Client, key: &str) -> Option<(u64, Option<String>)> {
+    let query = JournalQuery { newest_first: true, limit: 1, ..JournalQuery::for_key(key, true) };
+    let entry =
+        timeout(AUTHOR_TIMEOUT, client.read_journal(&query)).await.ok()?.ok()?.entries.into_iter().next()?;
+    Some((entry.index, entry.user))
+}
