@@ -26,6 +26,12 @@ pub enum RecordKey {
     RebootShare,
     RebootdInfo,
     HandledTriggers,
+    RebootPolicy,
+    PatchOrder,
+    PatchSchedule,
+    PatchProgress,
+    PatchReport,
+    PatchPackages,
     Run,
     RunExecution,
     RunAssignment((MachineId, RunId)),
@@ -60,7 +66,7 @@ impl RecordKey {
             "refused" => model::parse_refused_machine_key(key).map(Self::RefusedMachine),
             "guards" => model::parse_lease_guard_key(key).map(Self::LeaseGuard),
             "budgets" => budget::parse_budget_key(key).map(|name| Self::Budget(name.into())),
-            "reboot" => Self::parse_below_reboot_group(rest.split_once('/')?.1),
+            "reboot" | "patch" => Self::parse_below_group(directory, rest.split_once('/')?.1),
             "runs" => match run::parse_run_key(key)?.1 {
                 RunKeyKind::Run => Some(Self::Run),
                 RunKeyKind::Execution(_) | RunKeyKind::AbandonedExecution(_) => Some(Self::RunExecution),
@@ -76,16 +82,26 @@ impl RecordKey {
         }
     }
 
-    fn parse_below_reboot_group(path: &str) -> Option<Self> {
-        match path.split_once('/').map(|(kind, id)| (kind, id.parse())) {
-            Some(("holders", Ok(id))) => Some(Self::Reboot(id)),
-            Some(("requests", Ok(_))) => Some(Self::RebootRequest),
-            Some(("pauses", Ok(_))) => Some(Self::RebootPause),
-            Some(("members", Ok(_))) => Some(Self::RebootdInfo),
-            Some(("answered", Ok(_))) => Some(Self::HandledTriggers),
-            None if path == "pause" => Some(Self::RebootPause),
-            None if path == "share" => Some(Self::RebootShare),
-            _ => None,
-        }
+    /// Parses the `path` below `/muster/DIRECTORY/GROUP`.
+    fn parse_below_group(directory: &str, path: &str) -> Option<Self> {
+        let (kind, id) = match path.split_once('/') {
+            Some((kind, id)) => (kind, Some(id.parse().ok()?)),
+            None => (path, None),
+        };
+        Some(match (directory, kind, id) {
+            ("reboot", "holders", Some(id)) => Self::Reboot(id),
+            ("reboot", "requests", Some(_)) => Self::RebootRequest,
+            ("reboot", "pause", None) | ("reboot", "pauses", Some(_)) => Self::RebootPause,
+            ("reboot", "members", Some(_)) => Self::RebootdInfo,
+            ("reboot", "answered", Some(_)) => Self::HandledTriggers,
+            ("reboot", "share", None) => Self::RebootShare,
+            ("reboot", "policy", None) => Self::RebootPolicy,
+            ("patch", "rollout", None) => Self::PatchOrder,
+            ("patch", "schedule", None) => Self::PatchSchedule,
+            ("patch", "progress", None) => Self::PatchProgress,
+            ("patch", "machines", Some(_)) => Self::PatchReport,
+            ("patch", "packages", Some(_)) => Self::PatchPackages,
+            _ => return None,
+        })
     }
 }

@@ -6,11 +6,13 @@ use serde::de::DeserializeOwned;
 
 use super::record_key::RecordKey;
 use super::table::{Invalid, Row, Table, set_entry};
+use crate::config::RebootPolicy;
 use crate::ids::{AdmissionId, MachineId, UnitName};
 use crate::model::records::adoption::{AdoptedUnit, AdoptedUnitReport, AdoptionRecord};
 use crate::model::records::budget::{Budget, MaxUnavailable};
 use crate::model::records::certificate::{AdmissionRecord, AuthorityRecord, RevocationRecord};
 use crate::model::records::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
+use crate::model::records::patch;
 use crate::model::records::reboot::{HandledTriggers, RebootPause, RebootRecord, RebootRequest, RebootdInfo};
 use crate::model::records::run::{ExecutionRecord, RunAssignment, RunId, RunRecord};
 use crate::model::records::store_nodes::StoreNodes;
@@ -127,6 +129,14 @@ impl Snapshot {
             RecordKey::RebootPause => validate::<RebootPause>(key, file),
             RecordKey::RebootdInfo => validate::<RebootdInfo>(key, file),
             RecordKey::HandledTriggers => validate::<HandledTriggers>(key, file),
+            RecordKey::RebootPolicy => {
+                file.and_then(|file| Some(Invalid::new(key, &RebootPolicy::from_json(&file.value).err()?)))
+            }
+            RecordKey::PatchOrder => validate::<patch::RolloutOrder>(key, file),
+            RecordKey::PatchSchedule => validate::<patch::PatchSchedule>(key, file),
+            RecordKey::PatchProgress => validate::<patch::RolloutProgress>(key, file),
+            RecordKey::PatchReport => validate::<patch::PatchReport>(key, file),
+            RecordKey::PatchPackages => validate::<patch::FrozenPackages>(key, file),
             RecordKey::Run => validate::<RunRecord>(key, file),
             RecordKey::RunExecution => validate::<ExecutionRecord>(key, file),
             RecordKey::Authority => validate::<AuthorityRecord>(key, file),

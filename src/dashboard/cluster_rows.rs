@@ -165,6 +165,9 @@ fn problem_kind(record: Option<RecordKey>) -> &'static str {
         Some(Reboot(_) | RebootRequest | RebootPause | RebootShare | RebootdInfo | HandledTriggers) => {
             "reboot"
         }
+        Some(RebootPolicy | PatchOrder | PatchSchedule | PatchProgress | PatchReport | PatchPackages) => {
+            "reboot"
+        }
         _ => "store",
     }
 }

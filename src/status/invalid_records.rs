@@ -40,6 +40,10 @@ pub fn repair_advice(key: &str) -> String {
         Some(Budget(_)) => ("moves, updates and reboots are blocked", remove),
         Some(Reboot(_)) => ("the machine counts as rebooting", remove),
         Some(RebootPause) => ("reboots are blocked", remove),
+        Some(RebootPolicy) => ("reboots are blocked", restore),
+        Some(PatchOrder | PatchSchedule | PatchProgress | PatchReport | PatchPackages) => {
+            ("the patch rollout cannot continue", restore)
+        }
         Some(RebootdInfo) => ("the record is ignored", restart("muster-rebootd")),
         Some(Run | RunExecution) => ("the run may not finish", restore),
         Some(Admission(_) | Revocation(_) | Authority | StoreNodes) => {

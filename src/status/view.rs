@@ -13,6 +13,7 @@ use crate::model::records::adoption::{ADOPTED_UNITS_DIR, AdoptedUnit};
 use crate::model::records::budget::BUDGETS_DIR;
 use crate::model::records::certificate::ADMISSIONS_DIR;
 use crate::model::records::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
+use crate::model::records::patch::PATCH_DIR;
 use crate::model::records::run::RUNS_DIR;
 use crate::model::records::unit::{PartitionPolicy, PlacementRecord, UnitRecord, UnitState};
 use crate::model::records::update::UpdateProgress;
@@ -24,7 +25,7 @@ use crate::model::{
 /// Every directory whose records count for the cluster's health.
 pub const ALL_RECORDS: Directories<'static> = Directories {
     required: &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR],
-    optional: &[REFUSED_MACHINES_DIR, CERTIFICATES_DIR, BUDGETS_DIR, REBOOT_DIR, RUNS_DIR],
+    optional: &[REFUSED_MACHINES_DIR, CERTIFICATES_DIR, BUDGETS_DIR, REBOOT_DIR, PATCH_DIR, RUNS_DIR],
 };
 
 /// The cluster's units and machines. Invalid records are only in `snapshot` and `parse_errors`.

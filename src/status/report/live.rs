@@ -45,7 +45,7 @@ pub struct StatusWatcher<'a> {
     /// Store index at which the reboot lock was last modified, as of the previous report. The lock is polled instead of
     /// watched, because read-only users may not watch its directory.
     reboot_lock_index: Option<u64>,
-    /// Store index of the last change to the patch rollout, which is polled too.
+    /// Store index of the last change to the patch rollout, as of the previous report.
     patch_index: Option<u64>,
     ca_warnings: CachedReportPart<Vec<String>>,
     reboot: CachedReportPart<RebootGroupStatus>,
@@ -88,9 +88,7 @@ impl<'a> StatusWatcher<'a> {
         let (Ok(semaphore), Some(view)) = (semaphore, self.cluster.view()) else {
             return fetch::fetch_report(client, group).await;
         };
-        // The reboot status reports a lasting error of this read.
-        let progress = client.read_value(&PatchRecords::new(client, group).progress_key()).await;
-        let index = progress.ok().flatten().map(|file| file.modified_index);
+        let index = view.snapshot.indexes.get(&PatchRecords::new(client, group).progress_key()).copied();
         if std::mem::replace(&mut self.patch_index, index) != index {
             self.reboot.value = None;
         }

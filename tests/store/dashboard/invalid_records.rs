@@ -29,7 +29,8 @@ async fn an_invalid_record_of_any_kind_is_a_problem_until_it_is_removed() {
         assignments/m1/a.service budgets/b runs/3f80ac12/run runs/3f80ac12/machines/m1 reboot/default/holders/m1 \
         reboot/db/requests/m1 reboot/db/pause reboot/db/pauses/m1 reboot/db/share reboot/db/members/m1 \
         reboot/db/answered/m1 certificates/admissions/0123456789abcdef certificates/barred/0123456789abcdef \
-        certificates/authority certificates/members";
+        certificates/authority certificates/members reboot/db/policy patch/db/rollout patch/db/schedule \
+        patch/db/progress patch/db/machines/m1 patch/db/packages/m1";
     for key in keys.split(' ').map(|key| format!("/muster/{key}")) {
         put(&root, &key, "{").await;
         let (status, text) = run_as(&url, "vic", "status");
