@@ -17,6 +17,7 @@ use crate::config::{
 };
 use crate::enrollment::{EnrollmentDir, EnrollmentFile};
 use crate::setup::machine_id::MachineIdChange;
+use crate::systemd::systemctl::active_state;
 use crate::systemd::systemctl::read_properties;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -181,7 +182,7 @@ async fn check_machine_id_and_setup(source: &impl SettingsSource) -> Option<Find
     // Enabling these two services is the last step of `muster init` and `muster join`.
     for unit in ["muster-agent.service", "muster-rebootd.service"] {
         let state = read_properties(unit, &["UnitFileState", "ActiveState"]).await?;
-        if state.get("UnitFileState")? != "disabled" || state.get("ActiveState")? != "inactive" {
+        if state.get("UnitFileState")? != "disabled" || !active_state(&state).is_inactive() {
             return None;
         }
     }

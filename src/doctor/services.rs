@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::Finding;
+use crate::model::ActiveState;
 use crate::setup::services::last_error_line;
 use crate::store::StoreNodePhase;
+use crate::systemd::systemctl::active_state;
 use crate::systemd::systemctl::{read_properties, version};
 
 const MIN_SYSTEMD_VERSION: u32 = 252;
@@ -63,8 +65,7 @@ pub(super) async fn check_services() -> Vec<Finding> {
     for (check, unit, text) in CHECKED_SERVICES {
         findings.extend(match read_properties(unit, &QUERIED_PROPERTIES).await {
             Some(mut unit_properties) => {
-                if (is_starting(&unit_properties)
-                    || unit_properties.get("ActiveState").is_some_and(|state| state == "failed"))
+                if (is_starting(&unit_properties) || active_state(&unit_properties).is_failed())
                     && let Some(reason) = last_error_line(unit).await
                 {
                     unit_properties.insert(LAST_LOGGED_ERROR_KEY.into(), reason);
@@ -80,8 +81,8 @@ pub(super) async fn check_services() -> Vec<Finding> {
 /// Whether a unit is activating, or is a store node that has not joined its cluster yet.
 fn is_starting(properties: &BTreeMap<String, String>) -> bool {
     let has_property = |name: &str, value: &str| properties.get(name).is_some_and(|actual| actual == value);
-    has_property("ActiveState", "activating")
-        || has_property("ActiveState", "active")
+    active_state(properties).is_starting()
+        || active_state(properties).is_running()
             && has_property("StatusText", StoreNodePhase::Joining.systemd_status_line())
 }
 
@@ -109,17 +110,18 @@ fn check_unit(check: &'static str, unit_properties: &BTreeMap<String, String>, t
         return vec![fault];
     }
     let mut findings = Vec::new();
-    let (is_enabled, active) = (property("UnitFileState").starts_with("enabled"), property("ActiveState"));
+    let (is_enabled, active) =
+        (property("UnitFileState").starts_with("enabled"), active_state(unit_properties));
     match active {
         // `muster leave` can leave a unit disabled and failed.
-        "failed" if !is_enabled => return vec![Finding::ok(check, "not enabled on this machine")],
-        "failed" if !property(LAST_LOGGED_ERROR_KEY).is_empty() => {
+        ActiveState::Failed if !is_enabled => return vec![Finding::ok(check, "not enabled on this machine")],
+        ActiveState::Failed if !property(LAST_LOGGED_ERROR_KEY).is_empty() => {
             let fix = format!(
                 "fix the error, then run `systemctl restart {check}` (details: `journalctl -u {check}`)"
             );
             findings.push(failed(&format!("has failed: {}", property(LAST_LOGGED_ERROR_KEY)), fix));
         }
-        "failed" => findings.push(failed(
+        ActiveState::Failed => findings.push(failed(
             &format!("has failed ({})", property("Result")),
             format!("run `journalctl -u {check}` for the cause, then `systemctl restart {check}`"),
         )),
@@ -133,10 +135,10 @@ fn check_unit(check: &'static str, unit_properties: &BTreeMap<String, String>, t
                 format!("fix the error (details: `journalctl -u {check}`)"),
             ));
         }
-        "inactive" if is_enabled => {
+        ActiveState::Inactive if is_enabled => {
             findings.push(failed("is not running", format!("systemctl start {check}")))
         }
-        "active" if !is_enabled => {
+        _ if active.is_running() && !is_enabled => {
             findings.push(failed(
                 "is running but not enabled, so it will not start at boot",
                 format!("systemctl enable {check}"),
@@ -160,7 +162,7 @@ fn check_unit(check: &'static str, unit_properties: &BTreeMap<String, String>, t
         findings.push(failed("is still running a binary that was replaced on disk", restart_advice(check)));
     }
     if findings.is_empty() {
-        let state = if active == "inactive" { "not enabled on this machine" } else { active };
+        let state = if active.is_inactive() { "not enabled on this machine" } else { active.as_str() };
         let changed = match property("DropInPaths") {
             "" => String::new(),
             files => format!(", with {files}"),

@@ -187,7 +187,7 @@ pub async fn wait_until_store_ready() -> bool {
         if let Some(properties) = systemctl::read_properties(STORE_UNIT, &["ActiveState", "StatusText"]).await
         {
             let is = |name: &str, value: &str| properties.get(name).is_some_and(|found| found == value);
-            if !is("ActiveState", "active") {
+            if !systemctl::active_state(&properties).is_running() {
                 return false;
             }
             // A version 0.1 node sets no status text. Its unit becomes active only once the node serves requests, so an

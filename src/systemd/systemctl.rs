@@ -15,6 +15,7 @@ use nix::unistd::Pid;
 use tokio::process::Command;
 
 use crate::ids::UnitName;
+use crate::model::ActiveState;
 
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -144,6 +145,11 @@ pub fn kill_cgroup(cgroup: &str) {
             tracing::debug!(%process, %error, "cannot kill a process of the control group");
         }
     }
+}
+
+/// Returns the `ActiveState` among a unit's properties.
+pub fn active_state(properties: &BTreeMap<String, String>) -> ActiveState {
+    properties.get("ActiveState").map_or_else(ActiveState::unknown, |word| word.as_str().into())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ const STATES: Record<Tone, string[]> = {
   ok: ["healthy", "active", "alive", "done"],
   warning: ["degraded", "pending", "unknown", "late", "reverting", "reverted"],
   error: ["failed", "unreachable"],
-  busy: ["rebooting", "activating", "deactivating", "reloading"],
+  busy: ["rebooting", "activating", "deactivating", "reloading", "refreshing"],
   held: ["cordoned", "paused", "canary"],
   idle: [],
 };
@@ -38,3 +38,6 @@ export function byUrgency(a: UnitRow, b: UnitRow): number {
   const [aSince, bSince] = [a.since ?? "", b.since ?? ""];
   return Number(b.active === "failed") - Number(a.active === "failed") || Number(bSince > aSince) - Number(bSince < aSince);
 }
+
+/** Whether systemd's state counts as running, as in `ActiveState::is_running` on the server. */
+export const isRunning = (active: string) => ["active", "reloading", "refreshing"].includes(active);

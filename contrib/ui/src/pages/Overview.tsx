@@ -10,7 +10,7 @@ import { MemberTable, UnitTable } from "../components/tables";
 import { count, number } from "../format";
 import { href } from "../router";
 import { useSignal } from "../signal";
-import { byUrgency } from "../states";
+import { byUrgency, isRunning } from "../states";
 
 const MAX_UNITS = 6;
 const MAX_EVENTS = 16;
@@ -39,7 +39,7 @@ function Health({ cluster }: { cluster: Cluster }) {
   useTitle(title);
   const figures: [label: string, part: number, total?: number][] = [
     ["machines present", cluster.machines.rows.filter((machine) => machine.present).length, cluster.machines.rows.length],
-    ["units active", cluster.units.rows.filter((row) => row.active === "active").length],
+    ["units active", cluster.units.rows.filter((row) => isRunning(row.active)).length],
     ["members healthy", cluster.members.rows.filter((member) => member.healthy).length, cluster.members.rows.length],
   ];
   return (

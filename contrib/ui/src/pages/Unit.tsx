@@ -27,7 +27,7 @@ import { UnitTable, desiredLabel } from "../components/tables";
 import { useFetched } from "../fetched";
 import { withQuery } from "../http";
 import type { Route } from "../router";
-import { attentionFirst, byUrgency, isTemplate, templateOf, unitState } from "../states";
+import { attentionFirst, byUrgency, isRunning, isTemplate, templateOf, unitState } from "../states";
 
 const MAX_DETAILED_FAILURES = 3;
 
@@ -195,7 +195,7 @@ export function Unit({ name }: Route) {
   const timeline = useSubjectEvents({ unit: name }, version);
   const unit = detail.data;
   const own = rows.filter((row) => row.name === name);
-  const worst = own.filter((row) => row.attention).sort(byUrgency)[0] ?? own.find((row) => row.active === "active") ?? own[0];
+  const worst = own.filter((row) => row.attention).sort(byUrgency)[0] ?? own.find((row) => isRunning(row.active)) ?? own[0];
   return (
     <>
       <PageHeader title={name} status={worst && <State {...unitState(worst)} />}>

@@ -6,12 +6,12 @@ import { Choice, FilterInput, PageHeader } from "../components/basics";
 import { UnitTable } from "../components/tables";
 import { matcher } from "../format";
 import { type Route, setQuery } from "../router";
-import { isTemplate, unitState } from "../states";
+import { isRunning, isTemplate, unitState } from "../states";
 
 const FILTERS: { value: string; label: string; test(row: UnitRow): boolean }[] = [
   { value: "", label: "All", test: () => true },
   { value: "attention", label: "Need attention", test: (row) => row.attention },
-  { value: "active", label: "Active", test: (row) => row.active === "active" },
+  { value: "active", label: "Active", test: (row) => isRunning(row.active) },
   { value: "inactive", label: "Inactive", test: (row) => unitState(row).label === "inactive" },
   { value: "templates", label: "Templates", test: (row) => isTemplate(row.name) },
 ];
