@@ -157,4 +157,17 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn installers_count_only_if_they_apply_updates() {
+        let installs =
+            |unit: &str, text: &str| !find_installers(&[unit.to_string()].into(), |_| text.into()).is_empty();
+        assert!(installs("apt-daily-upgrade.timer", "APT::Periodic::Unattended-Upgrade \"1\";"));
+        assert!(!installs("apt-daily-upgrade.timer", "APT::Periodic::Unattended-Upgrade \"0\";"));
+        assert!(
+            installs("dnf-automatic.timer", "apply_updates = yes") && !installs("dnf-automatic.timer", "")
+        );
+        assert!(installs(BOOTC_UNIT, ""));
+        assert_eq!(managers_with(&[BOOTC_UNIT], "", ""), [BOOTC_UNIT]);
+    }
 }
