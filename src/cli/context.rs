@@ -9,17 +9,11 @@ use clap::{Args, ValueEnum};
 use super::terminal::password;
 use super::terminal::say::{Format, MessageStyle};
 use super::{EX_USAGE, Failure};
+use crate::client::StoreFault;
 use crate::config::{
     ClientFragment, ClientSettings, ClientTlsFragment, Config, ConfigSection, DEFAULT_PATHS, HumanDuration,
 };
 use crate::heartbeat::export::ServiceListFormat;
-
-/// Start of the client's error message when all endpoints are unavailable.
-const STORE_UNAVAILABLE_MESSAGE_PREFIX: &str = "no store endpoint is available";
-
-/// Parts of the client's error message when the server has no v2 API.
-pub(super) const NO_V2_API_ERROR_SUBSTRINGS: [&str; 2] =
-    ["not an etcd v2 API response", "404 page not found"];
 
 /// Flags that every command takes.
 #[derive(Args, Clone, Debug)]
@@ -194,13 +188,10 @@ impl Context {
     /// API, or the store is unreachable and no cluster is configured.
     pub fn add_hint_to_failure(&self, failure: Failure) -> Failure {
         let message = match self.no_cluster_hint() {
-            Some(hint)
-                if failure.message.contains(STORE_UNAVAILABLE_MESSAGE_PREFIX)
-                    && !failure.message.contains(hint) =>
-            {
+            Some(hint) if failure.fault == Some(StoreFault::Unreachable) => {
                 format!("{}\n{hint}", failure.message)
             }
-            _ if NO_V2_API_ERROR_SUBSTRINGS.iter().all(|part| failure.message.contains(part)) => format!(
+            _ if failure.fault == Some(StoreFault::NoV2Api) => format!(
                 "{}\nmuster: if this is an etcd without the v2 API, set `api = 3` in [client], or MUSTER_CLIENT_API=3",
                 failure.message
             ),
@@ -283,19 +274,4 @@ impl Context {
 
 fn is_permission_denied(file: &Path) -> bool {
     std::fs::File::open(file).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::client::ClientError;
-
-    #[test]
-    fn unavailable_prefix_matches_the_client_error() {
-        assert!(
-            ClientError::Unavailable { attempts: Vec::new() }
-                .to_string()
-                .starts_with(STORE_UNAVAILABLE_MESSAGE_PREFIX)
-        );
-    }
 }

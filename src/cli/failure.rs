@@ -6,9 +6,15 @@ use std::io::ErrorKind;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
+use crate::client::{BackupTransferError, ClientError, JournalError, RecordError, StoreFault};
 use crate::config::ConfigError;
 use crate::daemon::logging::LogFilterError;
+use crate::enrollment::EnrollmentError;
+use crate::heartbeat::HeartbeatError;
+use crate::lock::LockSessionError;
 use crate::ops::OpsError;
+use crate::reboot::RebootError;
+use crate::schedule::budget::BudgetError;
 use crate::setup::SetupError;
 use crate::store::backup::file::BackupFileError;
 
@@ -25,21 +31,23 @@ pub struct Failure {
     /// Error message for the user, including what to do next. If it is empty, the command fails without printing a
     /// message.
     pub message: String,
+    /// Selects a hint about the client's settings. Only `From` finds it in an error.
+    pub fault: Option<StoreFault>,
 }
 
 impl Failure {
     /// Creates a runtime failure with status 1.
     pub fn new(message: impl Display) -> Self {
-        Self { code: 1, message: message.to_string() }
+        Self::with_code(1, message)
     }
 
     /// Creates a usage or configuration failure with status 64.
     pub fn usage(message: impl Display) -> Self {
-        Self { code: EX_USAGE, message: message.to_string() }
+        Self::with_code(EX_USAGE, message)
     }
 
     pub fn with_code(code: u8, message: impl Display) -> Self {
-        Self { code, message: message.to_string() }
+        Self { code, message: message.to_string(), fault: None }
     }
 }
 
@@ -71,9 +79,31 @@ impl<E: Display + Any> From<E> for Failure {
                 Self::new(format!("{error}; use --force to override"))
             }
             _ if is_usage => Self::usage(error),
-            _ => Self::new(error),
+            _ => Self { fault: find_store_fault(any), ..Self::new(&error) },
         }
     }
+}
+
+/// Returns the fault of the client error that `error` is or wraps.
+fn find_store_fault(error: &dyn Any) -> Option<StoreFault> {
+    macro_rules! look_into {
+        ($cause:ident: $($wrapper:pat),+) => {
+            $(if let Some($wrapper) = error.downcast_ref() { return $cause.fault(); })+
+        };
+    }
+    look_into!(cause:
+        BackupTransferError::Client(cause),
+        BudgetError::Store(cause) | BudgetError::Update(RecordError::Store(cause)),
+        EnrollmentError::Store(cause) | EnrollmentError::Renewal { cause, .. },
+        HeartbeatError::Store { cause, .. },
+        JournalError::Client(cause),
+        LockSessionError::Store(cause),
+        OpsError::Store(cause),
+        RebootError::Store { cause, .. },
+        RecordError::Store(cause),
+        SetupError::Store(cause) | SetupError::Update(RecordError::Store(cause))
+    );
+    error.downcast_ref().and_then(ClientError::fault)
 }
 
 /// Returns the failure to listen with `message`. If the address is in use, adds that `service` may already be running.

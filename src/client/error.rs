@@ -49,6 +49,13 @@ pub struct FailedAttempt {
     pub kind: FailureKind,
 }
 
+/// A condition that makes every request fail, and that the client's settings may be to blame for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreFault {
+    Unreachable,
+    NoV2Api,
+}
+
 /// The reason why a request failed at one endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureKind {
@@ -178,8 +185,14 @@ impl ClientError {
         matches!(self, Self::Unavailable { .. })
     }
 
-    pub fn is_v2_api_missing(&self) -> bool {
-        matches!(self, Self::Malformed { attempt } if attempt.kind == FailureKind::NoRoute { is_go_server: true })
+    pub fn fault(&self) -> Option<StoreFault> {
+        match self {
+            Self::Unavailable { .. } => Some(StoreFault::Unreachable),
+            Self::Malformed { attempt } if attempt.kind == (FailureKind::NoRoute { is_go_server: true }) => {
+                Some(StoreFault::NoV2Api)
+            }
+            _ => None,
+        }
     }
 
     fn has_code(&self, code: u32) -> bool {

@@ -37,7 +37,7 @@ pub use api::record::{RecordError, Swap};
 pub use api::{probe, prometheus};
 pub use endpoints::backoff::{Backoff, jitter};
 pub use endpoints::srv;
-pub use error::{ClientError, EtcdError, FailedAttempt, FailureKind};
+pub use error::{ClientError, EtcdError, FailedAttempt, FailureKind, StoreFault};
 pub use grpc::{V3Client, V3ClientError, V3Stream, V3Watch};
 pub use options::{DeleteOptions, GetOptions, PutOptions};
 pub use response::{

@@ -22,7 +22,7 @@ use std::fmt::Display;
 use url::Url;
 
 use crate::agent::units::files::AgentFileError;
-use crate::client::ClientError;
+use crate::client::{ClientError, RecordError};
 use crate::config::ConfigError;
 use crate::enrollment::{EnrollmentDir, EnrollmentError};
 use crate::trust::authority::AuthorityError;
@@ -56,7 +56,9 @@ pub enum SetupError {
     #[error(transparent)]
     AgentFile(#[from] AgentFileError),
     #[error(transparent)]
-    Record(#[from] serde_json::Error),
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Update(#[from] RecordError),
     #[error(transparent)]
     Io(#[from] std::io::Error),
 }

@@ -1,5 +1,7 @@
 //! Tests help texts and usage errors.
 
+use std::io::{Read, Write};
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
@@ -206,4 +208,33 @@ fn muster_without_arguments_prints_the_grouped_help() {
     assert_eq!(text(&output.stdout), text(&muster(&["-h"]).stdout));
     assert!(COMMAND_GROUPS.iter().all(|heading| !section_entries(&text(&output.stdout), heading).is_empty()));
     assert!(expect_usage_error(&muster(&["no-such-command"])).contains("no-such-command"));
+}
+
+/// These commands wrap the client's error in different types.
+#[test]
+fn a_store_without_the_v2_api_gets_a_hint_from_every_kind_of_command() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
+    let endpoint = listener.local_addr().expect("an address").to_string();
+    std::thread::spawn(move || {
+        let response = b"HTTP/1.1 404 Not Found\r\nConnection: close\r\n\r\n404 page not found\n";
+        for mut stream in listener.incoming().flatten() {
+            let _ = stream.read(&mut [0; 4096]).and_then(|_| stream.write_all(response));
+        }
+    });
+    let commands = "status,member ls,token ls,cert rotate-ca --status,unit ls,unit stop a b,unit start a b,\
+                    machine cordon m,budget ls,reboot status,heartbeat ls,lock ls,run ls";
+    for command in commands.split(',') {
+        let arguments: Vec<_> =
+            ["--endpoints", &endpoint, "--timeout", "60s"].into_iter().chain(command.split(' ')).collect();
+        let error = text(&muster(&arguments).stderr);
+        assert!(error.contains("set `api = 3` in [client]"), "{command}: {error}");
+    }
+}
+
+#[test]
+fn a_daemon_whose_port_is_taken_suggests_that_it_already_runs() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
+    let address = listener.local_addr().expect("an address").to_string();
+    let error = text(&muster(&["--endpoints", &address, "dns", "--metrics", &address]).stderr);
+    assert!(error.contains("muster-dns or another program is already running there"), "{error}");
 }

@@ -183,7 +183,7 @@ impl WhyArgs {
             }
         }
         let id = machines.find_or_parse_id(&self.name).map_err(|error| match is_machine {
-            true => Failure::new(error),
+            true => Failure::from(error),
             false => Failure::new(format!("no unit is named {}, and {error}", self.name)),
         })?;
         let explanation =

@@ -67,7 +67,7 @@ pub(in crate::cli) fn main() -> ExitCode {
     match run(&argv) {
         Ok(()) => ExitCode::SUCCESS,
         // locksmithctl prints errors without a program name.
-        Err(Failure { code, message }) => {
+        Err(Failure { code, message, .. }) => {
             if !message.is_empty() {
                 errln!("{message}");
             }

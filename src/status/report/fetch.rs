@@ -53,7 +53,7 @@ pub async fn build_report(
         // Ignore errors: the `members` part already reports an unreachable store.
         store_warnings: statuses.ok().flatten().as_ref().map(store_warnings).unwrap_or_default(),
         is_access_denied: denied,
-        lacks_v2_api: cluster.as_ref().is_err_and(ClientError::is_v2_api_missing),
+        fault: members.as_ref().err().or(cluster.as_ref().err()).and_then(ClientError::fault),
         members: ReportPart::from(members),
         cluster: ReportPart::from(cluster),
         reboot: ReportPart::from(reboot),

@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use super::{ReportPart, StatusReport};
+use crate::client::StoreFault;
 use crate::enrollment::certificates::MACHINE_REMOVED_MESSAGE;
 use crate::status::invalid_records::invalid_record_problems;
 use crate::status::members::{member_name, unhealthy_members_problem};
@@ -43,7 +44,7 @@ pub fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHealth, V
     if report.key_read_error().is_some() {
         return match report.is_access_denied {
             _ if report.removed => (OverallHealth::Refused, vec![MACHINE_REMOVED_MESSAGE.into()]),
-            _ if report.lacks_v2_api => {
+            _ if report.fault == Some(StoreFault::NoV2Api) => {
                 let reason = "the store serves no v2 API; set `api = 3` in [client], or MUSTER_CLIENT_API=3";
                 (OverallHealth::Refused, vec![reason.into()])
             }
@@ -102,7 +103,7 @@ mod tests {
             reboot: missing(),
             heartbeats: missing(),
             is_access_denied: denied,
-            lacks_v2_api: false,
+            fault: None,
             removed: false,
         }
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::client::MemberInfo;
+use crate::client::{MemberInfo, StoreFault};
 use crate::heartbeat::list::HeartbeatStatus as Heartbeat;
 use crate::ids::MachineId;
 use crate::model::options::resources::ResourceAmounts;
@@ -46,7 +46,7 @@ pub struct StatusReport {
     #[serde(skip)]
     pub is_access_denied: bool,
     #[serde(skip)]
-    pub lacks_v2_api: bool,
+    pub fault: Option<StoreFault>,
     /// This machine has been removed from the cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,

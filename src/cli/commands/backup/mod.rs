@@ -127,8 +127,8 @@ async fn receive_backup(
                 target.write(&bytes)?;
             }
             Ok(None) => break,
-            Err(error @ BackupTransferError::Interrupted(_)) => return Ok(Err(Failure::new(error))),
-            Err(error) => return Err(Failure::new(error)),
+            Err(error @ BackupTransferError::Interrupted(_)) => return Ok(Err(Failure::from(error))),
+            Err(error) => return Err(Failure::from(error)),
         }
         if let Err(error) = verify_available_chunks(&mut reader) {
             return Ok(Err(invalid_backup_failure(download, &error)));

@@ -2,8 +2,7 @@
 
 use jiff::Timestamp;
 
-use crate::cli::terminal::say;
-use crate::cli::terminal::table;
+use crate::cli::terminal::{say, table};
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::clock::wall_time;
@@ -28,7 +27,7 @@ pub(super) struct Args {
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
     let name = args.name.or(args.service);
-    let listing = block_on(async { list_heartbeats(&client, name.as_deref()).await.map_err(Failure::new) })?;
+    let listing = block_on(async { list_heartbeats(&client, name.as_deref()).await.map_err(Failure::from) })?;
     let heartbeats = listing.heartbeats;
     if let Some(list_format) = context.service_format {
         let domain = DnsSettings::try_from(context.section::<DnsFragment>()?)?.domain;

@@ -130,10 +130,10 @@ pub(in crate::cli) fn new_lock_ticket(slots: u32, value: Option<String>) -> Resu
 }
 
 fn lock_failure(error: LockSessionError) -> Failure {
-    Failure::with_code(
-        if matches!(error, LockSessionError::Timeout) { LOCK_NOT_HELD_EXIT_STATUS } else { 1 },
-        error.to_string(),
-    )
+    match error {
+        LockSessionError::Timeout => Failure::with_code(LOCK_NOT_HELD_EXIT_STATUS, error),
+        _ => error.into(),
+    }
 }
 
 /// Runs the command while the lock is held. Returns `None` if the lock was lost and the command was terminated.

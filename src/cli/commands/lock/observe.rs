@@ -1,7 +1,6 @@
 //! Lists locks and observes elections.
 
-use crate::cli::terminal::say;
-use crate::cli::terminal::table;
+use crate::cli::terminal::{say, table};
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::{Client, ClientError};
 use crate::clock::wall_time;
@@ -73,7 +72,7 @@ pub(super) fn observe_leader(name: &str, once: bool, context: &Context) -> Resul
             last_printed = Some(current_leader);
             match client.watch(&directory, true, Some(index)).next().await {
                 Ok(_) | Err(ClientError::HistoryCleared { .. }) => {}
-                Err(error) => return Err(Failure::new(error)),
+                Err(error) => return Err(Failure::from(error)),
             }
         }
     })

@@ -21,7 +21,7 @@ pub(super) async fn with_retries<T>(
     let on_error = |error: RebootError| {
         refusals += usize::from(matches!(&error, RebootError::Store { cause, .. } if cause.is_denied()));
         if refusals == MAX_ACCESS_DENIED_ERRORS || matches!(error, RebootError::NoGroup(_)) {
-            return Err(Failure::new(error));
+            return Err(Failure::from(error));
         }
         let message = error.to_string();
         if error_log.should_log(&message).is_some() {

@@ -57,7 +57,10 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
                 if context.output == Format::Json {
                     jsonln!(json!({ "health": health, "problems": [error] }));
                 }
-                return Err(Failure::with_code(health.exit_status(), error));
+                return Err(Failure {
+                    fault: report.fault,
+                    ..Failure::with_code(health.exit_status(), error)
+                });
             }
             options.colours.print(context.output, &format_report(&report, context.output, options)?)?;
             return match assess_health(&report, wall_time()).0.exit_status() {

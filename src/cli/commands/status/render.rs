@@ -326,7 +326,7 @@ mod tests {
         let report = StatusReport {
             ca_warnings: vec!["It is being changed".into()],
             is_access_denied: false,
-            lacks_v2_api: false,
+            fault: None,
             store_warnings: Vec::new(),
             removed: false,
             members: ReportPart::Read(vec![member("m1", "http", None)]),
@@ -393,7 +393,7 @@ mod tests {
         StatusReport {
             ca_warnings: vec![],
             is_access_denied: false,
-            lacks_v2_api: false,
+            fault: None,
             store_warnings: Vec::new(),
             removed: false,
             members: ReportPart::Read(vec![member("m1", "https", Some(86_400))]),

@@ -20,12 +20,12 @@ pub(super) fn label_failures_by_unit(failed: Vec<(String, Failure)>) -> Vec<Fail
             groups.push((failure, vec![name]));
         }
     }
-    failures.extend(groups.into_iter().map(|(Failure { code, message }, names)| match names.as_slice() {
-        [name] => Failure::with_code(code, format!("{name}: {message}")),
-        _ => Failure::with_code(
-            code,
-            format!("failed for {} units ({}): {message}", names.len(), names.join(" ")),
-        ),
+    failures.extend(groups.into_iter().map(|(failure, names)| {
+        let label = match names.as_slice() {
+            [name] => name.clone(),
+            _ => format!("failed for {} units ({})", names.len(), names.join(" ")),
+        };
+        Failure { message: format!("{label}: {}", failure.message), ..failure }
     }));
     failures
 }

@@ -337,15 +337,9 @@ fn unit_names(arguments: &[String]) -> Result<Vec<UnitName>, Failure> {
 
 /// Joins failures into one with the highest exit status. Returns `Ok` if there are none.
 fn combine_failures(failures: Vec<Failure>) -> Result<(), Failure> {
-    match failures.as_slice() {
-        [] => Ok(()),
-        [only] => Err(Failure::with_code(only.code, &only.message)),
-        several => {
-            let code = several.iter().map(|failure| failure.code).max().unwrap_or(1);
-            let lines: Vec<&str> = several.iter().map(|failure| failure.message.as_str()).collect();
-            Err(Failure::with_code(code, lines.join("\nmuster: ")))
-        }
-    }
+    let Some(code) = failures.iter().map(|failure| failure.code).max() else { return Ok(()) };
+    let lines: Vec<&str> = failures.iter().map(|failure| failure.message.as_str()).collect();
+    Err(Failure { code, message: lines.join("\nmuster: "), fault: failures.iter().find_map(|it| it.fault) })
 }
 
 #[cfg(test)]

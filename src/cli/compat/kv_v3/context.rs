@@ -11,7 +11,7 @@ use super::output::{
 use crate::cli::Failure;
 use crate::cli::terminal::password;
 use crate::cli::terminal::say::MessageStyle;
-use crate::client::{FailureKind, V3Client, V3ClientError};
+use crate::client::{FailureKind, StoreFault, V3Client, V3ClientError};
 use crate::config::{ClientFragment, ClientSettings, ClientTlsFragment, Credentials};
 use crate::proto::{JsonMessage, ResponseHeader, Rpc, V3Error};
 
@@ -38,7 +38,8 @@ impl V3Context {
             error.is_unavailable() && self.settings.credentials.is_some() && self.is_etcdctl();
         let status =
             if error.is(&V3Error::AuthFailed) || cannot_log_in { CONNECTION_ERROR_EXIT_STATUS } else { 1 };
-        Failure::with_code(status, self.error_text(error))
+        let fault = matches!(error, V3ClientError::Unavailable { .. }).then_some(StoreFault::Unreachable);
+        Failure { fault, ..Failure::with_code(status, self.error_text(error)) }
     }
 
     /// Returns the message for `error`. If the store did not respond and Muster runs as `etcdctl`, returns etcdctl's
