@@ -7,14 +7,13 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::HeartbeatError;
-use crate::client::{Client, DeleteOptions, GetOptions, PutOptions};
+use crate::client::{Client, GetOptions, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
-use crate::model::RecordTime;
-use crate::model::machine_info_key;
 use crate::model::records::heartbeat::{
     HeartbeatCounters, HeartbeatName, HeartbeatRecord, HeartbeatSource, ServiceInfo, heartbeat_key,
 };
+use crate::model::{RecordTime, machine_info_key};
 
 const MAX_CREATE_ATTEMPTS: u32 = 5;
 
@@ -156,11 +155,8 @@ impl HeartbeatSender {
 
     /// Deletes the key, so that watchers see the heartbeat as stopped rather than lost.
     pub async fn stop(&self) -> Result<(), HeartbeatError> {
-        match self.client.delete(&self.key, &DeleteOptions::default()).await {
-            Ok(_) => Ok(()),
-            Err(error) if error.is_not_found() => Ok(()),
-            Err(cause) => Err(HeartbeatError::store("delete the heartbeat")(cause)),
-        }
+        let deleted = self.client.delete_if_present(&self.key, false).await;
+        deleted.map(drop).map_err(HeartbeatError::store("delete the heartbeat"))
     }
 
     fn put_options(&self) -> Result<PutOptions, HeartbeatError> {

@@ -6,13 +6,14 @@ use serde_json::json;
 use url::Url;
 
 use super::{SetupError, failed, usage};
-use crate::client::{Client, GetOptions, PutOptions};
+use crate::client::{Client, PutOptions, Swap};
 use crate::clock::wall_time;
 use crate::enrollment::{EnrollmentDir, EnrollmentFile};
 use crate::model::RecordTime;
 use crate::model::records::token::{
     self as records, JoinRole, JoinToken, TOKEN_RETENTION_SECONDS, TOKENS_DIR,
 };
+use crate::model::tree::VersionedValue;
 use crate::trust::fingerprint::Fingerprint;
 use crate::trust::token::{JoinSecret, MAX_TOKEN_ADDRESSES, ParsedJoinToken, TokenAddress};
 
@@ -115,23 +116,12 @@ pub async fn revoke_all_tokens(client: &Client) -> Result<(), SetupError> {
 
 /// Marks a token as revoked instead of deleting it, so that a later join attempt gets a specific error.
 async fn mark_token_revoked(client: &Client, key: &str) -> Result<(), SetupError> {
-    loop {
-        let node = client.get(key, &GetOptions::linearizable()).await?.node;
-        let mut token: JoinToken = serde_json::from_str(&node.value.unwrap_or_default())?;
-        token.revoked = true;
-        let value = Some(serde_json::to_string(&token)?);
-        let options = PutOptions {
-            value,
-            ttl: Some(TOKEN_RETENTION_SECONDS),
-            prev_index: Some(node.modified_index),
-            ..PutOptions::default()
-        };
-        match client.put(key, &options).await {
-            // A machine used the token concurrently; retry.
-            Err(error) if error.is_compare_failed() => {}
-            outcome => return outcome.map(drop).map_err(failed),
-        }
-    }
+    let revoke = |file: Option<VersionedValue>| async move {
+        let Some(file) = file else { return Ok((Swap::Keep, ())) };
+        let token = JoinToken { revoked: true, ..serde_json::from_str(&file.value)? };
+        Ok((Swap::Put { value: serde_json::to_string(&token)?, ttl: Some(TOKEN_RETENTION_SECONDS) }, ()))
+    };
+    client.compare_and_swap(key, revoke).await
 }
 
 /// Returns all tokens with their IDs. Skips unparsable records.

@@ -5,9 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::problems::format_affected_summary;
-use crate::client::{
-    Client, ClientError, GetOptions, MemberInfo, MemberStatus, Reachability, ReportedMemberRole,
-};
+use crate::client::{Client, ClientError, MemberInfo, MemberStatus, Reachability, ReportedMemberRole};
 use crate::model::records::reboot::RebootGroup;
 
 /// Time after which a linearizable read counts as failed. It is longer than an election.
@@ -60,11 +58,10 @@ pub fn unhealthy_members_problem(members: impl ExactSizeIterator<Item = (String,
 
 /// Returns whether the store answers a linearizable read in time.
 pub async fn has_quorum(client: &Client) -> Result<bool, ClientError> {
-    let (key, options) = (RebootGroup::default().semaphore_key(), GetOptions::linearizable());
-    match tokio::time::timeout(QUORUM_CHECK_TIMEOUT, client.get(&key, &options)).await {
-        Ok(Err(error)) if !error.is_not_found() => Err(error),
-        answer => Ok(answer.is_ok()),
-    }
+    let key = RebootGroup::default().semaphore_key();
+    tokio::time::timeout(QUORUM_CHECK_TIMEOUT, client.read_value(&key))
+        .await
+        .map_or(Ok(false), |read| read.map(|_| true))
 }
 
 /// Builds member statuses from the plain v2 API, which reports only the members and the leader.

@@ -72,11 +72,8 @@ async fn check_assignment(
 
 /// Returns the value of a key, or an empty string if it is missing.
 async fn read_value(client: &Client, key: &str) -> Result<String, StartPermissionError> {
-    match client.get(key, &GetOptions::linearizable()).await {
-        Ok(response) => Ok(response.node.value.unwrap_or_default()),
-        Err(error) if error.is_not_found() => Ok(String::new()),
-        Err(error) => Err(StartPermissionError::ReadAssignment(error)),
-    }
+    let file = client.read_value(key).await.map_err(StartPermissionError::ReadAssignment)?;
+    Ok(file.map(|file| file.value).unwrap_or_default())
 }
 
 /// Asks the store whether an `OnPartition=stop` unit may start on this machine. systemd runs this check before every

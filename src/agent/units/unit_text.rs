@@ -1,6 +1,6 @@
 //! Fetches unit files from the store.
 
-use crate::client::{Client, GetOptions};
+use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::records::unit::UnitRecord;
 use crate::model::{self, replicas, unitfile};
@@ -49,9 +49,6 @@ async fn read_unit_record(client: &Client, unit: &UnitName) -> Result<UnitRecord
 }
 
 async fn read_value(client: &Client, key: String) -> Result<String, String> {
-    match client.get(&key, &GetOptions::linearizable()).await {
-        Ok(response) => Ok(response.node.value.unwrap_or_default()),
-        Err(error) if error.is_not_found() => Err(format!("{key} is not in the store")),
-        Err(error) => Err(format!("cannot read {key}: {error}")),
-    }
+    let file = client.read_value(&key).await.map_err(|error| format!("cannot read {key}: {error}"))?;
+    file.map(|file| file.value).ok_or_else(|| format!("{key} is not in the store"))
 }

@@ -1,5 +1,4 @@
-//! Utilities shared by commands: printing, tables, durations, password prompts, signals, machine name lookup and
-//! recursive reads.
+//! Utilities shared by commands: printing, tables, times, password prompts and signals.
 
 #[macro_use]
 pub mod say;
@@ -11,4 +10,3 @@ pub mod signals;
 pub mod status_lines;
 pub mod table;
 pub mod this_machine;
-pub mod tree;

@@ -5,7 +5,7 @@ use std::fmt;
 
 use jiff::Timestamp;
 
-use crate::client::{Client, GetOptions};
+use crate::client::Client;
 use crate::cluster::{Snapshot, machine_infos};
 use crate::enrollment::EnrollmentError;
 use crate::enrollment::sync::fingerprint_strings;
@@ -56,12 +56,8 @@ pub struct RotationStatus {
 impl RotationStatus {
     /// Reads the status from the store. Returns `None` if the cluster has no built-in CA.
     pub async fn read(client: &Client, now: Timestamp) -> Result<Option<Self>, EnrollmentError> {
-        let response = match client.get(CA_RECORD_KEY, &GetOptions::linearizable()).await {
-            Err(error) if error.is_not_found() => return Ok(None),
-            response => response?,
-        };
-        let text = response.node.value.unwrap_or_default();
-        let trusted: AuthorityRecord = serde_json::from_str(&text).map_err(EnrollmentError::Record)?;
+        let Some(file) = client.read_value(CA_RECORD_KEY).await? else { return Ok(None) };
+        let trusted: AuthorityRecord = serde_json::from_str(&file.value).map_err(EnrollmentError::Record)?;
         let Snapshot { admissions, revocations, .. } =
             Snapshot::load(client, &[ADMISSIONS_DIR, REVOCATIONS_DIR]).await?;
         let revoked = revocations.to_map();
@@ -78,7 +74,7 @@ impl RotationStatus {
                 && revoked.since > trusted.since
         };
         Ok(Some(Self {
-            ca_record_index: response.node.modified_index,
+            ca_record_index: file.modified_index,
             ca_fingerprints: fingerprint_strings(&Fingerprint::all_in_pem(&trusted.certificates)),
             holders: certificate_holders(valid, &present, now),
             removed_members: revoked

@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 
 use super::{combine_failures, names, unit_name, unit_names};
 use crate::cli::braces::expand_all_braces;
-use crate::cli::terminal::tree::read_tree;
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::clock::wall_time;
@@ -119,7 +118,7 @@ async fn warn_missing_budgets(client: &Client, names: &[String]) -> Result<(), F
     if names.is_empty() {
         return Ok(());
     }
-    let budgets = read_tree(client, BUDGETS_DIR).await?.files;
+    let budgets = client.read_tree(BUDGETS_DIR).await?.files;
     for name in names.iter().filter(|name| !budgets.contains_key(&budget::record_key(name))) {
         errln!(
             "muster: budget {name} does not exist yet; run `muster budget set {name} --max-unavailable 1`"

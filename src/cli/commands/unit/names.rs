@@ -2,7 +2,6 @@
 
 use super::{unit_name, unit_names};
 use crate::cli::Failure;
-use crate::cli::terminal::tree::read_tree;
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::options::UnitPatterns;
@@ -16,7 +15,7 @@ pub(super) async fn resolve_units(client: &Client, arguments: &[String]) -> Resu
     if !arguments.iter().any(|argument| is_pattern(argument)) {
         return unit_names(arguments);
     }
-    let all = read_tree(client, UNITS_DIR).await?;
+    let all = client.read_tree(UNITS_DIR).await?;
     let all: Vec<UnitName> = all.files.keys().filter_map(|key| model::parse_unit_key(key)).collect();
     let mut resolved: Vec<UnitName> = Vec::new();
     for argument in arguments {

@@ -8,7 +8,6 @@ use std::time::Duration;
 use clap::{Arg, Command, CommandFactory, FromArgMatches};
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate, PathCompleter, ValueCompleter};
 
-use crate::cli::terminal::tree::read_tree;
 use crate::cli::{Cli, Context, Failure, GlobalArgs, block_on};
 use crate::client::{Client, GetOptions};
 use crate::cluster::MachineLookup;
@@ -81,8 +80,8 @@ fn complete_machine_or_unit(word: &OsStr) -> Vec<CompletionCandidate> {
 }
 
 async fn fetch_unit_names(client: &Client) -> Result<Vec<String>, Failure> {
-    let stored = read_tree(client, UNITS_DIR).await?;
-    let adopted = read_tree(client, ADOPTED_UNITS_DIR).await.unwrap_or_default();
+    let stored = client.read_tree(UNITS_DIR).await?;
+    let adopted = client.read_tree(ADOPTED_UNITS_DIR).await.unwrap_or_default();
     let adopted: BTreeSet<UnitName> =
         adopted.files.keys().filter_map(|key| Some(adoption::parse_record_key(key)?.1)).collect();
     Ok(stored
@@ -118,7 +117,7 @@ async fn fetch_role_names(client: &Client) -> Result<Vec<String>, Failure> {
 }
 
 async fn fetch_budget_names(client: &Client) -> Result<Vec<String>, Failure> {
-    Ok(budget::budget_names(&read_tree(client, BUDGETS_DIR).await?))
+    Ok(budget::budget_names(&client.read_tree(BUDGETS_DIR).await?))
 }
 
 /// Completes the last component of a key path.
