@@ -2,6 +2,8 @@
 
 #[path = "layout/cycles.rs"]
 mod cycles;
+#[path = "layout/directories.rs"]
+mod directories;
 #[path = "layout/links.rs"]
 mod links;
 

@@ -9,13 +9,14 @@
 #[macro_use]
 mod terminal;
 
-mod braces;
+mod arguments;
 mod commands;
 pub(crate) mod compat;
 mod context;
 mod daemons;
 mod failure;
 mod manual;
+mod temp_dir;
 
 pub use context::{Context, GlobalArgs};
 pub use failure::{EX_USAGE, Failure};

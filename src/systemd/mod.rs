@@ -8,23 +8,16 @@
 //!
 //! The D-Bus API is documented in org.freedesktop.systemd1(5).
 
-mod aliases;
 mod boot;
 mod bus;
 mod command;
-mod dependents;
-mod details;
 pub mod fake;
 pub mod install;
-mod jobs;
 pub mod journal;
-mod links;
 pub mod login1;
 pub mod notify;
-mod path;
 mod persistent_run;
 pub mod quadlet_generator;
-mod signals;
 pub mod sockets;
 pub mod systemctl;
 pub mod systemd1;

@@ -11,7 +11,7 @@ use zbus::wire::Variant;
 use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
 use super::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow, call_on_connection};
-use super::signals::subscribe;
+use super::systemd1::signals::subscribe;
 use super::{Bus, BusError, JobResult, UNIT_CHANGE_CHANNEL_CAPACITY};
 
 use crate::model::ActiveState;

@@ -74,6 +74,19 @@ impl Sources {
         cycles.into_iter().collect()
     }
 
+    /// Returns each use of one child of the module `parent` by another, as `(user, used, file of the user)`.
+    pub fn uses_between_children(&self, parent: &[&str]) -> BTreeSet<(&str, &str, &str)> {
+        let is_below = |module: &Module| module.len() > parent.len() && module[..parent.len()] == *parent;
+        let mut uses = BTreeSet::new();
+        for (module, file) in self.0.iter().filter(|(module, _)| is_below(module)) {
+            let ends = file.paths.iter().filter_map(|path| self.resolve(module, path, 0));
+            for end in ends.filter(|end| is_below(end) && end[parent.len()] != module[parent.len()]) {
+                uses.insert((module[parent.len()].as_str(), end[parent.len()].as_str(), file.path.as_str()));
+            }
+        }
+        uses
+    }
+
     /// Returns the files that `module` depends on, excluding module roots.
     fn dependencies_of(&self, module: &Module, file: &File) -> BTreeSet<&Module> {
         let ends = file.paths.iter().filter_map(|path| self.resolve(module, path, 0));

@@ -5,11 +5,12 @@ use std::process::{Command, Stdio};
 
 use url::Url;
 
-use super::unit::{ClusterView, unit_name};
+use crate::cli::arguments::unit_name;
 use crate::cli::failure::propagate_exit_status;
 use crate::cli::{Context, Failure, block_on};
 use crate::client::Client;
 use crate::ids::MachineId;
+use crate::status::ClusterView;
 
 /// Log in with ssh(1) to a machine, or to the machine that runs a unit
 ///

@@ -5,8 +5,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use super::unit::unit_name;
+use crate::cli::arguments::unit_name;
 use crate::cli::terminal::screen::{Colour, ColourMode};
+use crate::cli::terminal::table::local_time;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::clock::wall_time;
@@ -65,11 +66,6 @@ pub struct WhyArgs {
     /// A unit or a machine; add .service to name a unit that is called like a machine
     #[arg(value_name = "MACHINE|UNIT")]
     name: String,
-}
-
-/// Formats `time` in the local time zone, with its date.
-pub(in crate::cli) fn local_time(time: Timestamp) -> String {
-    time.to_zoned(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
 impl TimelineArgs {

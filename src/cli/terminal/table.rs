@@ -1,8 +1,11 @@
-//! Formats tables and durations.
+//! Formats tables, times and durations.
 
 pub use crate::status::format_duration;
 
 use super::screen;
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 
 /// Minimum width, in characters, to which a table column is shrunk to fit the terminal. This leaves the start and end of
 /// a unit or machine name readable.
@@ -108,6 +111,11 @@ pub fn wrap_text(text: &str, width: usize) -> Vec<String> {
         letters.chunks(width.max(1)).map(|part| part.iter().collect::<String>()).collect::<Vec<_>>()
     };
     lines.into_iter().flat_map(split_line).collect()
+}
+
+/// Formats `time` in the local time zone, with its date.
+pub fn local_time(time: Timestamp) -> String {
+    time.to_zoned(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
 #[cfg(test)]

@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::status;
-use super::unit::PrivateTempDir;
 use crate::cli::failure::propagate_exit_status;
+use crate::cli::temp_dir::PrivateTempDir;
 use crate::cli::terminal::screen::RefreshingScreen;
 use crate::cli::terminal::signals::ShutdownSignals;
 use crate::cli::{Failure, block_on};

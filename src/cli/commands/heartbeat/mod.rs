@@ -13,8 +13,8 @@ use std::time::Duration;
 use clap::Subcommand;
 use futures_util::future::{BoxFuture, FutureExt};
 
-use super::unit::unit_name;
 use crate::agent::presence::address::track_address;
+use crate::cli::arguments::unit_name;
 use crate::cli::terminal::signals::ShutdownSignals;
 use crate::cli::terminal::this_machine;
 use crate::cli::{Context, Failure, block_on};

@@ -3,8 +3,8 @@
 use jiff::tz::TimeZone;
 
 use super::output::{KvOutput, KvOutputFormat, STORE_ERROR_EXIT_STATUS};
-use crate::cli::commands::timeline::local_time;
 use crate::cli::terminal::table;
+use crate::cli::terminal::table::local_time;
 use crate::cli::{Failure, Format};
 use crate::client::{Client, ClientError, EtcdError, JournalError, KeyNode, KeyResponse};
 use crate::clock::wall_time;

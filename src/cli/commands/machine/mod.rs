@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use crate::cli::commands::unit::{ClusterView, DryRunArgs};
+use crate::cli::commands::unit::DryRunArgs;
 use crate::cli::terminal::table;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
@@ -17,6 +17,7 @@ use crate::cluster::MachineLookup;
 use crate::config::ClientSettings;
 use crate::ids::MachineId;
 use crate::model::records::machine::{self, MachineInfo};
+use crate::status::ClusterView;
 use crate::status::machines::{claimed_amounts, machine_note};
 use crate::status::report::machines_to_json;
 use resources::{MachineUsage, fetch_usage, format_amounts};

@@ -7,12 +7,12 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout_at};
 
-use crate::cli::commands::unit::ClusterView;
 use crate::cli::terminal::this_machine;
 use crate::client::AgentClient;
 use crate::config::ClientSettings;
 use crate::ids::MachineId;
 use crate::model::options::resources::ResourceAmounts;
+use crate::status::ClusterView;
 
 const MAX_CONCURRENT_REQUESTS: usize = 128;
 

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::resolve_machines;
 use super::resources::{MachineUsage, fetch_usage, format_amounts};
-use crate::cli::commands::unit::{ClusterView, table, unit_rows};
+use crate::cli::commands::unit::table;
 use crate::cli::terminal::say::strip_controls;
 use crate::cli::{Failure, Format};
 use crate::client::Client;
@@ -17,6 +17,7 @@ use crate::model::records::machine;
 use crate::status::invalid_records::describe_invalid_record;
 use crate::status::machines::{MachineNote, claimed_amounts, machines_with_duplicate_id};
 use crate::status::report::{absent_machine_json, present_machine_json};
+use crate::status::{ClusterView, unit_rows};
 
 pub(super) async fn print_machine_status(
     client: &Client,

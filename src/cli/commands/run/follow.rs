@@ -6,7 +6,6 @@ use std::io::IsTerminal;
 use serde_json::json;
 
 use super::list;
-use crate::cli::commands::unit::ClusterView;
 use crate::cli::terminal::status_lines::StatusLines;
 use crate::cli::terminal::{signals, table, this_machine};
 use crate::cli::{Failure, Format};
@@ -16,6 +15,7 @@ use crate::ids::MachineId;
 use crate::model::records::run::{ExecutionOutcome, ExecutionRecord, RunId, RunProgress};
 use crate::model::tree::DirectoryTree;
 use crate::ops;
+use crate::status::ClusterView;
 use crate::status::logs::{FollowEvent, JournalEntry, JournalFollowers, LogQuery};
 
 /// Maximum number of output lines that an agent saves in the store.

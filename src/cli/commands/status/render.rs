@@ -65,7 +65,7 @@ pub(super) fn render_screen(report: &StatusReport, now: Timestamp, options: Rend
             .render(options)
         }),
         render_section("Units", &report.cluster, options, |cluster| {
-            let line = |row: &unit::UnitRow| {
+            let line = |row: &crate::status::UnitRow| {
                 let state = row.state.as_ref().map_or("pending", |state| state.active.as_str());
                 let severity = row_severity(row.needs_attention(&cluster.view), !row.note.is_empty());
                 (unit::row_cells(&cluster.view, row), severity, state.to_string())
@@ -288,7 +288,7 @@ fn indent_lines(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::commands::unit::ClusterView;
+    use crate::status::ClusterView;
     use crate::status::report::MachinesAndUnits;
 
     const PLAIN: fn() -> RenderOptions =
@@ -386,7 +386,11 @@ mod tests {
             absent_machines: [("9999".parse().unwrap(), Some("gone".into()))].into(),
             ..ClusterView::default()
         };
-        MachinesAndUnits { machines: vec![], units: unit::unit_rows(&view, false), view: view.into() }
+        MachinesAndUnits {
+            machines: vec![],
+            units: crate::status::unit_rows(&view, false),
+            view: view.into(),
+        }
     }
 
     fn report(cluster: MachinesAndUnits) -> StatusReport {

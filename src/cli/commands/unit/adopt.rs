@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 
-use super::{combine_failures, names, unit_name, unit_names};
-use crate::cli::braces::expand_all_braces;
+use super::{combine_failures, names, unit_names};
+use crate::cli::arguments::{expand_all_braces, unit_name};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::clock::wall_time;

@@ -1,13 +1,12 @@
 //! The commands that change units: turns arguments into changes, and prints and awaits their results.
 
-use super::UnitActionArgs;
 use super::failures::{append_unprocessed_units, label_failures_by_unit};
 use super::update_watch::wait_for_states_and_updates;
 use super::verify::{verify_new_files, verify_unit_texts};
 use super::wait::wait_for_unit_states;
-use super::{DryRunArgs, WaitArgs, combine_failures, names, source, unit_name, unit_names};
+use super::{DryRunArgs, UnitActionArgs, WaitArgs, combine_failures, names, source, unit_names};
 use crate::cli::Failure;
-use crate::cli::braces::expand_all_braces;
+use crate::cli::arguments::{expand_all_braces, unit_name};
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::ops::{

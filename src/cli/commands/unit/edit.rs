@@ -4,11 +4,12 @@ use std::env;
 use std::process::Command;
 
 use super::change::apply_change;
-use super::temp_dir::PrivateTempDir;
 use super::update_watch::wait_for_states_and_updates;
 use super::verify::verify_unit_texts;
-use super::{WaitArgs, source, unit_name};
+use super::{WaitArgs, source};
 use crate::cli::Failure;
+use crate::cli::arguments::unit_name;
+use crate::cli::temp_dir::PrivateTempDir;
 use crate::client::Client;
 use crate::ops::{self, ChangeRequest};
 

@@ -1,6 +1,6 @@
 //! Builds the error messages of commands that change many units. The messages name every unit that was not changed.
 
-use super::unit_name;
+use crate::cli::arguments::unit_name;
 use crate::cli::{EX_USAGE, Failure};
 
 fn display_name(argument: &str) -> String {

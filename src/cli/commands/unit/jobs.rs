@@ -6,8 +6,9 @@ use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
 use super::change::apply_change;
+use super::source;
 use super::wait::{DEFAULT_TIMEOUT, INTERRUPTED_EXIT_STATUS, no_scheduler_hint};
-use super::{source, unit_name};
+use crate::cli::arguments::unit_name;
 use crate::cli::terminal::status_lines::StatusLines;
 use crate::cli::terminal::table::{self, format_duration};
 use crate::cli::{Failure, Format};

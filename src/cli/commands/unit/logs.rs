@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use jiff::tz::TimeZone;
 
 use super::{names, source};
-use crate::cli::braces::expand_all_braces;
+use crate::cli::arguments::expand_all_braces;
 use crate::cli::terminal::this_machine;
 use crate::cli::{Failure, Format};
 use crate::client::{AgentClient, Client};

@@ -15,7 +15,6 @@ mod preview;
 mod rebalance;
 mod show;
 mod source;
-mod temp_dir;
 mod update;
 mod update_watch;
 mod verify;
@@ -24,21 +23,17 @@ mod wait;
 pub(in crate::cli) use drain::drain;
 pub(in crate::cli) use list::{COLUMNS, row_cells, simple_table as table};
 pub(in crate::cli) use preview::DryRunArgs;
-pub(in crate::cli) use temp_dir::PrivateTempDir;
 pub(in crate::cli) use verify::verify_unit_texts;
-
-pub(in crate::cli) use crate::status::{ClusterView, UnitRow, unit_rows};
 
 use std::time::Duration;
 
 use clap::Subcommand;
 
 use self::change::{Changes, change_units, offer_units};
-use crate::cli::braces::expand_all_braces;
+use crate::cli::arguments::{expand_all_braces, unit_name};
 use crate::cli::{Context, Failure, block_on};
 use crate::client::Client;
-use crate::ids::{UNIT_SUFFIXES, UnitName};
-use crate::model::nearest::most_similar_word;
+use crate::ids::UnitName;
 use crate::model::options::MAX_REPLICAS;
 use crate::ops::{ChangeRequest, UnitCommand};
 
@@ -297,31 +292,6 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
             UnitSubcommand::Logs(args) => logs::print_logs(&client, &settings, &args, context.output).await,
         }
     })
-}
-
-/// Parses an argument as a unit name. Strips the directory and appends `.service` if there is no suffix.
-/// `web.container` names `web.service`.
-pub(in crate::cli) fn unit_name(argument: &str) -> Result<UnitName, Failure> {
-    let name = argument.rsplit('/').next().unwrap_or_default();
-    if let Some(stem) = name.strip_suffix(crate::model::unitfile::quadlet::CONTAINER_SUFFIX) {
-        return format!("{stem}.service").parse().map_err(Failure::usage);
-    }
-    if let Some((stem, suffix)) = name.rsplit_once('.')
-        && name.parse::<UnitName>().is_err()
-        && format!("{name}.service").parse::<UnitName>().is_ok()
-        && let Some(meant) = most_similar_word(suffix, UNIT_SUFFIXES.iter().map(|suffix| &suffix[1..]))
-    {
-        return Err(Failure::usage(format!(
-            "unknown unit type in \"{name}\": did you mean {stem}.{meant} or {name}.service?"
-        )));
-    }
-    let service = || format!("{name}.service").parse();
-    let has_suffix = UNIT_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
-    name.parse()
-        .or_else(|refusal| {
-            service().map_err(|other| if has_suffix || name.is_empty() { refusal } else { other })
-        })
-        .map_err(Failure::usage)
 }
 
 fn unit_names(arguments: &[String]) -> Result<Vec<UnitName>, Failure> {

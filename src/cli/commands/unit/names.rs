@@ -1,7 +1,8 @@
 //! Resolves unit arguments: matches patterns against the stored units.
 
-use super::{unit_name, unit_names};
+use super::unit_names;
 use crate::cli::Failure;
+use crate::cli::arguments::unit_name;
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::options::UnitPatterns;

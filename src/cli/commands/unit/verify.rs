@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
-use super::temp_dir::PrivateTempDir;
-use super::{source, unit_name};
+use super::source;
 use crate::agent::presence::facts;
 use crate::cli::Failure;
+use crate::cli::arguments::unit_name;
+use crate::cli::temp_dir::PrivateTempDir;
 use crate::ids::UnitName;
 use crate::model::unitfile::lint;
 use crate::model::unitfile::quadlet::{self, QuadletFiles};

@@ -6,7 +6,7 @@ use super::args::FleetctlArgs;
 use super::fleet::{FleetClient, ListedMachine};
 use crate::agent::api::fleet::entity::{self, FleetApiUnit};
 use crate::cli::Failure;
-use crate::cli::commands::unit::unit_name;
+use crate::cli::arguments::unit_name;
 use crate::cli::terminal::say;
 use crate::model::unitfile;
 

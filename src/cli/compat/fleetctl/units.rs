@@ -10,8 +10,8 @@ use super::lists::is_global;
 use super::wait::{UnitStateWaiter, wait_until_units_active};
 use crate::agent::api::fleet::entity::{self, FleetApiUnit, UnitOption};
 use crate::cli::Failure;
-use crate::cli::braces::expand_all_braces;
-use crate::cli::commands::unit::{unit_name, verify_unit_texts};
+use crate::cli::arguments::{expand_all_braces, unit_name};
+use crate::cli::commands::unit::verify_unit_texts;
 use crate::ids::UnitName;
 use crate::model::unitfile;
 

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use crate::cli::Failure;
-use crate::cli::commands::unit::{combine_failures, source, unit_name};
+use crate::cli::arguments::unit_name;
+use crate::cli::commands::unit::{combine_failures, source};
 use crate::ids::UNIT_SUFFIXES;
 use crate::model::nearest::most_similar_word;
 use crate::model::unitfile::quadlet;

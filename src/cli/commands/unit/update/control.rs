@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
+use crate::cli::arguments::unit_name;
 use crate::cli::commands::unit::change::apply_change;
+use crate::cli::commands::unit::source;
 use crate::cli::commands::unit::update_watch::{conclude_update, print_update_status, watch_update};
 use crate::cli::commands::unit::verify::verify_unit_texts;
-use crate::cli::commands::unit::{source, unit_name};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::UnitName;

@@ -4,8 +4,9 @@ use std::process::Stdio;
 
 use tokio::process::Command;
 
-use crate::cli::commands::unit::temp_dir::PrivateTempDir;
-use crate::cli::commands::unit::{source, unit_name};
+use crate::cli::arguments::unit_name;
+use crate::cli::commands::unit::source;
+use crate::cli::temp_dir::PrivateTempDir;
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::UnitName;

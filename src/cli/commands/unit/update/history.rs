@@ -2,9 +2,10 @@
 
 use serde::Serialize;
 
+use crate::cli::arguments::unit_name;
+use crate::cli::commands::unit::WaitArgs;
 use crate::cli::commands::unit::change::apply_change;
 use crate::cli::commands::unit::update_watch::wait_for_states_and_updates;
-use crate::cli::commands::unit::{WaitArgs, unit_name};
 use crate::cli::terminal::{say, table};
 use crate::cli::{Failure, Format};
 use crate::client::Client;

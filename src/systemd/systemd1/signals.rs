@@ -13,10 +13,11 @@ use tokio::sync::{broadcast, watch};
 use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
 use super::aliases::UnitAliases;
-use super::bus::{MANAGER, SYSTEMD_BUS_NAME, call_on_connection};
 use super::jobs::JobTracker;
-use super::{Bus, BusError, JobResult, UNIT_CHANGE_CHANNEL_CAPACITY, UnitChange, path};
+use super::path;
 use crate::ids::UnitName;
+use crate::systemd::bus::{MANAGER, SYSTEMD_BUS_NAME, call_on_connection};
+use crate::systemd::{Bus, BusError, JobResult, UNIT_CHANGE_CHANNEL_CAPACITY, UnitChange};
 
 const PROPERTIES_INTERFACE: &str = "org.freedesktop.DBus.Properties";
 
@@ -62,7 +63,7 @@ impl SystemdSignals {
 }
 
 /// Calls `Subscribe`, without which systemd sends no signals.
-pub(super) async fn subscribe(connection: &Connection) -> Result<(), BusError> {
+pub async fn subscribe(connection: &Connection) -> Result<(), BusError> {
     match call_on_connection(connection, MANAGER, "Subscribe", "Subscribe", &()).await {
         Err(BusError::Refused { name, .. }) if name == "org.freedesktop.systemd1.AlreadySubscribed" => Ok(()),
         other => other,

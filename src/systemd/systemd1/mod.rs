@@ -1,5 +1,13 @@
 //! The real service manager: `org.freedesktop.systemd1` on the system bus.
 
+mod aliases;
+mod dependents;
+mod details;
+mod jobs;
+mod links;
+pub(super) mod path;
+pub(super) mod signals;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -10,15 +18,11 @@ use tokio::sync::{broadcast, watch};
 use tokio_util::task::AbortOnDropHandle;
 use zbus::{Connection, DynamicType, OwnedObjectPath, wire::DynamicDeserialize};
 
-use super::aliases::UnitAliases;
 use super::bus::{
     BusObject, CALL_TIMEOUT, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE, call_on_connection,
 };
-use super::jobs::JobTracker;
 use super::journal::LoggedEvent;
-use super::links::{self, RUNTIME_UNIT_DIR};
 use super::persistent_run;
-use super::signals::{SystemdSignals, listen_for_signals};
 use super::transient::{self, TransientCommand, TransientUnitOutcome};
 use super::{
     Bus, BusError, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, Systemd,
@@ -26,10 +30,14 @@ use super::{
 };
 use crate::ids::UnitName;
 use crate::model::ActiveState;
+use aliases::UnitAliases;
+use jobs::JobTracker;
+use links::RUNTIME_UNIT_DIR;
+use signals::{SystemdSignals, listen_for_signals};
 
 pub(super) struct DbusServiceManager {
     pub(super) bus: Bus,
-    pub(super) aliases: UnitAliases,
+    aliases: UnitAliases,
     jobs: JobTracker,
     /// The D-Bus connection that receives systemd's signals. Jobs must be requested on this connection, or their results
     /// could be missed.

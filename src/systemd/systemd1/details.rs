@@ -1,9 +1,9 @@
 //! Builds unit statuses from `ListUnitsByNames` and per-unit properties.
 
-use super::bus::{BusObject, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE};
-use super::systemd1::{DbusServiceManager, unit_names};
-use super::{BusError, UnitStatus};
+use super::{DbusServiceManager, unit_names};
 use crate::ids::UnitName;
+use crate::systemd::bus::{BusObject, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE};
+use crate::systemd::{BusError, UnitStatus};
 
 impl DbusServiceManager {
     /// Queries systemd for `units`. Returns placeholder statuses for templates, which have no state in systemd, and

@@ -1,6 +1,9 @@
-//! Shell-style brace expansion of unit arguments.
+//! Turns arguments into unit names, with shell-style brace expansion.
 
 use super::Failure;
+
+use crate::ids::{UNIT_SUFFIXES, UnitName};
+use crate::model::nearest::most_similar_word;
 
 const MAX_EXPANDED_NAMES: usize = 10_000;
 
@@ -52,6 +55,31 @@ fn brace_alternatives(inner: &str) -> Option<Vec<String>> {
     } else {
         (to..=from).rev().take(limit).map(format_number).collect()
     })
+}
+
+/// Parses an argument as a unit name. Strips the directory and appends `.service` if there is no suffix.
+/// `web.container` names `web.service`.
+pub(in crate::cli) fn unit_name(argument: &str) -> Result<UnitName, Failure> {
+    let name = argument.rsplit('/').next().unwrap_or_default();
+    if let Some(stem) = name.strip_suffix(crate::model::unitfile::quadlet::CONTAINER_SUFFIX) {
+        return format!("{stem}.service").parse().map_err(Failure::usage);
+    }
+    if let Some((stem, suffix)) = name.rsplit_once('.')
+        && name.parse::<UnitName>().is_err()
+        && format!("{name}.service").parse::<UnitName>().is_ok()
+        && let Some(meant) = most_similar_word(suffix, UNIT_SUFFIXES.iter().map(|suffix| &suffix[1..]))
+    {
+        return Err(Failure::usage(format!(
+            "unknown unit type in \"{name}\": did you mean {stem}.{meant} or {name}.service?"
+        )));
+    }
+    let service = || format!("{name}.service").parse();
+    let has_suffix = UNIT_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
+    name.parse()
+        .or_else(|refusal| {
+            service().map_err(|other| if has_suffix || name.is_empty() { refusal } else { other })
+        })
+        .map_err(Failure::usage)
 }
 
 #[cfg(test)]

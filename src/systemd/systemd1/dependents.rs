@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 
-use super::BusError;
-use super::bus::{BusObject, SYSTEMD_BUS_NAME, UNIT_INTERFACE};
-use super::systemd1::DbusServiceManager;
+use super::DbusServiceManager;
 use crate::ids::UnitName;
+use crate::systemd::BusError;
+use crate::systemd::bus::{BusObject, SYSTEMD_BUS_NAME, UNIT_INTERFACE};
 
 /// The reverse dependencies of `Requires=`, `Requisite=`, `BindsTo=`, `PartOf=` and `StopPropagatedFrom=`
 /// (systemd.unit(5)).
