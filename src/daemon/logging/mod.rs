@@ -3,6 +3,7 @@
 
 pub mod log_level;
 
+use std::collections::BTreeMap;
 use std::env::VarError;
 use std::fmt;
 use std::io::IsTerminal;
@@ -25,6 +26,10 @@ const LOG_LEVEL_ENV_VAR: &str = "MUSTER_LOG";
 
 /// Tracing target of audit lines, by which the logger identifies them.
 pub const AUDIT_LOG_TARGET: &str = "muster::audit";
+
+/// Modules whose log lines have moved since a release, so that `MUSTER_LOG` keeps selecting them. Each line has the
+/// released path and a current path, below `muster`.
+const MOVED_MODULES: &str = include_str!("moved_modules.txt");
 
 #[derive(Debug, thiserror::Error)]
 #[error("{LOG_LEVEL_ENV_VAR}: expected levels such as debug or info,muster::raft=trace: {0}")]
@@ -124,8 +129,25 @@ fn parse_log_filter(directives: &str) -> Result<Targets, LogFilterError> {
     // Always let audit events through: a store setting turns them on or off, not `MUSTER_LOG`.
     directives
         .parse()
-        .map(|targets: Targets| targets.with_target(AUDIT_LOG_TARGET, LevelFilter::INFO))
+        .map(|targets| with_moved_modules(targets).with_target(AUDIT_LOG_TARGET, LevelFilter::INFO))
         .map_err(invalid_filter)
+}
+
+/// Gives each moved module the level of its old path, unless a directive applies only to its new path.
+fn with_moved_modules(targets: Targets) -> Targets {
+    let directive_for = |path: &str| targets.iter().filter(|(prefix, _)| path.starts_with(prefix)).max();
+    let mut aliases = BTreeMap::new();
+    for (old, new) in MOVED_MODULES.lines().filter_map(|line| line.split_once(' ')) {
+        let [old, new] = [old, new].map(|path| format!("muster::{path}"));
+        if let Some((prefix, level)) = directive_for(&old)
+            && !new.starts_with(prefix)
+            && directive_for(&new).is_none_or(|(prefix, _)| old.starts_with(prefix))
+        {
+            let alias = aliases.entry(new).or_insert(level);
+            *alias = level.max(*alias);
+        }
+    }
+    targets.with_targets(aliases)
 }
 
 fn invalid_filter(error: impl std::fmt::Display) -> LogFilterError {
@@ -316,5 +338,34 @@ mod tests {
         });
         let output = String::from_utf8(captured.0.lock().unwrap().clone()).unwrap();
         assert_eq!(output, "<4>client refused from=10.0.0.1 reason=\"two\\nlines\"\n");
+    }
+
+    #[test]
+    fn released_module_paths_select_the_moved_modules() {
+        for (directives, module, expected) in [
+            ("muster::store::batcher=debug", "store::write::batcher", true),
+            ("muster::store::propose=debug", "store::write::batcher", true),
+            ("muster::store::batcher=debug", "store::write::expire", false),
+            ("muster::session=debug", "lock", true),
+            ("muster=warn,muster::cli=debug", "daemon::instance", true),
+            ("debug,muster::claim=off", "cluster::id_claim", false),
+            ("muster::claim=debug,muster::cluster=warn", "cluster::id_claim", false),
+        ] {
+            let filter = parse_log_filter(directives).unwrap();
+            assert_eq!(
+                filter.would_enable(&format!("muster::{module}"), &Level::DEBUG),
+                expected,
+                "{directives}"
+            );
+        }
+    }
+
+    #[test]
+    fn moved_modules_exist() {
+        for line in MOVED_MODULES.lines() {
+            let module = line.split_once(' ').unwrap().1.replace("::", "/");
+            let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(module);
+            assert!(path.is_dir() || path.with_extension("rs").is_file(), "{line}");
+        }
     }
 }
