@@ -20,7 +20,6 @@ mod request;
 mod response;
 #[cfg(test)]
 mod scripted_server;
-mod simulated;
 #[cfg(test)]
 mod tests;
 mod watch;

@@ -1,8 +1,13 @@
 //! Sends one HTTP request, parses the reply, and determines whether a failed request may have been applied.
 
 use std::io;
+use std::pin::Pin;
+use std::sync::Mutex;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::stream::{self, BoxStream, StreamExt};
+use hyper::body::{Body, Frame};
 use reqwest::header::{CONTENT_TYPE, HeaderMap};
 use reqwest::{Method, Response};
 use tokio_util::bytes::Bytes;
@@ -10,6 +15,7 @@ use url::Url;
 
 use super::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError, FailedAttempt, FailureKind};
 use super::response::{KeyResponse, WatchEvent};
+use crate::process::SimulatedResponse;
 use crate::trust;
 
 /// An HTTP request without a host, so that it can be sent to any of the store's endpoints.
@@ -63,7 +69,7 @@ impl EndpointRequest {
         if let Some(process) = crate::process::simulated() {
             let body = self.form_body.clone().or_else(|| self.json_body.clone()).unwrap_or_default();
             let response = process.send(self.method.clone(), url, body.into_bytes()).await;
-            return response.map(super::simulated::to_http_response).map_err(|error| RequestFailure {
+            return response.map(to_http_response).map_err(|error| RequestFailure {
                 text: error.to_string(),
                 may_be_applied: error.kind() != io::ErrorKind::NotConnected,
                 kind: FailureKind::Disconnected,
@@ -328,6 +334,23 @@ fn percent_encode_into(text: &str, output: &mut String) {
             }
             _ => output.push_str(&format!("%{byte:02X}")),
         }
+    }
+}
+
+fn to_http_response(response: SimulatedResponse) -> reqwest::Response {
+    response.map(|body| reqwest::Body::wrap(DelayedBody(Mutex::new(stream::once(body).boxed())))).into()
+}
+
+/// A response body of one chunk. The mutex only makes it `Sync`.
+struct DelayedBody(Mutex<BoxStream<'static, io::Result<Vec<u8>>>>);
+
+impl Body for DelayedBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let mut chunks = self.0.lock().expect("body lock poisoned");
+        chunks.poll_next_unpin(context).map_ok(|bytes| Frame::data(bytes.into()))
     }
 }
 

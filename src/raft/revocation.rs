@@ -52,25 +52,19 @@ async fn read_revocation_state(state: &StateMachine, dialer: &Dialer) -> Revocat
     RevocationState { is_ca_list_outdated: own.is_some_and(|own| latest.is_missing_own_ca(&own)), ..latest }
 }
 
-/// Reads the admission id from the certificate's organizational unit (OU) field. All certificates of one machine or
-/// user share this id, and are revoked by it.
-fn parse_admission_id(certificate: &Certificate) -> Option<AdmissionId> {
-    certificate.organizational_unit.as_ref()?.parse().ok()
-}
-
 impl RevocationState {
     /// Returns whether the local list of trusted CAs lacks the issuer of `own`, this node's certificate. That shows
     /// that the list is outdated.
     fn is_missing_own_ca(&self, own: &Certificate) -> bool {
         // A revoked node does not take part in a CA rotation. Its CA is then missing from the list because the CA was
         // removed, not because the list is outdated.
-        let is_revoked = parse_admission_id(own).is_some_and(|admission| self.revoked.contains(&admission));
+        let is_revoked = own.admission_id().is_some_and(|admission| self.revoked.contains(&admission));
         self.authorities.is_from_removed_ca(own) && !is_revoked
     }
 
     /// Whether the cluster's CA issued `certificate` and the cluster has since revoked it.
     fn is_revoked(&self, certificate: &Certificate) -> bool {
-        parse_admission_id(certificate).is_some_and(|admission| self.revoked.contains(&admission))
+        certificate.admission_id().is_some_and(|admission| self.revoked.contains(&admission))
             && self.authorities.may_have_issued(certificate)
     }
 

@@ -271,7 +271,7 @@ async fn put_if_absent(client: &Client, key: &str, value: &impl serde::Serialize
 }
 
 fn find_admission(installed: &[LocalCertificate]) -> Option<AdmissionId> {
-    installed.iter().find_map(|installed| installed.certificate.organizational_unit.as_ref()?.parse().ok())
+    installed.iter().find_map(|installed| installed.certificate.admission_id())
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{TrustError, pem};
+use crate::ids::AdmissionId;
 use crate::util::text::to_hex;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,6 +93,12 @@ impl Certificate {
             (Some(_), None) => false,
             (None, _) => name.eq_ignore_ascii_case(host),
         })
+    }
+
+    /// Reads the admission id from the certificate's organizational unit (OU) field. All certificates of one machine or
+    /// user share this id, and are revoked by it.
+    pub fn admission_id(&self) -> Option<AdmissionId> {
+        self.organizational_unit.as_ref()?.parse().ok()
     }
 }
 

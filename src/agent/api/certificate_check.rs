@@ -9,7 +9,6 @@ use hyper::StatusCode;
 use super::fleet::AgentApiError;
 use crate::client::{Client, Mirror};
 use crate::clock::wall_time;
-use crate::ids::AdmissionId;
 use crate::model::records::certificate::{REVOCATIONS_DIR, revocation_key};
 use crate::trust::Certificate;
 use crate::trust::authority::TrustedAuthorities;
@@ -39,7 +38,7 @@ impl CertificateChecker {
     /// Returns status 403 if the certificate has expired, is revoked or comes from a CA that was replaced. Returns
     /// status 503 if the CA file or the revocation list is unavailable.
     pub(super) async fn verify(&self, certificate: &Certificate) -> Result<(), AgentApiError> {
-        if admission_id(certificate).is_some() {
+        if certificate.admission_id().is_some() {
             let mut revocations = self.revocations().clone();
             let loaded = async {
                 while revocations.read(|_| ()).is_none() {
@@ -88,7 +87,7 @@ impl CertificateChecker {
         }) {
             return refuse("the CA that issued the certificate was replaced");
         }
-        let Some(admission) = admission_id(certificate) else { return Ok(()) };
+        let Some(admission) = certificate.admission_id() else { return Ok(()) };
         match self.revocations().read(|tree| tree.files.contains_key(&revocation_key(&admission))) {
             Some(false) => Ok(()),
             Some(true) => refuse("the certificate was revoked"),
@@ -99,10 +98,4 @@ impl CertificateChecker {
             )),
         }
     }
-}
-
-/// Returns the admission id in a certificate. This id is assigned when a machine or user joins the cluster, and the
-/// revocation list refers to it. Returns `None` if the certificate has no such id, as is the case with an external CA.
-fn admission_id(certificate: &Certificate) -> Option<AdmissionId> {
-    certificate.organizational_unit.as_ref()?.parse().ok()
 }

@@ -154,6 +154,7 @@ pub(super) fn unknown_unit_error(unit: &UnitName) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::arguments::unit_name;
 
     #[test]
     fn container_file_is_found_by_each_of_its_names() {

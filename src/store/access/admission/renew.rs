@@ -166,7 +166,7 @@ impl Store {
             .as_ref()
             .map(|trusted| TrustedAuthorities::from_pem(&trusted.certificates))
             .unwrap_or_default();
-        let admission = presented.organizational_unit.as_ref().and_then(|unit| unit.parse().ok());
+        let admission = presented.admission_id();
         let owner = presented.common_name.as_deref().zip(admission);
         let (name, admission) =
             owner.filter(|_| authorities.may_have_issued(presented)).ok_or(AdmissionError::ForeignCa)?;
