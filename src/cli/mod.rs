@@ -1,10 +1,11 @@
 //! The command line, with one module per command group. These modules parse arguments, call the rest of the crate and
 //! print results.
 //!
+//! - `commands` has Muster's own commands, and `daemons` the entry points of its services.
 //! - `context` holds the global flags and the configuration.
 //! - `failure` defines the error type and its exit statuses.
 //! - `terminal` provides printing, tables, prompts and signal handling.
-//! - `multicall` dispatches to the emulations of `etcd`, `etcdctl`, `etcdutl`, `fleetctl` and `locksmithctl`.
+//! - `compat` has the emulations of `etcd`, `etcdctl`, `etcdutl`, `fleetctl` and `locksmithctl`.
 
 #[macro_use]
 mod terminal;
