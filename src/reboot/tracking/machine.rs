@@ -187,9 +187,6 @@ mod tests {
         let mut tracker = MachineRebootTracker { missed_events: true, ..new_tracker() };
         tracker.apply_request(9, false);
         assert_eq!(tracker.outcome, Some(RebootOutcome::Unknown));
-        let trackers = BTreeMap::from([("m1".parse().unwrap(), tracker)]);
-        let failure = require_all_rebooted(&trackers, &MachineLookup::default()).unwrap_err();
-        assert!(failure.message.contains("no longer has the events"), "{}", failure.message);
     }
 
     #[test]

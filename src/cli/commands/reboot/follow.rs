@@ -209,3 +209,17 @@ fn require_all_rebooted(
     }
     if errors.is_empty() { Ok(()) } else { Err(Failure::new(errors.join("; "))) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_outcome_is_a_failure() {
+        let mut tracker = MachineRebootTracker::for_pending_reboot(Some(7), None);
+        tracker.outcome = Some(RebootOutcome::Unknown);
+        let trackers = BTreeMap::from([("m1".parse().unwrap(), tracker)]);
+        let failure = require_all_rebooted(&trackers, &MachineLookup::default()).unwrap_err();
+        assert!(failure.message.contains("no longer has the events"), "{}", failure.message);
+    }
+}
