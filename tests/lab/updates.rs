@@ -30,7 +30,7 @@ while (1) {
 }"#;
 
 /// HAProxy neither checks servers nor retries, so a copy that stops while it is listed causes failed requests.
-pub const HAPROXY_TEMPLATE: &str = "\
+const HAPROXY_TEMPLATE: &str = "\
 defaults
     mode http
     retries 0

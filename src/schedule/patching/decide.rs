@@ -17,6 +17,8 @@ use crate::schedule::first_seen::FirstSeenTracker;
 
 /// Time without a registration after which a machine that is not rebooting counts as lost.
 const ABSENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time after which the freeze skips an absent machine. It is short, because each plan waits for it if a machine is absent.
+const FREEZE_ABSENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a rebooting machine may be absent.
 const REBOOT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Time for rebootd to begin a freeze or to request its installation.
@@ -170,7 +172,7 @@ fn judge_freeze(progress: &RolloutProgress, member: &PatchMember, age: Duration)
     }
     match report {
         Some(report) if report.state >= MachinePatchState::Frozen => Verdict::Ready,
-        _ if !member.is_present => Verdict::Exclude(PatchExclusion::Absent),
+        _ if !member.is_present && age >= FREEZE_ABSENCE_TIMEOUT => Verdict::Exclude(PatchExclusion::Absent),
         None if !member.info.can_patch => Verdict::Exclude(PatchExclusion::NoDriver),
         None if age >= RESPONSE_TIMEOUT => Verdict::Exclude(PatchExclusion::Unresponsive),
         _ if age >= STEP_TIMEOUT => Verdict::Stop("the freeze does not end".into()),
