@@ -136,7 +136,7 @@ impl UnitStatus {
 
     /// Counts a unit as starting or stopping while its job waits for other units. `job_type` is empty without a job.
     pub fn with_queued_job(self, job_type: &str) -> Self {
-        let active = match (job_type, self.is_running()) {
+        let active = match (job_type, self.is_alive()) {
             ("start" | "restart", false) => ActiveState::Activating,
             ("stop", true) => ActiveState::Deactivating,
             _ => return self,
@@ -145,7 +145,7 @@ impl UnitStatus {
     }
 
     /// Returns whether the unit is running, starting or stopping.
-    pub fn is_running(&self) -> bool {
+    pub fn is_alive(&self) -> bool {
         !self.active.is_stopped()
     }
 }

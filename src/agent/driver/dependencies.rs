@@ -84,7 +84,7 @@ fn is_start_pending(
         && completed.is_none_or(|completed| completed.request != *request)
         && units[unit].retry_at.is_none()
         && !units.may_have_name_conflict(unit)
-        && !units[unit].is_running()
+        && !units[unit].is_alive()
 }
 
 /// Extracts the unit name from systemd's error message "Unit NAME not found." The missing unit may be an indirect

@@ -64,7 +64,7 @@ impl DependentTracker {
                 }
                 Some((Ok(mut dependents), unit, condition)) => {
                     dependents.retain(|it| {
-                        it.is_running() && !it.active.is_stopping()
+                        it.is_alive() && !it.active.is_stopping()
                             || self.stopped.contains_key(&it.name)
                             || units[&it.name].job.is_some()
                             || is_start_planned(&it.name)
@@ -130,7 +130,7 @@ impl DependentTracker {
 
     /// Returns the message to publish for a started unit that is down until its dependencies are back.
     pub fn stopped_dependent_message(&self, units: &UnitTable, status: &UnitStatus) -> Option<String> {
-        let dependent = self.stopped.get(&status.name).filter(|_| !status.is_running())?;
+        let dependent = self.stopped.get(&status.name).filter(|_| !status.is_alive())?;
         let causes: Vec<&str> = dependent.causes.keys().map(UnitName::as_str).collect();
         units
             .completed_request(&status.name)?
@@ -167,7 +167,7 @@ impl DependentTracker {
             tracing::info!(%unit, "resuming a unit that was stopped together with a dependency");
             // Request the start at once if it has to replace a queued stop job, or to precede a socket's service.
             let is_urgent =
-                |it: &UnitStatus| it.active.is_running() || it.is_running() && unit.suffix() == "socket";
+                |it: &UnitStatus| it.active.is_running() || it.is_alive() && unit.suffix() == "socket";
             if start_request.is_none() || units[&unit].status.as_ref().is_some_and(is_urgent) {
                 process::spawn(start_without_request(context.systemd.clone(), unit.clone()));
             } else {

@@ -35,7 +35,7 @@ pub(super) fn spawn_fetch(
     let (systemd, files) = (context.systemd.clone(), context.files.clone());
     // Pull images in advance only if an old version is running. Otherwise the service pulls them when it starts.
     let is_update = units[&unit].managed.as_ref().is_some_and(|installed| installed.hash != hash)
-        && units[&unit].is_running();
+        && units[&unit].is_alive();
     let cancel = CancellationToken::new();
     units.slot(&unit).prefetch = None;
     if is_update {

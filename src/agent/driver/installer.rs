@@ -184,7 +184,7 @@ async fn filter_still_stopped(
     match context.systemd.brief_status(&guarded).await {
         Ok(statuses) => {
             for status in statuses {
-                if status.is_running() {
+                if status.is_alive() {
                     units.slot(&status.name).is_status_stale = true;
                 } else {
                     stopped.push(status.name);

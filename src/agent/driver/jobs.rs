@@ -134,7 +134,7 @@ impl DriverTasks {
             request.filter(|_| start && !is_offline).map(|it| prepare_start(context, &unit, it));
         let has_failed = units[&unit].status.as_ref().is_some_and(|status| status.active.is_failed());
         // A start in the journal proves nothing if the unit is already starting, or if its start check may refuse it.
-        let is_stopped = units[&unit].status.as_ref().is_some_and(|status| !status.is_running());
+        let is_stopped = units[&unit].status.as_ref().is_some_and(|status| !status.is_alive());
         let pending_start = request.filter(|_| start && is_stopped && !is_guarded);
         let has_queued = Arc::new(AtomicBool::new(false));
         let was_queued = has_queued.clone();
@@ -272,7 +272,7 @@ pub(super) fn handle_job_end(
             let is_refusal = |error: &BusError| ProblemKind::from_bus_error(error) == ProblemKind::Refusal;
             let refused = matches!(verb, "start" | "restart")
                 && ended.result.as_ref().is_err_and(is_refusal)
-                && !units[&unit].is_running();
+                && !units[&unit].is_alive();
             let done = matches!(ended.result, Ok(JobResult::Done)).then_some(request);
             units.slot(&unit).examined_ends.done = done;
             let failed = matches!(ended.result, Ok(JobResult::Failed));

@@ -37,7 +37,7 @@ pub(super) async fn restart_after_guard_failure(
     for (unit, completed) in started_guarded_units(units) {
         let Some(status) = units[&unit].status.clone() else { continue };
         let lease_lost_at_us = find_stopping_loss(&status, [completed.lease_lost_at_us, guard_failed_at_us]);
-        if status.is_running() {
+        if status.is_alive() {
             if lease_lost_at_us != completed.lease_lost_at_us {
                 // Record the loss, because the guard may be running again by the time the unit has stopped.
                 units.mark_completed(&unit, CompletedRequest { lease_lost_at_us, ..completed });

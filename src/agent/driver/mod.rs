@@ -263,8 +263,7 @@ impl UnitDriver {
         desired
             .postpone_outdated_starts(&self.context.agent_session, |unit| self.units.completed_request(unit));
         // A moved unit keeps running here until it is healthy on its new machine.
-        let is_running =
-            |unit: &UnitName| self.units[unit].status.as_ref().is_none_or(UnitStatus::is_running);
+        let is_running = |unit: &UnitName| self.units[unit].status.as_ref().is_none_or(UnitStatus::is_alive);
         desired.moved_away.retain(|unit, _| is_running(unit));
         self.pending_moves.update(&desired.moved_away, |unit| {
             // A oneshot service in mid-run must not keep its timer here, which could start it again.

@@ -51,8 +51,7 @@ impl UnitDriver {
             let waiting = self.dependents.stopped_dependent_message(&self.units, status);
             let completed =
                 installed.and_then(|installed| installed.completed.as_ref()).filter(|_| waiting.is_none());
-            let problem =
-                self.units.problems.error_message(unit).filter(|_| !(starts && status.is_running()));
+            let problem = self.units.problems.error_message(unit).filter(|_| !(starts && status.is_alive()));
             let problem = problem
                 .or(waiting.as_deref())
                 .or(completed.map(|completed| completed.problem.as_str()))
@@ -62,7 +61,7 @@ impl UnitDriver {
             let hash = installed.map(|installed| installed.hash.as_str());
             let state =
                 report::unit_state(status, hash, completed.map(|completed| completed.request), problem);
-            let state = if status.is_running() { state } else { self.mark_if_refused(unit, state) };
+            let state = if status.is_alive() { state } else { self.mark_if_refused(unit, state) };
             let log = output.and_then(|(_, lines)| lines.clone()).unwrap_or_default();
             let drift = self.units[unit].drift.clone();
             // If a started oneshot service is no longer loaded, it has succeeded, because systemd keeps failed units

@@ -98,7 +98,7 @@ pub(super) fn services_awaiting_sockets(
         let installed = units[socket].managed.as_ref()?;
         let completed = installed.completed.as_ref();
         // A running socket still has a start pending if its installed file is outdated.
-        let keeps_running = installed.hash == *hash && units[socket].is_running();
+        let keeps_running = installed.hash == *hash && units[socket].is_alive();
         let is_pending = request.launched
             && completed.is_none_or(|completed| completed.request != *request)
             && units[socket].retry_at.is_none()

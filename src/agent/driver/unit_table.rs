@@ -97,8 +97,8 @@ impl UnitSlot {
         self.completed().is_some_and(|it| it.request.conditions.is_waiting)
     }
 
-    pub fn is_running(&self) -> bool {
-        self.status.as_ref().is_some_and(UnitStatus::is_running)
+    pub fn is_alive(&self) -> bool {
+        self.status.as_ref().is_some_and(UnitStatus::is_alive)
     }
 
     pub fn is_starting(&self) -> bool {
@@ -221,7 +221,7 @@ impl UnitTable {
             file_hash: installed.filter(|it| it.generation.is_some()).map(|it| it.hash.clone()),
             generation: installed.and_then(|it| it.generation),
             is_partly_installed: installed.is_some_and(|it| it.generation.is_none()),
-            is_running: status.filter(|_| !slot.is_status_stale).map(UnitStatus::is_running),
+            is_running: status.filter(|_| !slot.is_status_stale).map(UnitStatus::is_alive),
             is_activating: status.is_some_and(|status| status.active.is_starting()),
             is_stopping: status.is_some_and(|status| status.active.is_stopping()),
             loaded: status.is_none_or(|status| status.load != "not-found"),
@@ -267,7 +267,7 @@ impl UnitTable {
     }
 
     pub fn job_type_for(&self, unit: &UnitName, request: UnitRequest) -> UnitJobType {
-        request.job_type_after(self.completed_request(unit), self[unit].is_running())
+        request.job_type_after(self.completed_request(unit), self[unit].is_alive())
     }
 
     /// Clears the failures of units that wait for a condition, such as an unclean exit at their stop. They would keep the

@@ -47,9 +47,7 @@ pub async fn set_watchdog_enabled(systemd: &Systemd, enabled: bool) {
     let result = match enabled {
         true => systemd.start(&unit, &|| {}).await.map(drop),
         false => match systemd.status(std::slice::from_ref(&unit)).await {
-            Ok(statuses) if statuses.iter().any(UnitStatus::is_running) => {
-                systemd.stop(&unit).await.map(drop)
-            }
+            Ok(statuses) if statuses.iter().any(UnitStatus::is_alive) => systemd.stop(&unit).await.map(drop),
             other => other.map(drop),
         },
     };
@@ -60,7 +58,7 @@ pub async fn set_watchdog_enabled(systemd: &Systemd, enabled: bool) {
     if enabled {
         sleep(POST_START_CHECK_DELAY).await;
         let statuses = systemd.status(std::slice::from_ref(&unit)).await;
-        if statuses.is_ok_and(|statuses| !statuses.iter().any(UnitStatus::is_running)) {
+        if statuses.is_ok_and(|statuses| !statuses.iter().any(UnitStatus::is_alive)) {
             tracing::error!(
                 service = %unit, "cluster watchdog exited; losing the cluster will not reboot this machine; see the service's journal"
             );
