@@ -34,11 +34,12 @@ pub struct ClusterRowBuilder {
 }
 
 impl ClusterRowBuilder {
-    /// Returns `None` if only heartbeats have changed. `refreshes_jobs` renews the relative times in the notes of jobs.
-    pub fn changed_rows(&mut self, update: ViewUpdate, refreshes_jobs: bool) -> Option<ClusterRows> {
+    /// Returns `None` if only heartbeats have changed. `is_timer_due` adds the rows that depend on the time: those of
+    /// jobs, and of units whose wait for a condition may have become too long.
+    pub fn changed_rows(&mut self, update: ViewUpdate, is_timer_due: bool) -> Option<ClusterRows> {
         let ViewUpdate { view, changes, affected_units: mut units } = update;
         if !changes.has_reloaded
-            && !refreshes_jobs
+            && !is_timer_due
             && changes.keys.iter().all(|key| parse_heartbeat_key(key).is_some())
         {
             return None;
@@ -57,7 +58,13 @@ impl ClusterRowBuilder {
             let prefix = template.stem();
             units.extend(self.units.keys().filter(|unit| unit.as_str().starts_with(prefix)).cloned());
         }
-        if refreshes_jobs {
+        if is_timer_due {
+            units.extend(
+                view.units
+                    .iter()
+                    .filter(|(_, it)| it.options.conditions.is_some())
+                    .map(|(unit, _)| unit.clone()),
+            );
             units.extend(
                 view.placements.iter().filter(|(_, it)| it.job.is_some()).map(|(unit, _)| unit.clone()),
             );

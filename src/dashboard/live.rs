@@ -30,7 +30,7 @@ use crate::status::{ALL_RECORDS, LiveClusterView};
 const MAX_QUEUED_DELTAS: usize = 16;
 /// Minimum time between two recomputations of the dashboard's tables, so that a burst of changes becomes one update.
 const MIN_TABLE_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval at which the rows of jobs are recomputed even if nothing has changed, because they contain relative times such
+/// Interval at which some unit rows are recomputed even if nothing has changed, because they contain relative times such
 /// as "next run in 5m".
 const UNIT_ROW_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
