@@ -152,7 +152,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
         "client clock cluster config daemon enrollment heartbeat ids model ops schedule status systemd trust",
     ),
     ("ops", "client clock cluster config ids model reboot schedule status"),
-    ("status", "client clock cluster enrollment heartbeat ids model reboot schedule"),
+    ("status", "client clock cluster config enrollment heartbeat ids model reboot schedule"),
     ("reboot", "client clock cluster config daemon ids model schedule systemd"),
     ("schedule", "client clock cluster ids model"),
     ("heartbeat", "client clock cluster daemon ids model systemd"),

@@ -6,6 +6,7 @@ use futures_util::future::{select_all, try_join_all};
 
 use super::snapshot::{Changes, Snapshot};
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, KeyResponse, Mirror};
+use crate::config::ClientApi;
 use crate::model::tree::{DirectoryTree, is_at_or_below};
 
 /// The store directories that a reader wants in its snapshot. They must not overlap.
@@ -31,6 +32,7 @@ impl Snapshot {
         let trees = try_join_all(reads).await?;
         let loaded = names.iter().zip(&trees).filter(|(_, tree)| tree.is_some());
         Ok(Self {
+            api: client.api(),
             loaded_directories: loaded.map(|(name, _)| name.to_string()).collect(),
             ..Self::from_files(trees.iter().flatten().flat_map(|tree| &tree.files))
         })
@@ -85,6 +87,7 @@ pub struct SnapshotFeed {
     pub mirrors: Mirrors,
     /// Changed keys of each mirror, in the same order.
     feeds: Vec<ChangeFeed>,
+    api: ClientApi,
     required: &'static [&'static str],
 }
 
@@ -93,12 +96,13 @@ impl SnapshotFeed {
         let mirrors: Vec<_> =
             required.iter().chain(optional).map(|name| (*name, Mirror::open(client, name))).collect();
         let feeds = mirrors.iter().map(|(_, mirror)| mirror.change_feed()).collect();
-        Self { mirrors: Mirrors(mirrors), feeds, required }
+        Self { mirrors: Mirrors(mirrors), feeds, api: client.api(), required }
     }
 
     /// Parses the keys that have changed since the last call. Returns `None` until the required directories have loaded.
     pub fn update(&mut self, snapshot: &mut Snapshot) -> Option<Changes> {
         self.required.iter().try_for_each(|name| self.mirrors.get(name).read(|_| ()))?;
+        snapshot.api = self.api;
         let mut changes = Changes::default();
         for ((name, mirror), feed) in self.mirrors.0.iter().zip(&self.feeds) {
             // Taking the keys under the mirror's lock gives a state that the directory has really had.

@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 
 use super::record_key::RecordKey;
 use super::table::{Invalid, Row, Table, set_entry};
-use crate::config::RebootPolicy;
+use crate::config::{ClientApi, RebootPolicy};
 use crate::ids::{AdmissionId, MachineId, UnitName};
 use crate::model::records::adoption::{AdoptedUnit, AdoptedUnitReport, AdoptionRecord};
 use crate::model::records::budget::{Budget, MaxUnavailable};
@@ -48,6 +48,8 @@ pub struct Snapshot {
     pub invalid: BTreeMap<String, Invalid>,
     /// Modified index of every key that was read.
     pub indexes: BTreeMap<String, u64>,
+    /// The API whose keyspace the records are from.
+    pub api: ClientApi,
     pub(super) loaded_directories: BTreeSet<String>,
 }
 

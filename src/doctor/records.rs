@@ -78,10 +78,9 @@ fn invalid_keys(snapshot: &Snapshot) -> BTreeMap<String, (String, String)> {
         let fix = format!("as root: {}", removal_command(&key));
         Some((key, ("is not a Muster record".into(), fix)))
     });
-    let invalid = snapshot
-        .invalid
-        .iter()
-        .map(|(key, it)| (key.clone(), (format!("cannot be parsed: {}", it.cause), repair_advice(key))));
+    let invalid = snapshot.invalid.iter().map(|(key, it)| {
+        (key.clone(), (format!("cannot be parsed: {}", it.cause), repair_advice(key, snapshot.api)))
+    });
     invalid.chain(foreign).collect()
 }
 

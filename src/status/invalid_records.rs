@@ -1,6 +1,7 @@
 //! Explains records that cannot be parsed: what follows from each, and how to repair it.
 
 use crate::cluster::{Invalid, RecordKey, Snapshot};
+use crate::config::ClientApi;
 
 const MAX_LISTED_RECORDS: usize = 20;
 
@@ -11,23 +12,27 @@ pub fn invalid_record_problems(snapshot: &Snapshot) -> Vec<(Option<RecordKey>, S
     let rest = (omitted > 0)
         .then(|| (None, format!("{omitted} more records cannot be parsed; repair the others to see them")));
     listed
-        .map(|invalid| (RecordKey::parse(&invalid.key), describe_invalid_record(invalid)))
+        .map(|invalid| (RecordKey::parse(&invalid.key), describe_invalid_record(invalid, snapshot.api)))
         .chain(rest)
         .collect()
 }
 
-pub fn describe_invalid_record(invalid: &Invalid) -> String {
-    format!("{invalid}; {}", repair_advice(&invalid.key))
+pub fn describe_invalid_record(invalid: &Invalid, api: ClientApi) -> String {
+    format!("{invalid}; {}", repair_advice(&invalid.key, api))
 }
 
 /// Returns the effect of an invalid record at `key`, and the next command. Advises removal only if that stops no unit and
 /// lifts no fence or revocation.
-pub fn repair_advice(key: &str) -> String {
+pub fn repair_advice(key: &str, api: ClientApi) -> String {
     use RecordKey::*;
     let word = shell_word(key);
-    let remove = format!("correct it, or run `muster kv rm {word}`");
+    let (delete, history, write) = match api {
+        ClientApi::V2 => ("rm", "history", "set"),
+        ClientApi::V3 => ("del", "get --rev REVISION", "put"),
+    };
+    let remove = format!("correct it, or run `muster kv {delete} {word}`");
     let restore = format!(
-        "find its last valid value with `muster kv history {word}`, and write it with `muster kv set`"
+        "find its last valid value with `muster kv {history} {word}`, and write it with `muster kv {write}`"
     );
     let restart = |service| format!("run `systemctl restart {service}` on that machine");
     let (effect, repair) = match RecordKey::parse(key) {
@@ -59,4 +64,22 @@ pub fn shell_word(key: &str) -> String {
     let is_plain =
         key.chars().all(|character| character.is_ascii_alphanumeric() || "/-_.@:".contains(character));
     if is_plain { key.into() } else { format!("'{}'", key.replace('\'', r"'\''")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn problems_are_limited_and_name_a_command_of_the_api_in_use() {
+        let mut snapshot = Snapshot::from_values(
+            (0..MAX_LISTED_RECORDS + 2).map(|number| (format!("/muster/settings/m{number}"), "{")),
+        );
+        for (api, command) in [(ClientApi::V2, "rm"), (ClientApi::V3, "del")] {
+            snapshot.api = api;
+            let problems = invalid_record_problems(&snapshot);
+            assert!(problems[0].1.ends_with(&format!("`muster kv {command} /muster/settings/m0`")));
+            assert!(problems[MAX_LISTED_RECORDS].1.starts_with("2 more records"));
+        }
+    }
 }

@@ -110,7 +110,7 @@ fn format_status(
         }
     }
     for invalid in view.snapshot.machines.invalid(id).into_iter().chain(view.snapshot.settings.invalid(id)) {
-        add_line("Problem:", format!(" {}", describe_invalid_record(invalid)));
+        add_line("Problem:", format!(" {}", describe_invalid_record(invalid, view.snapshot.api)));
     }
     for other in machines_with_duplicate_id(view, id) {
         add_line("Refused:", format!(" {}", MachineNote::DuplicateId(other)));
