@@ -7,3 +7,4 @@ pub mod host_units;
 pub mod key_environment;
 pub(super) mod name_check;
 pub mod saved_units;
+pub(super) mod unit_text;

@@ -1,0 +1,54 @@
+//! Fetches the text of a unit file from the store.
+
+use crate::client::Client;
+use crate::ids::UnitName;
+use crate::model::records::unit::UnitRecord;
+use crate::model::{self, replicas, unitfile};
+
+/// Fetches the unit file with the given `hash` from the store, and checks that the unit's record names the same hash.
+///
+/// The check is needed because `hash` comes from a scheduler assignment, which any machine could forge. Only users can
+/// write unit records.
+pub(in crate::agent) async fn fetch_unit_file(
+    client: &Client,
+    unit: &UnitName,
+    hash: &str,
+) -> Result<String, String> {
+    let (text, record) =
+        tokio::join!(read_value(client, model::unit_file_key(hash)), read_unit_record(client, unit));
+    let (text, record) = (text?, record?);
+    if !record.file_hashes_in_use().any(|allowed| allowed == hash) {
+        return Err(format!("the unit file has changed: its hash is now {}, not {hash}", record.hash));
+    }
+    if unitfile::hash(&text) != hash {
+        return Err(format!("the unit file at {} does not match its hash", model::unit_file_key(hash)));
+    }
+    Ok(text)
+}
+
+/// Returns the unit's record, or its template's record if the unit is a replica.
+async fn read_unit_record(client: &Client, unit: &UnitName) -> Result<UnitRecord, String> {
+    let parse_record = |text: String| {
+        serde_json::from_str::<UnitRecord>(&text)
+            .map_err(|error| format!("cannot parse the unit record: {error}"))
+    };
+    let own_record = read_value(client, model::unit_record_key(unit)).await;
+    let Some(template) = unit.template().filter(|_| own_record.is_err()) else {
+        return parse_record(own_record?);
+    };
+    let has_replica = |record: &UnitRecord| {
+        let count = replicas::count(&template, record).unwrap_or_default();
+        // During an update, up to twice the configured number of replicas may run.
+        let count = if record.update.is_some() { count.saturating_mul(2) } else { count };
+        replicas::instance_names(&template, count).any(|name| name == *unit)
+    };
+    match read_value(client, model::unit_record_key(&template)).await.and_then(parse_record) {
+        Ok(record) if has_replica(&record) => Ok(record),
+        _ => parse_record(own_record?),
+    }
+}
+
+async fn read_value(client: &Client, key: String) -> Result<String, String> {
+    let file = client.read_value(&key).await.map_err(|error| format!("cannot read {key}: {error}"))?;
+    file.map(|file| file.value).ok_or_else(|| format!("{key} is not in the store"))
+}
