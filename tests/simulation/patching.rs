@@ -89,7 +89,7 @@ fn all_get_the_canarys_version_and_one_reboot_although_their_services_restart() 
 #[test]
 fn a_failure_after_ten_minutes_reaches_only_the_canary_and_blocks_the_schedule() {
     check(async || {
-        run(SchedulePatching("2030-01-01 00:01,14 UTC", 720)).await;
+        run(SchedulePatching("00:01,14 UTC", 720)).await;
         until_stage(RolloutStage::Soaking).await;
         wait(600).await;
         inject(1, Crash(name(QUICK.unit)));
@@ -267,7 +267,7 @@ fn a_policy_applies_without_a_restart_and_an_invalid_one_blocks_reboots() {
         run(Reboot(3)).await;
         wait(30).await;
         assert_eq!(reboots(), [0; 4]);
-        run(SetPolicy("schedule = '2030-01-01 00:03 UTC'")).await;
+        run(SetPolicy("schedule = '00:03 UTC'")).await;
         wait(400).await;
         assert_eq!(reboots(), [1, 1, 1, 2]);
     });
