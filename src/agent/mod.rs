@@ -47,7 +47,7 @@ use heartbeats::{AdoptedUnitObserver, UnitHeartbeatSender};
 pub use metrics::AgentMetrics;
 use presence::{MachinePresence, UnitStates};
 use units::files::{AgentFileError, AgentFiles};
-use units::key_environment::KeyEnvironments;
+use units::followed_keys::FollowedKeys;
 use units::saved_units;
 use units::saved_units::SavedUnits;
 
@@ -101,7 +101,7 @@ async fn run_services(
     let context = DriverContext {
         client: client.clone(),
         systemd,
-        environments: KeyEnvironments::new(&client, &files, &info.id),
+        followed_keys: FollowedKeys::new(&client, &files, &info.id),
         agent_session: info.agent_session(),
         files,
         machine_id: info.id.clone(),

@@ -36,8 +36,8 @@ pub struct UnitRequest {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestConditions {
     pub is_waiting: bool,
-    restart_digest: u64,
-    reload_digest: u64,
+    pub restart_digest: u64,
+    pub reload_digest: u64,
 }
 
 impl RequestConditions {

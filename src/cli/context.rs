@@ -27,7 +27,7 @@ pub struct GlobalArgs {
 
     /// Timeout of one request [default: 5s]
     #[arg(long, global = true, value_parser = humantime::parse_duration, value_name = "TIME")]
-    timeout: Option<Duration>,
+    pub(super) timeout: Option<Duration>,
 
     /// User to authenticate as. A password given here is visible in the process list; omit it to use MUSTER_PASSWORD,
     /// MUSTER_PASSWORD_FILE or a prompt

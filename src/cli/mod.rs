@@ -165,7 +165,9 @@ fn exit_code(outcome: Result<(), Failure>) -> ExitCode {
     }
 }
 
-fn run(cli: Cli) -> Result<(), Failure> {
+fn run(mut cli: Cli) -> Result<(), Failure> {
+    // clap copies the `--timeout` of `muster wait` to the global flag, which limits each request.
+    cli.global.timeout.take_if(|_| matches!(cli.command, Command::Wait(_)));
     let context = Context::load(cli.global)?;
     if context.output == Format::Json {
         terminal::say::hide_progress();

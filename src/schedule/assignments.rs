@@ -18,7 +18,7 @@ use crate::model::records::update::replaced_file_hash;
 use crate::model::unitfile::trigger::is_trigger_unit;
 
 use super::cluster::ClusterState;
-use super::conditions::{ConditionStep, gate_assignment, is_undecided};
+use super::conditions::{ConditionStep, awaits_conditions, gate_assignment, is_stranded};
 use super::planner::claims::{self, StartResourceCheck};
 use super::planner::constraints::global_unit_copies;
 use super::workloads::jobs::assignment_for_scheduled_job;
@@ -384,13 +384,6 @@ fn is_needed_for_activation(
     is_current && triggers.any(|(trigger, _)| follows(unit, trigger) || follows(trigger, unit))
 }
 
-/// Returns whether the unit's next start has no permit yet, so that its present copy must stay.
-fn awaits_conditions(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
-    let placement =
-        cluster.placements.get(unit).filter(|_| !record.options.global && !cluster.is_finished(unit));
-    placement.is_some_and(|it| is_undecided(record, it.conditions.as_deref(), it.generation))
-}
-
 /// Returns the assignment that removes a unit from a machine.
 fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRecord {
     let (desired, job_type) = (DesiredUnitState::Inactive, UnitJobType::Start);
@@ -439,7 +432,9 @@ fn stale_assignment_action(
         Some(record) if record.options.job.is_scheduled() => revoked(),
         Some(_) if claims::is_preempted_on(cluster, unit, id) => revoked(),
         Some(_) if cluster.move_failure(unit, id).is_some() => revoked(),
-        Some(_) if cluster.is_stopped_by_condition(unit) => revoked(),
+        Some(_) if cluster.is_stopped_by_condition(unit) || is_stranded(cluster, id, unit, assigned) => {
+            revoked()
+        }
         Some(record) if awaits_conditions(cluster, unit, record) => return StaleAssignmentAction::Keep,
         Some(record) if !record.options.global => {
             match cluster

@@ -371,3 +371,17 @@ fn changes_during_an_absence_cause_exactly_one_restart() {
         });
     }
 }
+
+#[test]
+fn a_pinned_unit_does_not_hold_up_the_reboot_of_its_drained_machine() {
+    check(async || {
+        let file =
+            "[Service]; ExecStart=/root/work hold; [X-Fleet]; MachineID=m1; [X-Muster]; WaitFor=!key:/none";
+        launch(&[Workload { file, ..CLIENT }]).await;
+        run(Drain(1, true)).await;
+        run(Reboot(1)).await;
+        until("the reboot's end", |world| world.machines[1].boots == 2 && world.lock_holders().is_empty())
+            .await;
+        run(Drain(1, false)).await;
+    });
+}

@@ -131,7 +131,7 @@ impl DriverTasks {
         let (is_guarded, is_offline) = (start && units[&unit].is_guarded(), self.offline_units.is_some());
         let (systemd, files) = (context.systemd.clone(), context.files.clone());
         let preparation =
-            request.filter(|_| start && !is_offline).map(|it| prepare_start(context, &unit, it));
+            request.zip(verb).filter(|_| !is_offline).map(|it| prepare_start(context, &unit, it));
         let has_failed = units[&unit].status.as_ref().is_some_and(|status| status.active.is_failed());
         // A start in the journal proves nothing if the unit is already starting, or if its start check may refuse it.
         let is_stopped = units[&unit].status.as_ref().is_some_and(|status| !status.is_alive());
@@ -292,12 +292,12 @@ pub(super) fn handle_job_end(
 fn prepare_start(
     context: &DriverContext,
     unit: &UnitName,
-    request: UnitRequest,
+    (request, job): (UnitRequest, UnitJobType),
 ) -> impl Future<Output = Result<(), String>> + use<> {
     let (client, me) = (context.client.clone(), context.machine_id.clone());
-    let (environments, unit) = (context.environments.clone(), unit.clone());
+    let (followed_keys, unit) = (context.followed_keys.clone(), unit.clone());
     async move {
-        environments.refresh(&unit).await?;
+        followed_keys.prepare_job(&unit, request, job).await?;
         start_permission::confirm_assignment(&client, &me, &unit, request.generation)
             .await
             .map_err(|error| error.to_string())

@@ -58,7 +58,7 @@ use lease_loss::restart_after_guard_failure;
 use lost_heartbeats::wait_for_heartbeat_losses;
 use unit_table::{UnitSlot, UnitTable};
 
-use super::units::key_environment::KeyEnvironments;
+use super::units::followed_keys::FollowedKeys;
 
 pub use lost_heartbeats::{LostHeartbeat, LostHeartbeats};
 
@@ -70,7 +70,7 @@ pub struct DriverContext {
     pub client: Client,
     pub systemd: Systemd,
     pub files: AgentFiles,
-    pub environments: KeyEnvironments,
+    pub followed_keys: FollowedKeys,
     /// Identifies this process in the start permits of units with conditions.
     pub agent_session: String,
     pub machine_id: MachineId,
@@ -151,7 +151,7 @@ impl UnitDriver {
             id_claim.clone(),
         );
         let _cleanup = AbortOnDropHandle::new(process::spawn(cleanup));
-        let variables = self.context.environments.clone().follow_assignments(assignments.clone());
+        let variables = self.context.followed_keys.clone().follow_assignments(assignments.clone());
         let _variables = AbortOnDropHandle::new(process::spawn(variables));
         loop {
             let wake = self.reconcile_once().await;

@@ -9,7 +9,7 @@ use super::*;
 use crate::agent::AgentMetrics;
 use crate::agent::driver::DriverContext;
 use crate::agent::units::files::AgentFiles;
-use crate::agent::units::key_environment::KeyEnvironments;
+use crate::agent::units::followed_keys::FollowedKeys;
 use crate::client::{Client, Mirror};
 use crate::cluster::id_claim::MachineIdClaim;
 use crate::config::{ClientFragment, ClientSettings};
@@ -30,7 +30,7 @@ async fn start_offline(directory: &Path, systemd: &FakeSystemd, units: &[(&str, 
     let (files, machine_id) =
         (AgentFiles::open(directory, &directory.join("systemd")).unwrap(), "m1".parse().unwrap());
     let context = DriverContext {
-        environments: KeyEnvironments::new(&client, &files, &machine_id),
+        followed_keys: FollowedKeys::new(&client, &files, &machine_id),
         agent_session: String::new(),
         assignments: Mirror::open(&client, "/muster/assignments/m1"),
         client,

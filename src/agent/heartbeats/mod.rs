@@ -82,6 +82,8 @@ struct UnitHeartbeat {
     /// The service's last `STATUS=` text.
     status_text: Option<String>,
     health: Option<HealthMonitor>,
+    /// For a unit with conditions, the generation and main process that `health` has checked.
+    checked_run: Option<(u64, Option<u32>)>,
 }
 
 impl UnitHeartbeat {
@@ -221,6 +223,9 @@ impl UnitHeartbeatSender {
         let host_units: BTreeSet<&UnitName> = self.host_units.iter().collect();
         heartbeats.retain(|unit, _| states.contains_key(unit) || host_units.contains(unit));
         for (unit, state) in states {
+            if let Some((_, Some(heartbeat))) = heartbeats.get_mut(unit) {
+                self.reset_health_of_new_run(unit, state, heartbeat);
+            }
             let is_known = heartbeats.get(unit).is_some_and(|(hash, _)| *hash == state.hash);
             if is_known || state.hash.is_empty() || state.refused {
                 continue;
@@ -243,6 +248,7 @@ impl UnitHeartbeatSender {
             let config = heartbeat::parse_options(unit, &text).ok().flatten();
             let options = UnitOptions::parse(unit, &text).unwrap_or_default();
             let heartbeat = config.map(|config| UnitHeartbeat {
+                checked_run: options.conditions.is_some().then_some((state.generation, state.main_pid)),
                 on_lost: options.on_heartbeat_lost,
                 gives_up_on_failure: options.on_failure.leaves_unit_failed(),
                 history: serde_json::from_str(&history).unwrap_or_default(),
@@ -256,6 +262,16 @@ impl UnitHeartbeatSender {
             });
         }
         is_complete
+    }
+
+    /// Keeps a process that a key has started from inheriting the passed checks of the previous one. The next replica
+    /// restarts as soon as this one is healthy.
+    fn reset_health_of_new_run(&self, unit: &UnitName, state: &UnitState, heartbeat: &mut UnitHeartbeat) {
+        let Some(run) = heartbeat.checked_run.as_mut().filter(|_| state.active.is_running()) else { return };
+        let (generation, main_pid) = std::mem::replace(run, (state.generation, state.main_pid));
+        if generation != state.generation && main_pid != state.main_pid {
+            heartbeat.health = self.new_heartbeat(unit, heartbeat.options.clone()).health;
+        }
     }
 
     fn new_heartbeat(&self, unit: &UnitName, config: HeartbeatOptions) -> UnitHeartbeat {
@@ -276,6 +292,7 @@ impl UnitHeartbeatSender {
             statistics,
             status_text,
             health: checker.map(HealthMonitor::spawn),
+            checked_run: None,
         }
     }
 

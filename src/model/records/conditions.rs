@@ -4,9 +4,14 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use crate::model::RecordTime;
 use crate::model::options::conditions::Condition;
+use crate::model::tree::DirectoryTree;
+
+/// A sum of digests of this length is an exact number in every JSON reader.
+const DIGEST_BYTES: usize = 5;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -102,6 +107,17 @@ impl KeyDigests {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
+}
+
+/// Returns a digest of the names and values at and below `path`. An option's digest is the sum over its paths.
+pub fn key_digest(tree: &DirectoryTree, path: &str) -> u64 {
+    let mut digest = Sha256::new();
+    let texts = tree.files_at(path).flat_map(|(key, file)| [key.as_str(), &file.value]);
+    for text in std::iter::once(path).chain(texts) {
+        digest.update((text.len() as u64).to_le_bytes());
+        digest.update(text);
+    }
+    digest.finalize()[..DIGEST_BYTES].iter().fold(0, |sum, byte| (sum << 8) | u64::from(*byte))
 }
 
 impl fmt::Display for ConditionState {

@@ -10,7 +10,7 @@ use crate::model::options::conditions::{
     Condition, ConditionOptions, ConditionSubject, CopySpecifiers, grant_command, unusable_value_reason,
 };
 use crate::model::providers::{Providers, heartbeat_aliases, is_named_by, tags_and_services};
-use crate::model::records::conditions::{KeyDigests, WaitKind};
+use crate::model::records::conditions::{KeyDigests, WaitKind, key_digest};
 use crate::model::records::job::RunOutcome;
 use crate::model::records::unit::{DesiredUnitState, UnitState};
 use crate::schedule::cluster::ClusterState;
@@ -127,7 +127,9 @@ impl<'a> ConditionFacts<'a> {
     ) -> Option<KeyDigests> {
         let mut known = self.digests.borrow_mut();
         let mut digest = |path: &String| {
-            *known.entry(specifiers.expand(path).into()).or_insert_with_key(|path| self.keys.digest(path))
+            *known
+                .entry(specifiers.expand(path).into())
+                .or_insert_with_key(|path| Some(key_digest(self.keys.tree_of(path)?, path)))
         };
         Some(KeyDigests {
             restart: options.restart_on.iter().map(&mut digest).sum::<Option<u64>>()?,

@@ -1,17 +1,40 @@
 //! Applies the decisions about conditions to placements and assignments.
 
 use super::copy::{ConditionStep, current_permit};
+use crate::ids::{MachineId, UnitName};
 use crate::model::records::conditions::ConditionState;
 use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord};
+use crate::schedule::cluster::ClusterState;
 
 /// Returns whether a started unit may neither start with `generation` nor has to stop. Its assignments then stay as they
 /// are, so that an earlier copy keeps running.
-pub fn is_undecided(record: &UnitRecord, state: Option<&ConditionState>, generation: u64) -> bool {
+fn is_undecided(record: &UnitRecord, state: Option<&ConditionState>, generation: u64) -> bool {
     record.options.conditions.is_some()
         && record.desired == DesiredUnitState::Launched
         && !record.options.job.is_scheduled()
         && !state.is_some_and(|state| state.stopped)
         && current_permit(state, record, generation).is_none()
+}
+
+/// Returns whether the unit's next start has no permit yet, so that its present copy must stay.
+pub fn awaits_conditions(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
+    let placement =
+        cluster.placements.get(unit).filter(|_| !record.options.global && !cluster.is_finished(unit));
+    placement.is_some_and(|it| is_undecided(record, it.conditions.as_deref(), it.generation))
+}
+
+/// Returns whether an unplaced unit is down on its old machine, whose new agent may not start it. Only a placed unit gets a
+/// new permit, so a reboot would wait for this assignment for ever.
+pub fn is_stranded(
+    cluster: &ClusterState,
+    id: &MachineId,
+    unit: &UnitName,
+    assigned: Option<&AssignmentRecord>,
+) -> bool {
+    let Some(permit) = assigned.and_then(|it| it.conditions.as_ref()?.permit.as_ref()) else { return false };
+    cluster.machines.get(id).is_some_and(|it| !it.agent_stopped && it.agent_session != permit.agent_session)
+        && cluster.placements.get(unit).is_some_and(|it| it.machine.is_none())
+        && cluster.running.get(unit).is_none_or(|machines| !machines.contains(id))
 }
 
 /// Returns `wanted` as the conditions allow it, or `None` if the stored assignment must stay.

@@ -17,7 +17,7 @@ mod timers;
 
 pub use copy::{ConditionStep, restart_group};
 pub use facts::{ConditionFacts, ReportTrust, Verdict};
-pub(super) use gate::{apply_step, gate_assignment, is_undecided};
+pub(super) use gate::{apply_step, awaits_conditions, gate_assignment, is_stranded};
 pub use keys::KeyValues;
 pub use plan::{ConditionPlan, plan_conditions};
 pub use reports::{Heartbeats, MachineReports};

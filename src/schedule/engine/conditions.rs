@@ -22,6 +22,7 @@ use crate::schedule::conditions::{
 };
 use crate::schedule::placement::log_condition_change;
 use crate::schedule::plan::PlacementAction;
+use crate::schedule::reachability::StoreReachability;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of keys that one round reads singly. For more, it reads their watched directories.
@@ -38,12 +39,17 @@ pub(super) struct ConditionStage {
     restarts: Vec<ConditionStep>,
     began: Instant,
     presence_ttl: Duration,
-    /// Whether the store has been unreliable at some time since `began`.
+    /// Whether the store has been unreliable shortly before or since `began`.
     has_seen_outage: bool,
 }
 
 impl ConditionStage {
-    pub fn new(presence_ttl: Duration) -> Self {
+    /// `now` is on the clock of `reachability`.
+    pub fn new(reachability: &StoreReachability, now: Duration) -> Self {
+        let presence_ttl = reachability.presence_ttl();
+        // After a power cut, old registrations can outlast the time from which missing ones count.
+        let has_seen_outage =
+            reachability.earliest_declare_dead_time().is_none_or(|time| now < time + presence_ttl);
         let (sources, timers) = Default::default();
         Self {
             sources,
@@ -52,7 +58,7 @@ impl ConditionStage {
             restarts: Vec::new(),
             began: Instant::now(),
             presence_ttl,
-            has_seen_outage: false,
+            has_seen_outage,
         }
     }
 

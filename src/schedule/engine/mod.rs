@@ -179,7 +179,8 @@ impl<'a> ActiveScheduler<'a> {
             budget_error: None,
             updates: RunningUpdates::default(),
             conditions: conditions::ConditionStage::new(
-                scheduler.reachability.lock().expect("reachability lock poisoned").presence_ttl(),
+                &scheduler.reachability.lock().expect("reachability lock poisoned"),
+                scheduler.epoch.elapsed(),
             ),
             slot_heartbeats: None,
             replicas_without_heartbeat: Vec::new(),

@@ -1,4 +1,5 @@
-//! Writes the variables of `KeyEnvironment=` to a file that systemd reads at each start of the unit.
+//! The agent's reads of the keys that units follow. It writes the variables of `KeyEnvironment=` to a file that systemd
+//! reads at each start of the unit.
 //!
 //! The agent reads the keys itself, because any machine can forge an assignment and every viewer can read one.
 
@@ -8,11 +9,13 @@ use std::time::Duration;
 
 use super::files::AgentFiles;
 use super::unit_text::fetch_unit_file;
+use crate::agent::steps::UnitRequest;
 use crate::client::{Client, Mirror};
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::conditions::{ConditionOptions, CopySpecifiers, unusable_value_reason};
+use crate::model::records::conditions::key_digest;
 use crate::model::records::machine::MachineInfo;
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
+use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, UnitJobType};
 use crate::model::tree::DirectoryTree;
 use crate::model::{self, Key};
 use crate::util::error_chain::format_error_chain;
@@ -20,7 +23,7 @@ use crate::util::error_chain::format_error_chain;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
-pub struct KeyEnvironments {
+pub struct FollowedKeys {
     client: Client,
     files: AgentFiles,
     me: MachineId,
@@ -28,15 +31,53 @@ pub struct KeyEnvironments {
     write_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl KeyEnvironments {
+impl FollowedKeys {
     pub fn new(client: &Client, files: &AgentFiles, me: &MachineId) -> Self {
         Self { client: client.clone(), files: files.clone(), me: me.clone(), write_lock: Arc::default() }
     }
 
     /// Brings the variables of an installed unit up to date. The error is a message for the unit's state.
-    pub async fn refresh(&self, unit: &UnitName) -> Result<(), String> {
+    ///
+    /// Refuses a restart or reload whose keys have changed again, as they may while the machine is away. The scheduler's next
+    /// request covers all changes, and would otherwise be carried out in addition.
+    pub async fn prepare_job(
+        &self,
+        unit: &UnitName,
+        request: UnitRequest,
+        job: UnitJobType,
+    ) -> Result<(), String> {
         // systemd reports a missing unit file itself.
-        self.write(unit, &self.files.read_unit_source(unit).unwrap_or_default()).await
+        let source = self.files.read_unit_source(unit).unwrap_or_default();
+        let options = ConditionOptions::of_unit_file(unit, &source);
+        let (paths, expected) = match job {
+            UnitJobType::Start => (Vec::new(), 0),
+            UnitJobType::Restart => (options.restart_on, request.conditions.restart_digest),
+            UnitJobType::Reload => (options.reload_on, request.conditions.reload_digest),
+        };
+        let mut digest = 0;
+        for path in &paths {
+            let (path, tree) = self.read(unit, path).await?;
+            digest += key_digest(&tree, &path);
+        }
+        if expected != 0 && digest != expected {
+            return Err("its keys have changed again; waiting for the scheduler".into());
+        }
+        // A reload starts no main process, so it does not wait for a missing variable.
+        if job == UnitJobType::Reload { Ok(()) } else { self.write(unit, &source).await }
+    }
+
+    /// Returns `path` with its specifiers expanded, and the keys there.
+    async fn read(&self, unit: &UnitName, path: &str) -> Result<(String, DirectoryTree), String> {
+        let mut hostname = String::new();
+        if path.contains("%H") {
+            let info =
+                self.client.read_record(&Key::<MachineInfo>::new(model::machine_info_key(&self.me))).await;
+            let info = info.map_err(|error| error.to_string())?.ok_or("this machine is not registered")?;
+            hostname = info.record.hostname;
+        }
+        let path = CopySpecifiers { unit, machine_id: self.me.as_str(), hostname: &hostname }.expand(path);
+        let tree = self.client.read_keys_at(&path).await;
+        Ok((path.to_string(), tree.map_err(|error| format!("cannot read key {path}: {error}"))?))
     }
 
     async fn write(&self, unit: &UnitName, source: &str) -> Result<(), String> {
@@ -44,26 +85,9 @@ impl KeyEnvironments {
         if variables.is_empty() {
             return Ok(());
         }
-        let _guard = self.write_lock.lock().await;
-        let mut hostname = String::new();
-        if variables.values().any(|path| path.contains("%H")) {
-            let info =
-                self.client.read_record(&Key::<MachineInfo>::new(model::machine_info_key(&self.me))).await;
-            hostname = info
-                .map_err(|error| error.to_string())?
-                .ok_or("this machine is not registered")?
-                .record
-                .hostname;
-        }
-        let mut text = String::new();
+        let (_guard, mut text) = (self.write_lock.lock().await, String::new());
         for (name, path) in &variables {
-            let path =
-                CopySpecifiers { unit, machine_id: self.me.as_str(), hostname: &hostname }.expand(path);
-            let tree = self
-                .client
-                .read_tree(&path)
-                .await
-                .map_err(|error| format!("cannot read key {path}: {error}"))?;
+            let (path, tree) = self.read(unit, path).await?;
             let value =
                 &tree.files.get(&*path).ok_or_else(|| format!("key {path} for {name} is missing"))?.value;
             if let Some(problem) = unusable_value_reason(value) {
