@@ -8,6 +8,8 @@ use crate::client::Client;
 use crate::cluster::{Directories, RecordKey, Snapshot};
 use crate::model::records::adoption::ADOPTED_UNITS_DIR;
 use crate::model::records::budget::BUDGETS_DIR;
+use crate::model::records::patch::PATCH_DIR;
+use crate::model::records::run::RUNS_DIR;
 use crate::model::records::update::UPDATES_DIR;
 use crate::model::tree::is_at_or_below;
 use crate::model::{LEASE_GUARDS_DIR, MACHINE_SETTINGS_DIR, PLACEMENTS_DIR, REBALANCE_DIR, UNITS_DIR};
@@ -32,12 +34,8 @@ const MAX_REPORTED_KEYS: usize = 8;
 
 pub(super) async fn check_records(client: &Client) -> Vec<Finding> {
     let required = &[ALL_RECORDS.required, &[REBALANCE_DIR, LEASE_GUARDS_DIR]].concat();
-    let invalid = match Snapshot::load_permitted(
-        client,
-        Directories { required, optional: ALL_RECORDS.optional },
-    )
-    .await
-    {
+    let optional = &[ALL_RECORDS.optional, &[PATCH_DIR, RUNS_DIR]].concat();
+    let invalid = match Snapshot::load_permitted(client, Directories { required, optional }).await {
         Ok(snapshot) => invalid_keys(&snapshot),
         Err(error) => return vec![Finding::unknown(RECORD_CHECK_NAME, error.to_string())],
     };

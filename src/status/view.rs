@@ -13,8 +13,6 @@ use crate::model::records::adoption::{ADOPTED_UNITS_DIR, AdoptedUnit};
 use crate::model::records::budget::BUDGETS_DIR;
 use crate::model::records::certificate::ADMISSIONS_DIR;
 use crate::model::records::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
-use crate::model::records::patch::PATCH_DIR;
-use crate::model::records::run::RUNS_DIR;
 use crate::model::records::unit::{PartitionPolicy, PlacementRecord, UnitRecord, UnitState};
 use crate::model::records::update::UpdateProgress;
 use crate::model::{
@@ -22,10 +20,11 @@ use crate::model::{
     REFUSED_MACHINES_DIR, REVOCATIONS_DIR, UNITS_DIR, timer_services,
 };
 
-/// Every directory whose records count for the cluster's health.
+/// Every directory whose records count for the cluster's health. The results of runs and the package lists of patch
+/// rollouts are too large to read for every status.
 pub const ALL_RECORDS: Directories<'static> = Directories {
     required: &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR],
-    optional: &[REFUSED_MACHINES_DIR, CERTIFICATES_DIR, BUDGETS_DIR, REBOOT_DIR, PATCH_DIR, RUNS_DIR],
+    optional: &[REFUSED_MACHINES_DIR, CERTIFICATES_DIR, BUDGETS_DIR, REBOOT_DIR],
 };
 
 /// The cluster's units and machines. Invalid records are only in `snapshot` and `parse_errors`.

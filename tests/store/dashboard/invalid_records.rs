@@ -26,11 +26,10 @@ async fn an_invalid_record_of_any_kind_is_a_problem_until_it_is_removed() {
     let (mut stream, _) = signed_in(&url, "vic").await.stream().await;
     let keys = "settings/m1 settings/adopted/m1/a.service machines/m1/info machines/m1/units/a.service \
         machines/m1/adopted/a.service refused/m1/b units/a.service schedule/a.service schedule/updates/a@.service \
-        assignments/m1/a.service budgets/b runs/3f80ac12/run runs/3f80ac12/machines/m1 reboot/default/holders/m1 \
+        assignments/m1/a.service budgets/b reboot/default/holders/m1 \
         reboot/db/requests/m1 reboot/db/pause reboot/db/pauses/m1 reboot/db/share reboot/db/members/m1 \
         reboot/db/answered/m1 certificates/admissions/0123456789abcdef certificates/barred/0123456789abcdef \
-        certificates/authority certificates/members reboot/db/policy patch/db/rollout patch/db/schedule \
-        patch/db/progress patch/db/machines/m1 patch/db/packages/m1";
+        certificates/authority certificates/members reboot/db/policy";
     for key in keys.split(' ').map(|key| format!("/muster/{key}")) {
         put(&root, &key, "{").await;
         let (status, text) = run_as(&url, "vic", "status");
@@ -43,6 +42,11 @@ async fn an_invalid_record_of_any_kind_is_a_problem_until_it_is_removed() {
         stream.wait_for("delta", |delta| delta["summary"]["health"] == "healthy").await;
     }
     assert_eq!(run_as(&url, "vic", "status").0, Some(0));
+    let large = "runs/3f80ac12/run runs/3f80ac12/machines/m1 patch/db/rollout patch/db/schedule patch/db/progress \
+        patch/db/machines/m1 patch/db/packages/m1";
+    for key in large.split(' ').map(|key| format!("/muster/{key}")) {
+        assert!(muster::cluster::Snapshot::from_values([(&key, "{")]).invalid.contains_key(&key), "{key}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
