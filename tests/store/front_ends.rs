@@ -286,6 +286,20 @@ async fn a_restart_of_all_replicas_is_refused_by_apply_and_a_warning_elsewhere()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_has_the_warnings_of_the_change() {
+    let fixture = Fixture::new().await;
+    put_unit(&fixture.client, "bare@1.service", PLAIN, Loaded, 1).await;
+    for line in ["muster apply --dry-run .", "muster apply ."] {
+        let (_, output) = fixture.run(line, Some(("bare@.service", OTHER)));
+        assert_eq!(
+            output.matches("existing instances keep the old unit file").count(),
+            1,
+            "{line}: {output}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn each_command_that_recommends_force_accepts_it() {
     let fixture = Fixture::new().await;
     let (plain, editor) = (("app@.service", PLAIN), ("editor", "sed -i /Replicas/d $1"));

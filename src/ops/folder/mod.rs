@@ -88,6 +88,7 @@ pub async fn check_folder_plan(
     let pruned: Vec<UnitName> =
         plan.pruned_units().iter().flat_map(|unit| replicas_or_self(view, unit)).collect();
     refuse_excess("prune", &pruned, "")?;
+    plan.warnings.clone_from(&checked.warnings);
     checked.simulate(&mut cluster);
     add_placement_notes(plan, &cluster);
     let notes = checked.condition_notes(client).await?;

@@ -110,6 +110,8 @@ pub struct ApplyPlan {
     /// Whether no unit in this folder has been applied under `folder_name` before. Another folder may then be using the
     /// same name, and `--prune` would destroy that folder's units.
     pub is_folder_unfamiliar: bool,
+    /// Set by the check of the plan. Applying the steps repeats them.
+    pub warnings: Vec<String>,
 }
 
 impl ApplyPlan {
@@ -146,7 +148,7 @@ impl ApplyPlan {
         }
         steps.sort_by(|a, b| (a.action, &a.unit).cmp(&(b.action, &b.unit)));
         let is_folder_unfamiliar = !folder.files.keys().any(|unit| is_own(&unit));
-        Self { folder_name: folder_name.into(), steps, orphans, is_folder_unfamiliar }
+        Self { folder_name: folder_name.into(), steps, orphans, is_folder_unfamiliar, warnings: Vec::new() }
     }
 
     pub fn changes(&self) -> impl Iterator<Item = &ApplyStep> {

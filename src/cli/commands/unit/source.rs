@@ -6,8 +6,8 @@ use crate::cli::Failure;
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::records::unit::UnitRecord;
+use crate::model::unitfile;
 use crate::model::unitfile::quadlet::{self, CONTAINER_SUFFIX, QuadletFiles};
-use crate::model::unitfile::{self};
 use crate::ops::{
     ChangeRequest, OpsError, ParsedUnit, Replaces, UnitCommand, parse_unit, read_record,
     read_stored_unit_file, require_allowed_names,

@@ -64,6 +64,9 @@ pub(in crate::cli) fn run(args: &Args, context: &Context) -> Result<(), Failure>
             print_plan(&plan, &folder, args.caution.dry_run)?;
         }
         if args.caution.dry_run {
+            for warning in &plan.warnings {
+                errln!("muster: warning: {warning}");
+            }
             require_no_failed_update(&plan, &view)?;
             return if has_changes { Err(Failure::with_code(CHANGES_FOUND_EXIT_STATUS, "")) } else { Ok(()) };
         }
