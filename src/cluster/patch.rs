@@ -165,7 +165,8 @@ impl PatchRecords {
         let mut reboots = self.list(&self.group.records_dir()).await?;
         let mut reports = self.reports(order).await?;
         let member = |(id, info): (MachineId, RebootdInfo)| {
-            let is_present = !info.has_agent || registered.contains(id.as_str());
+            let needs_agent = info.has_agent || reports.get(&id).is_some_and(|report| report.had_agent);
+            let is_present = !needs_agent || registered.contains(id.as_str());
             let member =
                 PatchMember { info, is_present, reboot: reboots.remove(&id), report: reports.remove(&id) };
             (id, member)

@@ -203,6 +203,18 @@ fn a_lost_canary_stops_the_rollout_and_another_replaces_it_if_skipped() {
 }
 
 #[test]
+fn an_update_that_breaks_the_agent_stops_the_rollout() {
+    check(async || {
+        run(Operation::start_patching(20)).await;
+        until_stage(RolloutStage::Soaking).await;
+        inject(1, Kill(Agent, seconds(90)));
+        // The new rebootd publishes that its machine runs no agent.
+        inject(1, Kill(Rebootd, seconds(15)));
+        until_stopped("m1: unreachable").await;
+    });
+}
+
+#[test]
 fn no_new_scheduler_outage_or_clock_shortens_the_soak() {
     check(async || {
         run(Operation::start_patching(90)).await;

@@ -327,6 +327,8 @@ pub struct PatchReport {
     /// Release and architecture.
     pub platform: String,
     pub is_store_member: bool,
+    /// Whether the agent was registered at the freeze. If an update breaks it, the machine counts as lost.
+    pub had_agent: bool,
     /// The driver's advice after an interrupted installation. Muster only prints it.
     pub repair: Option<String>,
     /// Units that ran on the machine before its drain.

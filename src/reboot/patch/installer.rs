@@ -135,7 +135,9 @@ impl<H: RebootHost> PatchInstaller<H> {
         let member = local_member_id(&self.context.client, &self.context.host.addresses()?).await;
         let is_store_member = member.map_err(RebootError::store("list the store members"))?.is_some();
         let units = launched_units(&self.context).await?;
+        let had_agent = self.context.is_machine_registered(&self.context.id).await?;
         let record_freeze = |report: &mut PatchReport| {
+            report.had_agent = had_agent;
             (report.state, report.is_store_member) = (MachinePatchState::Frozen, is_store_member);
             (report.platform, report.repair, report.units) =
                 (frozen.platform.clone(), frozen.repair.clone(), units.clone());

@@ -349,6 +349,12 @@ impl<'a> ActiveScheduler<'a> {
         let is_requested = self.cache.is_rebalance_requested();
         let delay = if is_requested { Some(Duration::ZERO) } else { self.scheduler.rebalance_interval };
         let returns = self.cache.units_to_return();
+        // A machine can pass its health checks before its agent has registered again.
+        let is_unready =
+            |id: &MachineId| cluster.machines.get(id).is_none_or(|it| it.agent_stopped || it.will_shut_down);
+        if returns.iter().flat_map(|returns| returns.values()).any(is_unready) {
+            return (None, None);
+        }
         let must_settle = |unit: &UnitName| {
             returns
                 .as_ref()
