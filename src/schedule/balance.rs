@@ -15,7 +15,8 @@ pub fn next_move(cluster: &ClusterState) -> Option<PlacementAction> {
     Balancer::new(cluster).next_move()
 }
 
-/// Returns the next move of a unit back to its machine in `returns`, within the rules of rebalancing.
+/// Returns the next move of a unit back to its machine in `returns`. An earlier failure on that machine is no
+/// obstacle: after `patch resume`, the unit must show whether it still fails there.
 pub(super) fn next_return(
     cluster: &ClusterState,
     returns: &BTreeMap<UnitName, MachineId>,
@@ -32,8 +33,10 @@ pub(super) fn next_return(
             .schedulable
             .iter()
             .find(|to| *to != from && planner.machines.ids[*to] == machine)?;
-        planner.rebalance_target(number, from, &[target].into_iter().collect())?;
-        Some(PlacementAction::Place {
+        planner.remove_unit(number);
+        let is_eligible = planner.eligible_machines(number).contains(target);
+        planner.place_on_machine(number, planner.machines.ids[from]);
+        is_eligible.then(|| PlacementAction::Place {
             unit: unit.clone(),
             machine: machine.clone(),
             reason: "returned to its patched machine".into(),

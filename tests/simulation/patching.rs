@@ -102,6 +102,20 @@ fn a_failure_after_ten_minutes_reaches_only_the_canary_and_blocks_the_schedule()
 }
 
 #[test]
+fn a_resumed_rollout_brings_the_failed_unit_back_to_the_canary() {
+    check(async || {
+        run(Operation::start_patching(30)).await;
+        until_stage(RolloutStage::Soaking).await;
+        inject(1, Crash(name(QUICK.unit)));
+        until_stopped("quick.service").await;
+        assert_ne!(until_state(QUICK.unit, State::Running).await, 1);
+        resume(&[]).await;
+        wait(15).await;
+        assert_eq!(until_state(QUICK.unit, State::Running).await, 1);
+    });
+}
+
+#[test]
 fn only_a_new_failure_of_a_local_unit_stops_the_rollout() {
     check(async || {
         packages(1, |it| it.failed_units.insert("before.service".into()));

@@ -242,7 +242,7 @@ fn stop(progress: &mut RolloutProgress, members: &Members, machine: Option<&Mach
     });
 }
 
-/// Returns the machine of the current wave on which each unit ran before the drains.
+/// Returns the machine of the current wave on which each healthy unit ran before the drains.
 pub fn units_to_return(progress: &RolloutProgress, members: &Members) -> BTreeMap<UnitName, MachineId> {
     let wave = progress
         .waves
@@ -251,5 +251,16 @@ pub fn units_to_return(progress: &RolloutProgress, members: &Members) -> BTreeMa
         .flatten()
         .filter(|id| !progress.excluded.contains_key(*id));
     let reports = wave.filter_map(|id| Some((id, members.get(id)?.report.as_ref()?)));
-    reports.flat_map(|(id, report)| report.units.iter().map(|unit| (unit.clone(), id.clone()))).collect()
+    reports
+        .flat_map(|(id, report)| {
+            report
+                .units
+                .iter()
+                .filter(|unit| {
+                    !report.failed_before.contains(unit.as_str())
+                        && !report.unhealthy_before.contains(unit.as_str())
+                })
+                .map(|unit| (unit.clone(), id.clone()))
+        })
+        .collect()
 }
