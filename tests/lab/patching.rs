@@ -221,7 +221,7 @@ fn a_bad_package_reaches_only_the_canary(lab: &Lab, repository: &Repository) {
         lab.machine(2).succeeds(&["grep", "-q", "app.service", "/root/alerts"])
     });
     assert_prints(lab, "patch start", 1, &["one rollout at a time"]);
-    assert_prints(lab, "patch cancel", 0, &[]);
+    assert_prints(lab, "patch cancel", 0, &["rollout 5 was cancelled after a stop (m2: app.service"]);
     assert_eq!(versions(lab), ["1", "2"]);
     sh(&lab.machine(2), "systemctl reset-failed");
 }

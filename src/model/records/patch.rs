@@ -134,10 +134,15 @@ pub struct RolloutProgress {
     pub stop: Option<RolloutStop>,
     /// End of the last rollout that was more than a plan. Scheduled times before it have lapsed.
     pub last_ended: Option<RecordTime>,
+    /// Warning about a rollout that was cancelled after a stop. Later ones inherit it until one of them is done.
+    pub unresolved_stop: Option<String>,
 }
 
 impl RolloutProgress {
-    pub fn new(order: RolloutOrder, last_ended: Option<RecordTime>) -> Self {
+    pub fn new(order: RolloutOrder, earlier: Option<&Self>) -> Self {
+        let last_ended = earlier.and_then(|it| it.last_ended);
+        let unresolved_stop =
+            earlier.filter(|it| it.stage != RolloutStage::Done).and_then(|it| it.unresolved_stop.clone());
         let (stage, stage_since) = (RolloutStage::Freezing, order.since);
         Self {
             order,
@@ -148,6 +153,7 @@ impl RolloutProgress {
             excluded: BTreeMap::new(),
             stop: None,
             last_ended,
+            unresolved_stop,
         }
     }
 
@@ -205,7 +211,11 @@ impl RolloutProgress {
             self.stage = RolloutStage::Installing;
         }
         if order.desired == DesiredRolloutState::Cancelled {
-            (self.stage, self.stop) = (RolloutStage::Cancelled, None);
+            if let Some(stop) = self.stop.take().filter(|_| self.stage != RolloutStage::Freezing) {
+                self.unresolved_stop =
+                    Some(format!("rollout {} was cancelled after a stop ({})", order.number, stop.reason));
+            }
+            self.stage = RolloutStage::Cancelled;
         }
         self.excluded.extend(order.skip.iter().map(|id| (id.clone(), PatchExclusion::Operator)));
         self.order = order.clone();
@@ -226,7 +236,8 @@ impl RolloutProgress {
             }
             _ if self.order.desired == DesiredRolloutState::Paused => "is paused".into(),
             (_, RolloutStage::Freezing) => "is freezing the updates".into(),
-            (_, RolloutStage::Planned) => "is ready".into(),
+            (_, RolloutStage::Planned) if self.waves.is_empty() => "has found no updates".into(),
+            (_, RolloutStage::Planned) => "has frozen the updates".into(),
             (_, RolloutStage::Installing) => format!("is installing {wave}"),
             (_, RolloutStage::Returning) => format!("is moving units back to {wave}"),
             (_, RolloutStage::Soaking) => {
@@ -259,7 +270,7 @@ impl RolloutRecords {
         let mut progress = match &self.progress {
             Some(progress) if progress.order.number > order.number => return Some(progress.clone()),
             Some(progress) if progress.order.number == order.number => progress.clone(),
-            earlier => RolloutProgress::new(order.clone(), earlier.as_ref().and_then(|it| it.last_ended)),
+            earlier => RolloutProgress::new(order.clone(), earlier.as_ref()),
         };
         progress.follow(order);
         Some(progress)

@@ -99,7 +99,10 @@ async fn drive_group(
             DesiredRolloutState::Running,
             schedule.options.clone(),
         );
-        RolloutProgress::new(order, Some(RecordTime::new(now)))
+        RolloutProgress {
+            last_ended: Some(RecordTime::new(now)),
+            ..RolloutProgress::new(order, stored.progress.as_ref())
+        }
     });
     let Some(mut progress) = scheduled.or_else(|| stored.current()) else { return Ok(next) };
     let returning = read_return_request(records).await?;

@@ -168,6 +168,15 @@ async fn apply_and_print(
         Format::Json => jsonln!(json!(order)),
         _ => outln!("{verb} patch rollout {} of group {}: {detail}", order.number, records.group),
     }
+    // The change is made, so a failed read must not fail the command.
+    let Ok(stored) = records.read_rollout().await else { return Ok(()) };
+    err!("{}", stored.current().as_ref().and_then(render::format_unresolved_stop).unwrap_or_default());
+    if stored.schedule.is_some() && order.desired == DesiredRolloutState::Cancelled {
+        errln!(
+            "The schedule remains; `{} --remove` ends it",
+            render::command_line(records.group.as_str(), "schedule")
+        );
+    }
     Ok(())
 }
 

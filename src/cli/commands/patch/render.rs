@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
 use crate::clock::wall_time;
-use crate::model::records::patch::{PatchSchedule, RolloutOptions, RolloutProgress};
+use crate::model::records::patch::{PatchSchedule, RolloutOptions, RolloutProgress, RolloutStage};
 use crate::model::records::reboot::group_flag;
 use crate::status::patch::{PatchMachineRow, PatchStatus};
 
@@ -60,7 +60,7 @@ pub(super) fn print_status(status: &PatchStatus, output: Format) -> Result<(), F
             row.other_installers.join(", ")
         );
     }
-    out!("{}", format_failures(status, rollout));
+    out!("{}{}", format_failures(status, rollout), format_unresolved_stop(rollout).unwrap_or_default());
     if rollout.is_plan() && !rollout.waves.is_empty() {
         outln!("\nNext: {} --if-plan {}", command_line(&status.group, "start"), rollout.order.number);
     }
@@ -124,4 +124,11 @@ pub(super) fn note_with_names(status: &PatchStatus, row: &PatchMachineRow) -> St
 
 pub(super) fn command_line(group: &str, verb: &str) -> String {
     format!("muster patch {verb}{}", group_flag(group))
+}
+
+pub(super) fn format_unresolved_stop(rollout: &RolloutProgress) -> Option<String> {
+    let stop = rollout.unresolved_stop.as_ref().filter(|_| rollout.stage != RolloutStage::Done)?;
+    Some(format!(
+        "Warning: {stop}. If a package was at fault, hold or replace it, or the next canary gets it too\n"
+    ))
 }
