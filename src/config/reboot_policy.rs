@@ -29,11 +29,23 @@ pub struct RebootPolicy {
 impl RebootPolicy {
     /// Parses a policy file. Its keys are either in `[rebootd]` or outside any table.
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
-        let table: toml::Table = toml::from_str(text).map_err(policy_error)?;
-        match table.get("rebootd") {
-            Some(toml::Value::Table(section)) if table.len() == 1 => Self::validate(section.clone()),
-            _ => Self::validate(table),
+        let mut table: toml::Table = toml::from_str(text).map_err(|error| {
+            let line = text
+                .bytes()
+                .take(error.span().map_or(0, |span| span.start))
+                .filter(|byte| *byte == b'\n')
+                .count();
+            policy_error(format!("line {}: {}", line + 1, error.message()))
+        })?;
+        if let Some(section) = table.get("rebootd").and_then(toml::Value::as_table).cloned() {
+            if let Some(key) = section.keys().find(|key| table.contains_key(*key)) {
+                return Err(policy_error(format!("\"{key}\" is set twice")));
+            }
+            table.remove("rebootd");
+            table.extend(section);
         }
+        table.iter_mut().for_each(|(_, value)| quote_dates(value));
+        Self::validate(table)
     }
 
     pub fn from_json(text: &str) -> Result<Self, ConfigError> {
@@ -43,7 +55,7 @@ impl RebootPolicy {
     fn validate(table: toml::Table) -> Result<Self, ConfigError> {
         if let Some(key) = table.keys().find(|key| !POLICY_KEYS.contains(&key.as_str())) {
             return Err(policy_error(format!(
-                "\"{key}\" cannot come from the store; expected {}",
+                "\"{key}\" is unknown, or may only be set locally; expected {}",
                 POLICY_KEYS.join(", ")
             )));
         }
@@ -108,6 +120,16 @@ fn policy_error(error: impl std::fmt::Display) -> ConfigError {
     }
 }
 
+/// Turns TOML's dates and times into strings, because JSON has no such type.
+fn quote_dates(value: &mut toml::Value) {
+    match value {
+        toml::Value::Datetime(date) => *value = date.to_string().into(),
+        toml::Value::Array(items) => items.iter_mut().for_each(quote_dates),
+        toml::Value::Table(table) => table.iter_mut().for_each(|(_, value)| quote_dates(value)),
+        _ => {}
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -136,6 +158,13 @@ mod tests {
             }
             assert_eq!(policy.overridden_keys(&fragment(&local)), [key]);
         }
+    }
+
+    #[test]
+    fn bare_dates_and_keys_in_and_outside_the_section_are_accepted() {
+        let policy =
+            RebootPolicy::from_toml("blackout_dates = [2027-01-01]\n[rebootd]\nsettle = '1s'").unwrap();
+        assert_eq!(policy.to_json(), r#"{"blackout_dates":["2027-01-01"],"settle":"1s"}"#);
     }
 
     #[test]
