@@ -194,10 +194,12 @@ impl Round {
             id_claim::record_duplicate_id(&client, &id("m1"), &note).await;
             // List heartbeats, as `muster dns` does.
             let _ = list_heartbeats(&client, None).await;
-            // Read the revocations, as an agent does to verify a client certificate.
-            let mut revocations = Mirror::open(&client, REVOCATIONS_DIR);
-            while revocations.read(|_| ()).is_none() {
-                revocations.changed().await;
+            // Read the revocations to verify a client certificate, and the flags for a condition, as an agent does.
+            for directory in [REVOCATIONS_DIR, model::FLAGS_DIR] {
+                let mut mirror = Mirror::open(&client, directory);
+                while mirror.read(|_| ()).is_none() {
+                    mirror.changed().await;
+                }
             }
             // Open the CA watch. The CA does not change in this test.
             drop(certificates::watch_ca_record(&client).await);
