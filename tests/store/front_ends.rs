@@ -60,7 +60,8 @@ const TABLE: &[(Change, &str, Expected)] = {
         (Verb("restart"), "app@.service", Err("budget app")),
         (Verb("unload"), "app@.service", Err("budget app")),
         (Verb("destroy"), "app@.service", Err("budget app")),
-        (Verb("restart"), "app@2.service", Err("one of 4 replicas")),
+        (Verb("destroy"), "app@2.service", Err("one of 4 replicas")),
+        (Verb("stop"), "app@2.service", Err("one of 4 replicas")),
         (Verb("start"), "bare@.service", Err("template")),
         (Scale(3), "app@.service", Ok(r#""what":"app@4.service""#)),
         (Scale(6), "app@.service", Ok(r#""scale":6"#)),
@@ -312,7 +313,7 @@ async fn each_command_that_recommends_force_accepts_it() {
         let (succeeded, output) = fixture.run(line, Some(file));
         assert!(!succeeded && output.contains("use --force"), "{line}: {output}");
         let (succeeded, output) = fixture.run(&format!("{line} --force"), Some(file));
-        assert!(succeeded && output.contains("removing its 4 replica(s)"), "{line}: {output}");
+        assert!(succeeded && output.contains("removes its 4 replica(s)"), "{line}: {output}");
         fixture.reset().await;
     }
 }

@@ -101,7 +101,7 @@ async fn require_unscheduled_timer_service(
         Some(effect) => effect.after.clone(),
         None => read_record(client, service).await?.map(|it| it.record),
     };
-    require_one_schedule("a timer", service, record.as_ref())
+    require_one_schedule(timer.change.unit.as_str(), service, record.as_ref())
 }
 
 pub(in crate::ops) fn require_one_schedule(

@@ -115,6 +115,22 @@ impl ChangeRequest {
         }
     }
 
+    /// Fails if the request is invalid in any cluster.
+    pub(super) fn check_usage(&self) -> Result<(), OpsError> {
+        let unit = &self.unit;
+        Err(OpsError::Usage(match self.request {
+            UnitCommand::Scale(_) if !unit.is_template() => format!(
+                "cannot scale {unit}: expected a template, such as {}@.{}",
+                unit.prefix(),
+                unit.suffix()
+            ),
+            UnitCommand::Scale(count) if count > MAX_REPLICAS => {
+                format!("a template can have at most {MAX_REPLICAS} replicas")
+            }
+            _ => return Ok(()),
+        }))
+    }
+
     pub(super) fn effect(
         &self,
         records: &UnitRecords,
@@ -150,13 +166,6 @@ impl ChangeRequest {
         Err(match *request {
             _ if request.places_unit() && unit.is_template() && !has_replicas => {
                 OpsError::TemplateWithoutReplicas(unit.clone())
-            }
-            UnitCommand::Scale(_) if !unit.is_template() => {
-                let example = format!("{}@.{}", unit.prefix(), unit.suffix());
-                OpsError::Usage(format!("cannot scale {unit}: expected a template, such as {example}"))
-            }
-            UnitCommand::Scale(count) if count > MAX_REPLICAS => {
-                OpsError::Usage(format!("a template can have at most {MAX_REPLICAS} replicas"))
             }
             _ if !records.contains(unit) && file.is_none() => records.missing_record_error(unit),
             _ if is_stale => OpsError::Stale(unit.to_string()),

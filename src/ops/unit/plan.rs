@@ -35,6 +35,7 @@ impl Plan {
         mut changes: Vec<ChangeRequest>,
         caller: ChangeOrigin,
     ) -> Result<Self, OpsError> {
+        changes.iter().try_for_each(ChangeRequest::check_usage)?;
         let mut units = BTreeSet::new();
         changes.retain(|change| units.insert(change.unit.clone()));
         let mut units = Vec::from_iter(units);
@@ -86,7 +87,8 @@ impl Plan {
         for effect in self.effects.iter().filter(|it| it.replaces_file()) {
             if effect.drops_replicas() {
                 let (unit, count) = (&effect.change.unit, effect.surplus.len());
-                warnings.push(format!("{unit} no longer has Replicas=; removing its {count} replica(s)"));
+                warnings
+                    .push(format!("{unit} no longer has Replicas=, which removes its {count} replica(s)"));
             } else if !self.caller.ignores_budgets {
                 interrupted.extend(effect.interrupted_copies().iter().chain(&effect.surplus).cloned());
             }

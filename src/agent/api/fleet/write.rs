@@ -90,7 +90,10 @@ pub async fn put_unit(
     let status = match (&stored, &file) {
         (_, Some(_)) => StatusCode::CREATED,
         (None, None) if !activates_template => {
-            return Err(conflict_error("unit does not exist and options field empty"));
+            return Err(match ops::require_record(client, &unit).await {
+                Err(OpsError::Refused(is_replica)) => conflict_error(is_replica),
+                _ => conflict_error("unit does not exist and options field empty"),
+            });
         }
         _ if desired.is_none() => {
             return Err(conflict_error("must provide DesiredState to update existing unit"));
@@ -125,10 +128,10 @@ async fn changed_file(
 /// # Errors
 /// The unit does not exist, or stopping it would exceed a disruption budget.
 pub async fn delete_unit(client: &Client, unit: &UnitName) -> Result<StatusCode, AgentApiError> {
-    client
-        .read_value(&model::unit_record_key(unit))
-        .await?
-        .ok_or_else(|| OpsError::UnknownUnit(unit.clone()))?;
+    // fleet knows no adopted units, so they are as missing as any other name.
+    if !ops::is_cluster_unit(client, unit).await? {
+        return Err(OpsError::UnknownUnit(unit.clone()).into());
+    }
     apply(client, ChangeRequest::new(unit.clone(), UnitCommand::Destroy))
         .await
         .map(|()| StatusCode::NO_CONTENT)
