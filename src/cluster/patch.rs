@@ -57,6 +57,12 @@ pub struct PatchMember {
     pub report: Option<PatchReport>,
 }
 
+impl PatchMember {
+    pub fn is_installing(&self) -> bool {
+        self.is_present && self.reboot.as_ref().is_some_and(RebootRecord::is_installing)
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct PatchRecords {
     pub client: Client,

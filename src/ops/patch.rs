@@ -14,7 +14,7 @@ use crate::model::records::patch::{
     DesiredRolloutState, PATCH_DIR, PatchSchedule, RolloutOptions, RolloutOrder, RolloutProgress,
     RolloutRecords, RolloutStage,
 };
-use crate::model::records::reboot::{RebootGroup, RebootRecord, RebootSchedule};
+use crate::model::records::reboot::{RebootGroup, RebootSchedule};
 use crate::model::time::calendar::CalendarSpec;
 use crate::model::{RecordTime, SCHEDULER_LEASE_KEY};
 use crate::reboot::RebootError;
@@ -67,7 +67,7 @@ pub enum PatchError {
     InvalidWaves,
     #[error("the schedule has no future time")]
     NeverDue,
-    #[error("{0}; a group has one rollout at a time, so let it finish or run `muster patch cancel`")]
+    #[error("{0}; a group has one rollout at a time; see `muster patch status`")]
     Active(String),
     #[error("no patch rollout is in progress")]
     NotActive,
@@ -225,7 +225,7 @@ async fn write_order(
 }
 
 fn require_not_installing(member: &PatchMember) -> Result<(), PatchError> {
-    match member.is_present && member.reboot.as_ref().is_some_and(RebootRecord::is_installing) {
+    match member.is_installing() {
         true => Err(PatchError::Installing(member.info.hostname.clone())),
         false => Ok(()),
     }

@@ -8,7 +8,7 @@ use crate::cluster::patch::{PatchMember, PatchRecordError, PatchRecords};
 use crate::ids::MachineId;
 use crate::model::RecordTime;
 use crate::model::records::patch::{
-    MachinePatchState, PatchExclusion, PatchSchedule, RolloutProgress, RolloutStage,
+    MachinePatchState, PatchExclusion, PatchReport, PatchSchedule, RolloutProgress, RolloutStage,
 };
 
 #[derive(Clone, Debug, Default, Serialize)]
@@ -17,6 +17,8 @@ pub struct PatchStatus {
     pub rollout: Option<RolloutProgress>,
     /// Whether the scheduler has yet to see the rollout.
     pub awaits_scheduler: bool,
+    /// Whether a present machine is installing, which it may still do after a cancellation.
+    pub is_installing: bool,
     pub schedule: Option<PatchSchedule>,
     /// `None` also while a rollout blocks the schedule.
     pub next_scheduled: Option<RecordTime>,
@@ -36,6 +38,8 @@ pub struct PatchMachineRow {
     /// Last lines of a failed driver.
     pub output: Vec<String>,
     pub other_installers: Vec<String>,
+    /// Findings of the freeze, such as packages that are kept back.
+    pub remarks: Vec<String>,
     /// Set once the machine has frozen its updates.
     pub platform: Option<String>,
 }
@@ -65,6 +69,7 @@ impl PatchStatus {
             status.awaits_scheduler = !rollout.has_ended()
                 && stored.progress.is_none_or(|it| it.order.number != rollout.order.number);
             let members = records.members(&rollout.order).await?;
+            status.is_installing = members.values().any(PatchMember::is_installing);
             status.machines =
                 members.into_iter().map(|(id, member)| machine_row(rollout, id, member)).collect();
             status.machines.sort_by_cached_key(|row| (row.wave.is_none(), row.wave, row.hostname.clone()));
@@ -106,6 +111,7 @@ fn machine_row(rollout: &RolloutProgress, id: MachineId, member: PatchMember) ->
     };
     PatchMachineRow {
         machine: id,
+        remarks: member.report.as_ref().map(freeze_remarks).unwrap_or_default(),
         wave: wave.map(|index| index + 1),
         state,
         note,
@@ -170,4 +176,17 @@ fn describe_step(rollout: &RolloutProgress, member: &PatchMember, wave: Option<u
         MachinePatchState::Patched => ("patched", if report.needs_reboot { "rebooted" } else { "" }),
     };
     (state.into(), note.into())
+}
+
+fn freeze_remarks(report: &PatchReport) -> Vec<String> {
+    let broken = report
+        .broken_units
+        .iter()
+        .map(|unit| format!("{unit} was already broken, so the soak cannot judge it"));
+    let suspect = report
+        .suspect_units
+        .iter()
+        .map(|unit| format!("{unit} broke in an earlier rollout, and must recover with this one"));
+    let reboot = report.reboot_owed_in.iter().map(|_| "an earlier rollout ended before its reboot".into());
+    report.notes.iter().cloned().chain(broken).chain(suspect).chain(reboot).collect()
 }

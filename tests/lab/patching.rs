@@ -165,6 +165,7 @@ fn one_command_patches_and_reboots_three_machines_without_a_failed_request() {
         );
         assert_eq!(state, "2 2 1 1 mine\nauto");
     }
+    assert_prints(&lab, "patch status", 0, &["held or kept back: held rival"]);
     assert_prints(&lab, "reboot watch", 0, &["no reboots are pending"]);
     let timeline = muster(&lab, "timeline --lines 1000").1;
     assert!(
@@ -212,7 +213,10 @@ fn a_broken_repository_or_full_disk_fails_the_freeze(lab: &Lab, repository: &Rep
 fn a_bad_package_reaches_only_the_canary(lab: &Lab, repository: &Repository) {
     repository.publish(&["app", "2", "systemd-run --unit app sleep infinity"]);
     assert_prints(lab, "patch plan --canary role=staging --soak 10min", 2, &["debian 13", "--if-plan 5"]);
-    assert_prints(lab, "patch start --if-plan 5", 0, &[]);
+    sh(&lab.machine(2), "apt-mark hold app");
+    assert_prints(lab, "patch start --if-plan 5 --wait", 2, &["this canary cannot test it"]);
+    sh(&lab.machine(2), "apt-mark unhold app");
+    assert_prints(lab, "patch resume", 0, &[]);
     wait_until_printed(lab, "patch status", "is soaking");
     sh(&lab.machine(2), "systemctl kill --signal KILL app");
     assert_prints(lab, "patch watch", 2, &["m2: app.service has failed", ": app 2"]);

@@ -118,15 +118,23 @@ fn a_resumed_rollout_brings_the_failed_unit_back_to_the_canary() {
 #[test]
 fn only_a_new_failure_of_a_local_unit_stops_the_rollout() {
     check(async || {
-        packages(1, |it| it.failed_units.insert("before.service".into()));
+        for number in 0..4 {
+            packages(number, |it| it.failed_units.insert("before.service".into()));
+        }
         run(Operation::start_patching(30)).await;
         until_stage(RolloutStage::Soaking).await;
         packages(1, |it| it.failed_units.insert("new.service".into()));
         until_stopped("new.service").await;
+        // The next version must repair what this one has broken.
+        for operation in [Patch(PatchChange::Cancel), Publish, Operation::start_patching(30)] {
+            run(operation).await;
+        }
+        until_canary_installs().await;
+        until_stopped("m1: new.service").await;
         packages(1, |it| it.failed_units.remove("new.service"));
         resume(&[]).await;
         wait(29).await;
-        assert_eq!(versions(), [0, 1, 0, 0]);
+        assert_eq!(versions(), [0, 2, 0, 0]);
         until_stage(RolloutStage::Done).await;
     });
 }
@@ -156,13 +164,17 @@ fn a_failed_freeze_or_installation_stops_before_the_next_machine() {
 }
 
 #[test]
-fn cancelling_lets_the_installation_finish_and_ends_the_drain() {
+fn cancelling_lets_the_installation_finish_and_the_next_rollout_reboots() {
     check(async || {
         run(Operation::start_patching(5)).await;
         until_canary_installs().await;
         run(Patch(PatchChange::Cancel)).await;
         wait(60).await;
         assert_eq!((versions(), reboots()), ([0, 1, 0, 0], [0; 4]));
+        assert!(with(|world| world.lock_holders().is_empty()));
+        run(Operation::start_patching(5)).await;
+        until_stage(RolloutStage::Done).await;
+        assert_eq!(reboots(), [1; 4]);
     });
 }
 

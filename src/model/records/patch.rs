@@ -351,6 +351,16 @@ pub struct PatchReport {
     /// Boot of the installation, and later the boot that last passed the health checks.
     pub boot_id: Option<String>,
     pub needs_reboot: bool,
+    /// Boot in which an earlier rollout installed updates, and then ended before their reboot.
+    pub reboot_owed_in: Option<String>,
+    /// Units that broke in an earlier rollout and are still broken. They must recover with this one.
+    pub suspect_units: BTreeSet<String>,
+    /// Other units that were broken at the freeze. The soak cannot judge them.
+    pub broken_units: BTreeSet<String>,
+    /// The driver's remarks on the freeze.
+    pub notes: Vec<String>,
+    /// Whether later waves rely on this machine's installation.
+    pub is_canary: bool,
     /// Human-readable reason why the soak time does not count at present.
     pub waits_for: Option<String>,
     /// The [`RolloutProgress::soak_id`] that the machine has completed.
@@ -361,6 +371,30 @@ pub struct PatchReport {
 }
 
 impl PatchReport {
+    /// Returns the first report for `order`, with what this one leaves unresolved. `broken` lists the units that are
+    /// failed or unhealthy now.
+    pub fn successor(&self, order: &RolloutOrder, boot_id: &str, broken: &BTreeSet<String>) -> Self {
+        let is_unfinished = self.state != MachinePatchState::Patched;
+        let has_gone_wrong = self.has_begun_installation()
+            && (is_unfinished || self.failure.is_some() || self.waits_for.is_some());
+        let (suspect_units, broken_units) = broken.iter().cloned().partition(|unit| {
+            self.suspect_units.contains(unit)
+                || has_gone_wrong
+                    && !self.failed_before.contains(unit)
+                    && !self.unhealthy_before.contains(unit)
+        });
+        let owed_in = if self.needs_reboot { &self.boot_id } else { &self.reboot_owed_in };
+        Self {
+            rollout: order.number,
+            rollout_since: Some(order.since),
+            attempt: order.attempt,
+            reboot_owed_in: owed_in.clone().filter(|owed_in| is_unfinished && owed_in == boot_id),
+            suspect_units,
+            broken_units,
+            ..Self::default()
+        }
+    }
+
     pub fn belongs_to(&self, order: &RolloutOrder) -> bool {
         (self.rollout, self.rollout_since) == (order.number, Some(order.since))
     }

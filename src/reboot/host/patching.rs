@@ -61,7 +61,9 @@ impl SystemdPatchHost {
                 call.rollout,
                 results.clone(),
             ],
-            environment: BTreeMap::new(),
+            environment: BTreeMap::from_iter(
+                call.is_canary.then(|| ("MUSTER_PATCH_CANARY".into(), "1".into())),
+            ),
             user: None,
             working_dir: None,
             timeout: if call.verb == DriverVerb::Install { Duration::MAX } else { DRIVER_TIMEOUT },

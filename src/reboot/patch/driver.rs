@@ -34,12 +34,18 @@ pub struct DriverCall {
     /// Name of the rollout, usable as a file name.
     pub rollout: String,
     pub attempt: u32,
+    pub is_canary: bool,
 }
 
 impl DriverCall {
     pub fn new(verb: DriverVerb, report: &PatchReport) -> Self {
         let since = report.rollout_since.map_or(0, |since| Timestamp::from(since).as_second());
-        Self { verb, rollout: format!("{}-{since}", report.rollout), attempt: report.attempt }
+        Self {
+            verb,
+            rollout: format!("{}-{since}", report.rollout),
+            attempt: report.attempt,
+            is_canary: report.is_canary,
+        }
     }
 }
 
@@ -80,6 +86,7 @@ pub trait PatchHost: Send + Sync {
 pub struct FreezeOutput {
     pub platform: String,
     pub repair: Option<String>,
+    pub notes: Vec<String>,
     pub packages: FrozenPackages,
 }
 
@@ -94,13 +101,14 @@ impl FreezeOutput {
             match line.split_whitespace().collect::<Vec<_>>().as_slice() {
                 [] => {}
                 ["platform", words @ ..] => output.platform = words.join(" "),
+                ["note", words @ ..] => output.notes.push(words.join(" ")),
                 ["repair", words @ ..] => output.repair = Some(words.join(" ")),
                 ["package", name, version] => {
                     drop(output.packages.insert(name.to_string(), version.to_string()))
                 }
                 _ => {
                     return Err(format!(
-                        "the driver printed \"{line:.100}\": expected platform, repair or package NAME VERSION"
+                        "the driver printed \"{line:.100}\": expected platform, repair, note or package NAME VERSION"
                     ));
                 }
             }

@@ -110,12 +110,9 @@ impl<H: RebootHost> PatchInstaller<H> {
         mut report: PatchReport,
     ) -> Result<(), RebootError> {
         if !report.belongs_to(order) || report.attempt != order.attempt {
-            let new = PatchReport {
-                rollout: order.number,
-                rollout_since: Some(order.since),
-                attempt: order.attempt,
-                ..Default::default()
-            };
+            let units = BrokenUnits::read(&self.context, &*self.host).await?;
+            let new =
+                report.successor(order, &self.context.host.boot_id()?, &(&units.failed | &units.unhealthy));
             report = self.update(&report, |report| report.clone_from(&new)).await?;
         }
         if report.state != MachinePatchState::Freezing || report.failure.is_some() {
@@ -137,7 +134,7 @@ impl<H: RebootHost> PatchInstaller<H> {
         let units = launched_units(&self.context).await?;
         let had_agent = self.context.is_machine_registered(&self.context.id).await?;
         let record_freeze = |report: &mut PatchReport| {
-            report.had_agent = had_agent;
+            (report.had_agent, report.notes) = (had_agent, frozen.notes.clone());
             (report.state, report.is_store_member) = (MachinePatchState::Frozen, is_store_member);
             (report.platform, report.repair, report.units) =
                 (frozen.platform.clone(), frozen.repair.clone(), units.clone());
@@ -145,8 +142,8 @@ impl<H: RebootHost> PatchInstaller<H> {
         self.update(&report, record_freeze).await.map(drop)
     }
 
-    /// Returns the order that lets this machine install now, if any.
-    async fn permission(&self, report: &PatchReport) -> Result<Option<RolloutOrder>, RebootError> {
+    /// Returns the rollout that lets this machine install now, if any.
+    async fn permission(&self, report: &PatchReport) -> Result<Option<RolloutProgress>, RebootError> {
         let rollout = self.records.read_rollout().await?.authorized(wall_time());
         if let Some(rollout) = rollout.filter(|rollout| needs_request(rollout, report, &self.context.id)) {
             // The scheduler may not have seen the failure of the machine that has just released the lock.
@@ -154,7 +151,7 @@ impl<H: RebootHost> PatchInstaller<H> {
             let has_failed =
                 |id: &MachineId| reports.get(id).is_some_and(|it| it.failure_in(&rollout.order).is_some());
             if report.state > MachinePatchState::Frozen || !rollout.admitted().any(has_failed) {
-                return Ok(Some(rollout.order));
+                return Ok(Some(rollout));
             }
         }
         self.request_refused.notify_one();
@@ -168,8 +165,8 @@ impl<H: RebootHost> PatchInstaller<H> {
         if is_allowed && !report.has_begun_installation() {
             let health = BrokenUnits::read(&self.context, &*self.host).await?;
             self.update(&report, |report| {
-                report.failed_before = &report.failed_before | &health.failed;
-                report.unhealthy_before = &report.unhealthy_before | &health.unhealthy;
+                report.failed_before.extend(&health.failed - &report.suspect_units);
+                report.unhealthy_before.extend(&health.unhealthy - &report.suspect_units);
             })
             .await?;
         }
@@ -180,12 +177,13 @@ impl<H: RebootHost> PatchInstaller<H> {
     pub async fn install(&self) -> Result<bool, RebootError> {
         let (mut report, boot_id) = (self.report().await?, Some(self.context.host.boot_id()?));
         if report.state == MachinePatchState::Frozen
-            && let Some(order) = self.permission(&report).await?
+            && let Some(RolloutProgress { order, wave, waves, .. }) = self.permission(&report).await?
         {
             tracing::info!(rollout = order.number, "installing the frozen updates");
             let begin = |report: &mut PatchReport| {
                 (report.state, report.attempt) = (MachinePatchState::Installing, order.attempt);
                 (report.boot_id, report.failure) = (boot_id.clone(), None);
+                report.is_canary = wave == 0 && waves.len() > 1;
             };
             report = self.update(&report, begin).await?;
         }
@@ -211,8 +209,9 @@ impl<H: RebootHost> PatchInstaller<H> {
             return self.fail(report, report.attempt, checked.describe("needs-reboot"), checked.log).await;
         }
         self.triggers.forget_check_results().await;
-        let needs_reboot =
-            checked.status == Some(1) || !self.triggers.file_and_command_triggers().await.is_empty();
+        let needs_reboot = checked.status == Some(1)
+            || report.reboot_owed_in == report.boot_id
+            || !self.triggers.file_and_command_triggers().await.is_empty();
         self.update(report, |report| {
             (report.state, report.needs_reboot) = (MachinePatchState::Installed, needs_reboot)
         })

@@ -185,6 +185,8 @@ async fn read_candidates(
             platform: report.platform.clone(),
             packages: packages.remove(id)?,
             is_selected: options.selects_canary(&metadata),
+            has_broken_units: !report.broken_units.is_empty(),
+            owes_reboot: report.reboot_owed_in.is_some(),
             runs_units: !report.units.is_empty(),
             is_store_member: report.is_store_member,
         })

@@ -14,14 +14,18 @@ pub struct WaveCandidate {
     /// Whether the machine has the metadata of `--canary`.
     pub is_selected: bool,
     pub runs_units: bool,
+    pub has_broken_units: bool,
+    pub owes_reboot: bool,
     pub is_store_member: bool,
 }
 
 /// Fills in the waves, and holds each machine that would install another version than one before it.
 pub fn assign_waves(progress: &mut RolloutProgress, mut candidates: Vec<WaveCandidate>) {
-    candidates.retain(|it| !it.packages.is_empty() && !progress.excluded.contains_key(&it.id));
     candidates
-        .sort_by_key(|it| (!it.is_selected, !it.runs_units, it.is_store_member, Reverse(it.packages.len())));
+        .retain(|it| (it.owes_reboot || !it.packages.is_empty()) && !progress.excluded.contains_key(&it.id));
+    candidates.sort_by_key(|it| {
+        (!it.is_selected, it.has_broken_units, !it.runs_units, it.is_store_member, Reverse(it.packages.len()))
+    });
     let mut versions: BTreeMap<&str, BTreeMap<&String, &String>> = BTreeMap::new();
     let (mut canaries, mut others) = (Vec::new(), Vec::new());
     for candidate in &candidates {
@@ -67,6 +71,8 @@ mod tests {
             packages: [("app".into(), "2".into())].into(),
             is_selected: true,
             runs_units: true,
+            has_broken_units: false,
+            owes_reboot: false,
             is_store_member: false,
         };
         let mut candidates: Vec<_> = ('a'..='j').map(candidate).collect();

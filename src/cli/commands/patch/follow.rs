@@ -42,7 +42,7 @@ async fn poll_until_at_rest(
         let rollout = rollout
             .ok_or_else(|| Failure::new(format!("another plan or rollout has replaced number {number}")))?;
         on_status(&status, &rollout)?;
-        if rollout.is_at_rest() {
+        if rollout.is_at_rest() && !(rollout.has_ended() && status.is_installing) {
             return Ok((status.with_packages(records).await?, rollout));
         }
         if status.awaits_scheduler && began.elapsed() >= SCHEDULER_TIMEOUT {
@@ -59,7 +59,8 @@ pub(super) async fn print_plan(records: &PatchRecords, number: u64, output: Form
     match (plan.stop, plan.waves.is_empty()) {
         (Some(_), _) => Err(Failure::new("")),
         (None, false) => Err(Failure::with_code(UPDATES_FOUND_EXIT_STATUS, "")),
-        (None, true) => Ok(()),
+        (None, true) if plan.excluded.is_empty() => Ok(()),
+        (None, true) => Err(Failure::new("the skipped machines may have updates")),
     }
 }
 

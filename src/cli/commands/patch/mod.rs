@@ -42,7 +42,7 @@ pub struct Args {
 enum PatchSubcommand {
     /// Download the updates on all machines, and show the packages and waves; installs nothing
     ///
-    /// Exit status: 0 no updates, 1 error, 2 updates exist.
+    /// Exit status: 0 no updates, 1 error or unknown because machines were skipped, 2 updates exist.
     Plan(RolloutArgs),
     /// Start a rollout
     Start {

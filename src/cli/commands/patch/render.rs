@@ -1,5 +1,7 @@
 //! Formats patch plans and rollouts.
 
+use std::collections::BTreeMap;
+
 use serde_json::json;
 
 use crate::cli::terminal::table;
@@ -53,6 +55,13 @@ pub(super) fn print_status(status: &PatchStatus, output: Format) -> Result<(), F
         vec![machine_name(row), wave, row.state.clone(), note_with_names(status, row)]
     });
     out!("{}", table::render(&["MACHINE", "WAVE", "STATE", "NOTE"], &Vec::from_iter(rows)));
+    let mut remarks: BTreeMap<&String, Vec<&str>> = BTreeMap::new();
+    for row in &status.machines {
+        row.remarks.iter().for_each(|remark| remarks.entry(remark).or_default().push(&row.hostname));
+    }
+    for (remark, hostnames) in remarks {
+        outln!("{}: {remark}", hostnames.join(", "));
+    }
     for row in status.machines.iter().filter(|row| !row.other_installers.is_empty()) {
         outln!(
             "{} also gets updates from {}, which bypasses the waves",
