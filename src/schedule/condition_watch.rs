@@ -7,7 +7,9 @@ use futures_util::future::select_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::ClusterState;
-use super::conditions::{ConditionFacts, Heartbeats, KeyValues, MachineReports, ReportTrust, Verdict};
+use super::conditions::{
+    ConditionChanges, ConditionFacts, Heartbeats, KeyValues, MachineReports, ReportTrust, Verdict,
+};
 use super::first_seen::FirstSeenTracker;
 use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, GetOptions, Mirror};
 use crate::cluster::{Directories, Snapshot, SnapshotFeed};
@@ -29,16 +31,20 @@ pub(super) type FreshKeys = BTreeMap<String, Option<DirectoryTree>>;
 /// The mirrors that conditions need beyond those of the cluster's records.
 #[derive(Default)]
 pub(super) struct ConditionSources {
-    keys: BTreeMap<String, Mirror>,
+    keys: BTreeMap<String, (Mirror, ChangeFeed)>,
     heartbeat_feeds: Vec<(&'static str, Mirror, ChangeFeed)>,
     heartbeats: Heartbeats,
+    have_heartbeats_changed: bool,
 }
 
 impl ConditionSources {
     pub fn watch_keys(&mut self, client: &Client, paths: &BTreeSet<&str>) {
         self.keys.retain(|path, _| paths.contains(path.as_str()));
         for path in paths {
-            self.keys.entry(path.to_string()).or_insert_with(|| Mirror::open(client, path));
+            self.keys.entry(path.to_string()).or_insert_with(|| {
+                let mirror = Mirror::open(client, path);
+                (mirror.clone(), mirror.change_feed())
+            });
         }
     }
 
@@ -53,20 +59,40 @@ impl ConditionSources {
             }
         }
         self.heartbeat_feeds.iter().all(|(name, mirror, feed)| {
-            let update = |tree: &DirectoryTree| match feed.take() {
-                ChangedMirrorKeys::Everything => self.heartbeats.replace_directory(name, tree),
-                ChangedMirrorKeys::Files(keys) => {
-                    keys.iter().for_each(|key| self.heartbeats.set(key, tree.files.get(key)))
+            let update = |tree: &DirectoryTree| {
+                match feed.take() {
+                    ChangedMirrorKeys::Everything => self.heartbeats.replace_directory(name, tree),
+                    ChangedMirrorKeys::Files(keys) if keys.is_empty() => return,
+                    ChangedMirrorKeys::Files(keys) => {
+                        keys.iter().for_each(|key| self.heartbeats.set(key, tree.files.get(key)))
+                    }
                 }
+                self.have_heartbeats_changed = true;
             };
             mirror.read(update).is_some()
         })
     }
 
+    /// Returns the changes since the last call, or `None` if any key may have changed.
+    pub fn take_changes(&mut self) -> Option<ConditionChanges> {
+        let has_reports = std::mem::take(&mut self.have_heartbeats_changed);
+        let mut changes = Some(ConditionChanges { has_reports, ..Default::default() });
+        for (_, feed) in self.keys.values() {
+            match (feed.take(), &mut changes) {
+                (ChangedMirrorKeys::Files(keys), Some(changes)) => changes.keys.extend(keys),
+                _ => changes = None,
+            }
+        }
+        changes
+    }
+
     /// Waits until a key or heartbeat changes. Cancel-safe.
     pub async fn changed(&mut self) {
-        let mirrors =
-            self.keys.values_mut().chain(self.heartbeat_feeds.iter_mut().map(|(_, mirror, _)| mirror));
+        let mirrors = self
+            .keys
+            .values_mut()
+            .map(|(mirror, _)| mirror)
+            .chain(self.heartbeat_feeds.iter_mut().map(|(_, mirror, _)| mirror));
         let changes: Vec<_> = mirrors.map(|mirror| Box::pin(mirror.changed())).collect();
         if changes.is_empty() { std::future::pending().await } else { drop(select_all(changes).await) }
     }
@@ -80,7 +106,8 @@ impl ConditionSources {
         fresh: &FreshKeys,
         read: impl FnOnce(&ConditionFacts<'_>) -> T,
     ) -> T {
-        let locked: Vec<_> = self.keys.iter().map(|(path, mirror)| (path.as_str(), mirror.lock())).collect();
+        let locked: Vec<_> =
+            self.keys.iter().map(|(path, (mirror, _))| (path.as_str(), mirror.lock())).collect();
         let keys = KeyValues(locked.iter().map(|(path, guard)| (*path, guard.tree())).collect());
         read(&ConditionFacts::new(
             cluster,

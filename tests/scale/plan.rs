@@ -10,7 +10,9 @@ use muster::model::options::resources::ResourceAmounts;
 use muster::model::records::unit::PlacementRecord;
 use muster::model::tree::{DirectoryTree, VersionedValue};
 use muster::schedule::balance::next_move;
-use muster::schedule::conditions::{ConditionFacts, KeyValues, MachineReports, ReportTrust, plan_conditions};
+use muster::schedule::conditions::{
+    ConditionChanges, ConditionFacts, KeyValues, MachineReports, ReportTrust, plan_conditions,
+};
 use muster::schedule::incremental::IncrementalPlanner;
 use muster::schedule::{ClusterState, MachineState, PlacementAction, plan};
 
@@ -90,7 +92,7 @@ fn measure_conditions(mut cluster: ClusterState) {
     let options = unit_record(0, "[X-Muster]\nRunWhile=!key:/muster/flags/%n\n").options;
     cluster.units.values_mut().for_each(|record| record.options.clone_from(&options));
     let ((snapshot, heartbeats, mut timers), mut flags) = (Default::default(), DirectoryTree::default());
-    let mut steps = |cluster: &ClusterState, flags: &DirectoryTree| {
+    let mut steps = |cluster: &ClusterState, flags: &DirectoryTree, changes: Option<&ConditionChanges>| {
         let (reports, keys) = (
             MachineReports { snapshot: &snapshot, heartbeats: &heartbeats },
             KeyValues([(model::FLAGS_DIR, Some(flags))].into()),
@@ -99,20 +101,24 @@ fn measure_conditions(mut cluster: ClusterState) {
         plan_conditions(
             &facts,
             &mut timers,
-            &|_| true,
+            changes,
             Duration::ZERO,
             model::RecordTime::new(Default::default()),
         )
         .steps
     };
-    for step in steps(&cluster, &flags) {
+    for step in steps(&cluster, &flags, None) {
         cluster.placements.get_mut(&step.unit).expect("a placement").conditions = step.state.map(Box::new);
     }
     flags.files.insert(
         format!("/muster/flags/{}", unit_name(0)),
         VersionedValue { value: String::new(), modified_index: 1 },
     );
-    report_median("with conditions: one key changes", || assert_eq!(steps(&cluster, &flags).len(), 1));
+    let changes = ConditionChanges { keys: flags.files.keys().cloned().collect(), ..Default::default() };
+    report_median("with conditions: one key changes", || {
+        assert_eq!(steps(&cluster, &flags, Some(&changes)).len(), 1)
+    });
+    report_median("with conditions: all units", || assert_eq!(steps(&cluster, &flags, None).len(), 1));
 }
 
 fn report_median(name: &'static str, mut work: impl FnMut()) {

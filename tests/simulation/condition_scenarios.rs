@@ -385,3 +385,18 @@ fn a_pinned_unit_does_not_hold_up_the_reboot_of_its_drained_machine() {
         run(Drain(1, false)).await;
     });
 }
+
+#[test]
+fn each_replica_follows_its_own_key_within_50_ms() {
+    check(async || {
+        let file = "[Service]; ExecStart=/root/work hold; [X-Muster]; Replicas=3; WaitFor=key:/shards/%i";
+        launch(&[Workload { file, ..TUNED }]).await;
+        for (unit, key) in REPLICAS.into_iter().zip(["/shards/1", "/shards/2", "/shards/3/below"]) {
+            expect(unit, false, 0);
+            let set_at = now();
+            set(key).await;
+            wait(1).await;
+            assert!(last_start(unit) < set_at + Duration::from_millis(50));
+        }
+    });
+}

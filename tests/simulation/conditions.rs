@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster::ids::UnitName;
 use muster::model;
-use muster::model::options::conditions::{Condition, ConditionOptions, ConditionSubject};
+use muster::model::options::conditions::{Condition, ConditionOptions, ConditionSubject, CopySpecifiers};
 use muster::model::records::conditions::ConditionState;
 use serde_json::Value;
 
@@ -64,6 +64,7 @@ impl World {
         let (new, old, options) =
             (state(self.store.text(key))?, state(before).unwrap_or_default(), self.conditions_of(&unit));
         let may_be = |condition: &Condition, truth: bool| {
+            let condition = &condition.expand(&CopySpecifiers::without_machine(&unit));
             let is_recent =
                 |path| self.history.flag_changes.get(path).is_some_and(|at| now() < *at + self.staleness());
             condition.key_path().is_none_or(is_recent) || self.holds(condition) == truth

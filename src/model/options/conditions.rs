@@ -72,7 +72,10 @@ impl<'a> CopySpecifiers<'a> {
     }
 
     fn try_expand(&self, text: &str) -> Option<String> {
-        let host = HostSpecifiers::from([('H', self.hostname.into()), ('m', self.machine_id.into())]);
+        let mut host = HostSpecifiers::new();
+        if text.contains("%H") || text.contains("%m") {
+            host.extend([('H', self.hostname.into()), ('m', self.machine_id.into())]);
+        }
         specifiers::expand(text, self.unit, &host).ok()
     }
 }

@@ -41,7 +41,7 @@ pub fn restart_group(unit: &UnitName) -> &str {
 /// Returns the copies that have conditions or a state left over from some, in the order of their names.
 pub(super) fn copies_with_conditions(
     cluster: &ClusterState,
-    is_selected: impl Fn(&UnitName) -> bool,
+    is_selected: impl Fn(&UnitName, &UnitRecord) -> bool,
 ) -> Vec<UnitCopy<'_>> {
     let (mut copies, mut placements) = (Vec::new(), cluster.placements.iter().peekable());
     for (unit, record) in &cluster.units {
@@ -50,7 +50,7 @@ pub(super) fn copies_with_conditions(
         let placement = placements.next_if(|(name, _)| *name == unit).map(|(_, placement)| placement);
         let has_state = placement.is_some_and(|it| it.conditions.is_some());
         if record.options.conditions.is_none() && !has_state
-            || !is_selected(unit)
+            || !is_selected(unit, record)
             || !cluster.should_schedule(unit, record)
         {
             continue;

@@ -2,7 +2,8 @@
 //!
 //! - `keys` and `facts` say whether a condition is true, false or unknown. An unknown condition changes nothing.
 //! - `plan` decides the next `ConditionState` of each `copy`, and `restarts` orders the restarts of `RestartOn=`.
-//! - `gate` derives a copy's assignment from that state.
+//! - `selection` limits a plan to the units that a change can affect.
+//! - `gate` derives a copy's assignment from its state.
 //!
 //! Decisions follow from the present state alone. The `timers` restart with the scheduler, which never hastens a stop.
 
@@ -13,6 +14,7 @@ mod keys;
 mod plan;
 mod reports;
 mod restarts;
+mod selection;
 mod timers;
 
 pub use copy::{ConditionStep, restart_group};
@@ -21,4 +23,5 @@ pub(super) use gate::{apply_step, awaits_conditions, gate_assignment, is_strande
 pub use keys::KeyValues;
 pub use plan::{ConditionPlan, plan_conditions};
 pub use reports::{Heartbeats, MachineReports};
+pub use selection::ConditionChanges;
 pub use timers::ConditionTimers;

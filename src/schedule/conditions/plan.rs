@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::copy::{ConditionStep, UnitCopy, copies_with_conditions, current_permit, restart_group};
 use super::facts::{ConditionFacts, ReportTrust, Verdict};
 use super::restarts::{is_restart_pending, plan_restarts};
+use super::selection::ConditionChanges;
 use super::timers::{ConditionTimers, CopyTimers, MAX_PLANNED_ABSENCE};
 use crate::ids::UnitName;
 use crate::model::RecordTime;
@@ -31,18 +32,22 @@ impl ConditionPlan {
     }
 }
 
-/// Plans the next step of each selected unit. `now` is monotonic; `timestamp` only labels waits.
+/// Plans the next step of each unit that `changes` can affect, or of all units for `None`.
+/// `now` is monotonic; `timestamp` only labels waits.
 pub fn plan_conditions(
     facts: &ConditionFacts<'_>,
     timers: &mut ConditionTimers,
-    is_selected: &dyn Fn(&UnitName) -> bool,
+    changes: Option<&ConditionChanges>,
     now: Duration,
     timestamp: RecordTime,
 ) -> ConditionPlan {
     let mut plan = ConditionPlan { blocked_starts: blocked_updates(facts), ..Default::default() };
     let mut interrupted = BTreeMap::new();
     timers.forget_removed_units(facts.cluster);
-    let copies = copies_with_conditions(facts.cluster, is_selected);
+    let selector = changes.map(|changes| changes.selector(facts.cluster));
+    let copies = copies_with_conditions(facts.cluster, |unit, record| {
+        selector.as_ref().is_none_or(|it| it(unit, record))
+    });
     for group in copies.chunk_by(|a, b| restart_group(a.unit) == restart_group(b.unit)) {
         let earlier_steps = plan.steps.len();
         for copy in group {

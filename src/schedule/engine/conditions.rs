@@ -9,16 +9,16 @@ use tokio::time::{Instant, timeout};
 use super::writer::SchedulerWriter;
 use crate::client::{Client, ClientError};
 use crate::clock::wall_time;
-use crate::ids::UnitName;
 use crate::model::journal::JournalQuery;
 use crate::model::options::conditions::{MAX_KEY_WATCHES, watch_root};
 use crate::model::{self, MACHINES_DIR, RecordTime};
 use crate::schedule::assignments::global_assignment_after_step;
 use crate::schedule::cluster::ClusterState;
-use crate::schedule::cluster_cache::ClusterCache;
+use crate::schedule::cluster_cache::{ChangeScope, ClusterCache};
 use crate::schedule::condition_watch::{ConditionSources, FreshKeys};
 use crate::schedule::conditions::{
-    ConditionPlan, ConditionStep, ConditionTimers, ReportTrust, apply_step, plan_conditions, restart_group,
+    ConditionChanges, ConditionPlan, ConditionStep, ConditionTimers, ReportTrust, apply_step,
+    plan_conditions, restart_group,
 };
 use crate::schedule::placement::log_condition_change;
 use crate::schedule::plan::PlacementAction;
@@ -33,9 +33,12 @@ const AUTHOR_TIMEOUT: Duration = Duration::from_millis(300);
 /// The state about conditions that the scheduler keeps from acquiring its lease until losing it.
 pub(super) struct ConditionStage {
     pub sources: ConditionSources,
-    /// Time at which the stage must run again even if nothing changes.
+    /// Time at which the stage must plan all units again even if nothing changes.
     pub recheck_at: Option<Instant>,
     timers: ConditionTimers,
+    /// The changes of the cluster that no plan has covered yet.
+    unplanned: ChangeScope,
+    trust: ReportTrust,
     restarts: Vec<ConditionStep>,
     began: Instant,
     presence_ttl: Duration,
@@ -54,6 +57,8 @@ impl ConditionStage {
         Self {
             sources,
             recheck_at: None,
+            unplanned: ChangeScope::Everything,
+            trust: ReportTrust::Nothing,
             timers,
             restarts: Vec::new(),
             began: Instant::now(),
@@ -69,11 +74,13 @@ impl ConditionStage {
         writer: &mut SchedulerWriter,
         may_declare_dead: bool,
     ) -> bool {
-        self.recheck_at = None;
+        let is_due = self.recheck_at.take_if(|due| *due <= Instant::now()).is_some();
         self.has_seen_outage |= !may_declare_dead;
         let trust = self.update_sources(cache, &writer.client, may_declare_dead);
-        let mut plan = self.plan(cache, trust, &FreshKeys::new(), &|_| true);
-        if let Err(error) = self.confirm(&mut plan, cache, &writer.client, trust).await {
+        let has_same_trust = std::mem::replace(&mut self.trust, trust) == trust;
+        let changes = self.take_changes().filter(|_| has_same_trust && !is_due);
+        let mut plan = self.plan(cache, &FreshKeys::new(), changes.as_ref());
+        if let Err(error) = self.confirm(&mut plan, cache, &writer.client).await {
             tracing::debug!(%error, "cannot confirm the keys of conditions; retrying");
             // The mirrors may be what lets a job run, so only a later round may lift a block.
             plan.blocked_starts.extend(cache.cluster.blocked_starts.clone());
@@ -121,6 +128,21 @@ impl ConditionStage {
         actions.extend(self.restarts.iter().filter(is_current).map(action));
     }
 
+    /// Must be called with the result of every refresh of the cache.
+    pub fn note_changes(&mut self, scope: &ChangeScope) {
+        self.unplanned = std::mem::replace(&mut self.unplanned, ChangeScope::Nothing).union(scope.clone());
+    }
+
+    /// Returns `None` if all units must be planned.
+    fn take_changes(&mut self) -> Option<ConditionChanges> {
+        let changes = self.sources.take_changes();
+        match std::mem::replace(&mut self.unplanned, ChangeScope::Nothing) {
+            ChangeScope::Nothing => changes,
+            ChangeScope::Units(units) => Some(ConditionChanges { units, has_reports: true, ..changes? }),
+            ChangeScope::Everything => None,
+        }
+    }
+
     fn recheck_by(&mut self, time: Instant) {
         self.recheck_at = Some(self.recheck_at.map_or(time, |earlier| earlier.min(time)));
     }
@@ -158,15 +180,14 @@ impl ConditionStage {
     fn plan(
         &mut self,
         cache: &ClusterCache,
-        trust: ReportTrust,
         fresh: &FreshKeys,
-        is_selected: &dyn Fn(&UnitName) -> bool,
+        changes: Option<&ConditionChanges>,
     ) -> ConditionPlan {
-        let plan = self.sources.with_facts(&cache.cluster, &cache.snapshot, trust, fresh, |facts| {
+        let plan = self.sources.with_facts(&cache.cluster, &cache.snapshot, self.trust, fresh, |facts| {
             plan_conditions(
                 facts,
                 &mut self.timers,
-                is_selected,
+                changes,
                 self.began.elapsed(),
                 RecordTime::new(wall_time()),
             )
@@ -184,7 +205,6 @@ impl ConditionStage {
         plan: &mut ConditionPlan,
         cache: &ClusterCache,
         client: &Client,
-        trust: ReportTrust,
     ) -> Result<(), ClientError> {
         let steps = || plan.steps.iter().chain(&plan.restarts);
         let mut paths: BTreeSet<&str> = steps().flat_map(|it| &it.keys).map(String::as_str).collect();
@@ -200,19 +220,12 @@ impl ConditionStage {
             try_join_all(paths.iter().map(|path| client.read_keys_if_permitted(path)).collect::<Vec<_>>())
                 .await?;
         let fresh = paths.into_iter().map(String::from).zip(trees).collect();
-        let units: BTreeSet<_> = steps().map(|it| &it.unit).collect();
-        // Restarts can be planned only for whole groups.
-        let may_restart = |unit: &&UnitName| {
-            cache.cluster.units[*unit].options.conditions.as_ref().is_some_and(|it| !it.restart_on.is_empty())
-        };
-        let groups: BTreeSet<&str> = units.iter().copied().filter(may_restart).map(restart_group).collect();
-        let is_selected = |unit: &UnitName| units.contains(unit) || groups.contains(restart_group(unit));
-        let mut confirmed = self.plan(cache, trust, &fresh, &is_selected);
+        let changes =
+            ConditionChanges { units: steps().map(|it| it.unit.clone()).collect(), ..Default::default() };
+        let mut confirmed = self.plan(cache, &fresh, Some(&changes));
         if confirmed.steps.len() < plan.steps.len() {
             self.recheck_by(Instant::now() + RETRY_DELAY);
         }
-        let others = plan.blocked_starts.iter().filter(|(unit, _)| !is_selected(unit));
-        confirmed.blocked_starts.extend(others.map(|(unit, blocker)| (unit.clone(), blocker.clone())));
         add_authors(client, &mut confirmed.steps).await;
         *plan = confirmed;
         Ok(())

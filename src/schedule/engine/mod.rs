@@ -199,7 +199,7 @@ impl<'a> ActiveScheduler<'a> {
                 () = wait_for_lease_loss(&mut lease_watch, self.writer.lease_term) => return,
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     let began = Instant::now();
-                    due = self.schedule_once().await.into_iter().chain(self.conditions.recheck_at.take()).min();
+                    due = self.schedule_once().await.into_iter().chain(self.conditions.recheck_at).min();
                     earliest_round = Instant::now() + (began.elapsed() / 2).clamp(MIN_SCHEDULING_DELAY, MAX_SCHEDULING_DELAY);
                     continue;
                 }
@@ -246,11 +246,18 @@ impl<'a> ActiveScheduler<'a> {
 
     /// Refreshes the cache, including the decisions about conditions that follow from the changes.
     async fn refresh_with_conditions(&mut self, may_declare_dead: bool) -> Option<(ChangeScope, u64)> {
-        let (scope, index) = self.cache.refresh()?;
+        let Some((scope, index)) = self.cache.refresh() else {
+            // The refresh that succeeds next reports everything as changed.
+            self.conditions.recheck_at = None;
+            return None;
+        };
+        self.conditions.note_changes(&scope);
         if !Box::pin(self.conditions.run(&mut self.cache, &mut self.writer, may_declare_dead)).await {
             return Some((scope, index));
         }
-        self.cache.refresh().map(|(more, index)| (scope.union(more), index))
+        let (more, index) = self.cache.refresh()?;
+        self.conditions.note_changes(&more);
+        Some((scope.union(more), index))
     }
 
     /// Plans only the `changed` units and writes the results to the store. Returns false if all units must be planned

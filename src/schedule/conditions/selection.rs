@@ -1,0 +1,56 @@
+//! Selects the units whose conditions a change can affect. Testing a unit costs far less than planning it.
+
+use std::collections::BTreeSet;
+
+use super::copy::restart_group;
+use crate::ids::UnitName;
+use crate::model::options::conditions::{ConditionOptions, CopySpecifiers};
+use crate::model::records::unit::UnitRecord;
+use crate::model::tree::is_at_or_below;
+use crate::schedule::cluster::ClusterState;
+
+/// Number of changed keys above which comparing them with each unit does not pay.
+const MAX_COMPARED_KEYS: usize = 16;
+
+/// The changes since the last plan.
+#[derive(Default)]
+pub struct ConditionChanges {
+    pub units: BTreeSet<UnitName>,
+    pub keys: BTreeSet<String>,
+    /// Some unit or heartbeat has changed.
+    pub has_reports: bool,
+}
+
+impl ConditionChanges {
+    /// Returns a test for the units to plan. It accepts all jobs and restarting groups, so that every plan has the complete
+    /// `blocked_starts` and `restarts`.
+    pub(super) fn selector(&self, cluster: &ClusterState) -> impl Fn(&UnitName, &UnitRecord) -> bool {
+        let pending = cluster
+            .placements
+            .iter()
+            .filter(|(_, it)| it.conditions.as_ref().is_some_and(|it| it.restart_pending));
+        let restarting: BTreeSet<&str> = pending.map(|(unit, _)| restart_group(unit)).collect();
+        move |unit, UnitRecord { options, .. }| {
+            self.units.contains(unit)
+                || options.job.is_scheduled()
+                || !restarting.is_empty() && restarting.contains(restart_group(unit))
+                || options
+                    .conditions
+                    .as_ref()
+                    .is_some_and(|it| options.global && !it.restart_on.is_empty() || self.affects(unit, it))
+        }
+    }
+
+    fn affects(&self, unit: &UnitName, options: &ConditionOptions) -> bool {
+        let is_changed = |path: &str| {
+            let path = CopySpecifiers::without_machine(unit).expand(path);
+            self.keys.iter().any(|key| match path.split_once('%') {
+                Some((before_machine, _)) => key.starts_with(before_machine),
+                None => is_at_or_below(key, &path),
+            })
+        };
+        self.has_reports && options.start_conditions().any(|it| it.key_path().is_none())
+            || self.keys.len() > MAX_COMPARED_KEYS
+            || !self.keys.is_empty() && options.key_paths().any(is_changed)
+    }
+}
