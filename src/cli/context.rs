@@ -178,6 +178,14 @@ impl Context {
         self.client_settings_with_identity(ClientTlsFragment::with_machine_certificate)
     }
 
+    /// Returns the client settings for a command that local units run. It acts as the machine if no user is configured.
+    pub fn user_or_machine_client_settings(&self) -> Result<ClientSettings, Failure> {
+        let has_username = self.username.is_some() || self.section::<ClientFragment>()?.username.is_some();
+        self.client_settings_with_identity(|tls| {
+            if has_username || tls.cert_file.is_some() { tls } else { tls.with_machine_certificate() }
+        })
+    }
+
     /// Returns the store client settings from the configuration and the global flags. Fails with exit status 64 if a
     /// setting is invalid.
     pub fn client_settings(&self) -> Result<ClientSettings, Failure> {

@@ -44,7 +44,7 @@ fn parse_duration(text: &str) -> Result<Duration, String> {
 }
 
 pub fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let client = Client::new(&context.client_settings()?)?;
+    let client = Client::new(&context.user_or_machine_client_settings()?)?;
     block_on(async {
         let _refresh = client.spawn_endpoint_refresh();
         let mut watch = ConditionWatch::open(&client, args.conditions);
