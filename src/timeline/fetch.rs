@@ -223,6 +223,14 @@ pub async fn fetch_explanation(
 ) -> Result<Explanation, JournalError> {
     let records = Box::pin(read_records_as_entries(client)).await?;
     let (mut explanation, mut awaited) = explain_one(client, subject, &records).await?;
+    if let Some(key) = awaited.as_ref().and_then(Condition::key_path) {
+        // The summary says everything but who changed the key.
+        explanation.causes.retain_mut(|cause| {
+            let Some(user) = &cause.user else { return false };
+            cause.text = format!("key {key} was changed by {user}");
+            true
+        });
+    }
     for depth in 0..MAX_AWAITED_UNITS {
         let Some(unit) = awaited.and_then(|condition| provider_of(&condition, &records)) else { break };
         let (of_provider, next) = explain_one(client, &ExplanationSubject::Unit(unit), &records).await?;

@@ -57,7 +57,7 @@ pub fn keys_start_reload_restart_and_stop_a_unit(admin: Machine<'_>, host: Machi
         |events: &str| eventually_prints(host, "echo \"[$(xargs </tmp/log)]\"", &format!("[{events}]"));
     let variable = || shell(host, "cat /tmp/variable").1;
     host.write("/usr/local/bin/app", "trap 'exit 143' TERM; printf %s \"$TEXT\" >/tmp/variable; echo start >>/tmp/log; sleep infinity & wait");
-    let service = "User=nobody\nRestart=always\nExecStart=/bin/sh /usr/local/bin/app\nExecReload=/bin/sh -c 'echo reload >>/tmp/log'";
+    let service = "User=daemon\nRestart=always\nExecStart=/bin/sh /usr/local/bin/app\nExecReload=/bin/sh -c 'echo reload >>/tmp/log'";
     let options = "RunWhile=key:/muster/flags/app=on\nKeyEnvironment=TEXT=/muster/flags/text\n\
                    ReloadOn=key:/muster/flags/routes\nRestartOn=key:/muster/flags/version";
     write_unit(admin, host, "app", service, options);
@@ -94,6 +94,7 @@ pub fn keys_start_reload_restart_and_stop_a_unit(admin: Machine<'_>, host: Machi
 
 fn the_timeline_names_keys_and_users(one: Machine<'_>) {
     eventually_prints(one, "muster unit ls", "is not \"on\" (changed by root)");
+    prints(one, "muster why app", true, "key /muster/flags/app was changed by root");
     prints(one, "muster why app", true, "app.service waits on m4: key /muster/flags/app is not \"on\"");
     prints(
         one,
