@@ -168,7 +168,9 @@ impl Outlook {
                     "units would follow more than {MAX_KEY_WATCHES} keys; keys below /muster/flags count as one"
                 ));
             }
-            if let Some(cycle) = self.find_cycle(&providers, unit) {
+            if let Some(cycle) =
+                self.find_cycle(&providers, unit).or_else(|| self.find_mutual_stop(&providers, unit))
+            {
                 return refuse(format!("the conditions form a cycle: {}", cycle.join(" -> ")));
             }
             let named = options
@@ -190,6 +192,25 @@ impl Outlook {
         Ok(warnings)
     }
 
+    /// Returns a unit that would stop itself, or two that would keep starting together and stopping each other.
+    fn find_mutual_stop<'a>(&self, providers: &Providers<'a>, start: &'a UnitName) -> Option<Vec<&'a str>> {
+        let stoppers = |unit: &UnitName| -> Vec<&'a UnitName> {
+            let options = self.cluster.units.get(unit).and_then(|it| it.options.conditions.as_deref());
+            let negated = options.into_iter().flat_map(|it| &it.run_while).filter(|it| it.is_negated);
+            let subjects = negated.map(|it| it.expand(&CopySpecifiers::without_machine(unit)).subject);
+            // With a tag or a count, one sender need not make the heartbeat present.
+            let is_partial = |it: &ConditionSubject| matches!(it, ConditionSubject::Heartbeat { name, min_count } if *min_count > 1 || name.contains('.'));
+            subjects.filter(|it| !is_partial(it)).flat_map(|it| providers.of(&it)).collect()
+        };
+        let other = stoppers(start).into_iter().find(|other| stoppers(other).contains(&start))?;
+        Some(
+            [start, other, start][usize::from(other == start)..]
+                .iter()
+                .map(|it| UnitName::as_str(it))
+                .collect(),
+        )
+    }
+
     /// Returns a chain of conditions from `start` back to itself that no unit outside the chain can fulfil.
     fn find_cycle<'a>(&'a self, providers: &Providers<'a>, start: &'a UnitName) -> Option<Vec<&'a str>> {
         let needs = |unit: &'a UnitName| -> Vec<Vec<&'a UnitName>> {
@@ -197,24 +218,6 @@ impl Outlook {
             let subjects = options.into_iter().flat_map(|it| required_subjects(unit, it));
             subjects.map(|it| providers.of(&it)).filter(|it| !it.is_empty()).collect()
         };
-        // A unit that runs only while it is absent would stop itself.
-        let own = self
-            .cluster
-            .units
-            .get(start)?
-            .options
-            .conditions
-            .as_ref()?
-            .run_while
-            .iter()
-            .filter(|it| it.is_negated);
-        let own = own.map(|it| it.expand(&CopySpecifiers::without_machine(start)).subject);
-        if own
-            .filter(|it| matches!(it, ConditionSubject::Unit(_)))
-            .any(|it| providers.of(&it).contains(&start))
-        {
-            return Some(vec![start.as_str(); 2]);
-        }
         let (mut stuck, mut queue) = (BTreeMap::new(), VecDeque::from([start]));
         while let Some(unit) = queue.pop_front() {
             stuck.entry(unit).or_insert_with(|| {

@@ -12,11 +12,12 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::UnitName;
-use crate::model::FLAGS_DIR;
 use crate::model::nearest::most_similar_word;
+use crate::model::records::token::TOKENS_DIR;
 use crate::model::tree::is_at_or_below;
 use crate::model::unitfile::specifiers::{self, HostSpecifiers};
 use crate::model::unitfile::{self, UnitFileEntry, UnitFileError, quadlet};
+use crate::model::{ASSIGNMENTS_DIR, FLAGS_DIR, PLACEMENTS_DIR, ROOT};
 
 /// Default of `RunWhileGrace=` for heartbeats and units.
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -111,6 +112,19 @@ impl Condition {
         }
     }
 
+    /// Returns whether this is a positive condition that makes `other` false.
+    fn excludes(&self, other: &Self) -> bool {
+        use ConditionSubject::Key;
+        !self.is_negated
+            && match (&self.subject, &other.subject) {
+                (own, subject) if own == subject => other.is_negated,
+                (Key { path, value: Some(_) }, Key { path: same, value }) => {
+                    path == same && other.is_negated == value.is_none()
+                }
+                _ => false,
+            }
+    }
+
     pub fn default_grace_period(&self) -> Duration {
         if self.key_path().is_some() { Duration::ZERO } else { DEFAULT_GRACE_PERIOD }
     }
@@ -124,7 +138,10 @@ impl FromStr for Condition {
         let subject = match positive.split_once(':') {
             Some(("key", rest)) => {
                 let (path, value) = rest.split_once('=').map_or((rest, None), |(path, it)| (path, Some(it)));
-                ConditionSubject::Key { path: parse_key_path(path)?, value: value.map(Into::into) }
+                ConditionSubject::Key {
+                    path: parse_key_path(path)?,
+                    value: value.map(parse_key_value).transpose()?,
+                }
             }
             Some(("heartbeat", rest)) => parse_heartbeat(rest)?,
             Some(("unit", name)) => ConditionSubject::Unit(parse_unit_name(name)?),
@@ -145,9 +162,9 @@ fn parse_key_path(text: &str) -> Result<String, String> {
     let names = || path.split('/').skip(1);
     let problem = if !path.starts_with('/') || names().any(|name| matches!(name, "" | "." | "..")) {
         "expected an absolute key, such as /muster/flags/batch"
-    } else if path.contains(|c: char| c.is_whitespace() || c.is_control()) {
-        "the key has white space; repeat the option to name several keys"
-    } else if path.contains(['<', '>', '!', '*']) {
+    } else if path.contains(|c: char| c.is_whitespace() || c.is_control()) || has_further_condition(path) {
+        "expected one key without white space; repeat the option to name several keys"
+    } else if path.contains(['<', '>', '!', '*', '=']) {
         "a key takes no pattern, and no comparison except PATH=VALUE; put ! before key: to negate"
     } else if names().any(|name| name.starts_with('_')) {
         "a name that starts with _ is hidden from watches"
@@ -157,6 +174,22 @@ fn parse_key_path(text: &str) -> Result<String, String> {
         return Ok(path.into());
     };
     Err(problem.into())
+}
+
+/// Refuses the values that are more likely a slip, with which the unit would wait for ever.
+fn parse_key_value(value: &str) -> Result<String, String> {
+    if has_further_condition(value) {
+        return Err("repeat the option to name several conditions".into());
+    }
+    if value.starts_with(['=', '"', '\'', ' ']) || value.contains(" #") {
+        return Err("expected PATH=VALUE with one =, and without quotes or a comment".into());
+    }
+    Ok(value.into())
+}
+
+fn has_further_condition(text: &str) -> bool {
+    let mut words = text.split([' ', ',', ';', '!', '|', '&']).skip(1);
+    words.any(|word| ["key:", "heartbeat:", "unit:"].iter().any(|kind| word.starts_with(kind)))
 }
 
 fn parse_heartbeat(text: &str) -> Result<ConditionSubject, String> {
@@ -218,7 +251,7 @@ pub fn watch_root(path: &str) -> &str {
 pub fn grant_command(path: &str) -> String {
     match watch_root(path) {
         FLAGS_DIR => "muster role setup".into(),
-        root => format!("muster role grant machine --read --path '{root}*'"),
+        root => format!("muster role grant machine --read --path '{}*'", root.replace('\'', r"'\''")),
     }
 }
 
@@ -255,6 +288,12 @@ impl ConditionOptions {
 
     /// Returns `None` if the unit follows nothing. An empty value cancels the option's earlier values.
     pub fn parse(unit: &UnitName, entries: &[UnitFileEntry]) -> Result<Option<Self>, UnitFileError> {
+        let is_misplaced =
+            |it: &&UnitFileEntry| ["Unit", "Service", "Timer", "Install", "X-Fleet"].contains(&&*it.section);
+        if let Some(entry) = entries.iter().filter(is_misplaced).find(|it| Self::OPTIONS.contains(&&*it.key))
+        {
+            return Err(entry.error("belongs in [X-Muster]".into()));
+        }
         let mut own: Vec<&UnitFileEntry> = Vec::new();
         for entry in
             entries.iter().filter(|it| &*it.section == "X-Muster" && Self::OPTIONS.contains(&&*it.key))
@@ -272,6 +311,11 @@ impl ConditionOptions {
         let mut options = Self::default();
         for entry in &own {
             options.set_option(unit, entry).map_err(|problem| entry.error(problem))?;
+            if options.key_paths().any(is_reserved_path) {
+                return Err(
+                    entry.error(format!("units cannot follow this key; did you mean one below {FLAGS_DIR}?"))
+                );
+            }
         }
         for entry in &own {
             if let Some(problem) = options.conflict_of(unit, entry, entries) {
@@ -294,6 +338,9 @@ impl ConditionOptions {
         let value = unquoted_value(entry);
         if CopySpecifiers::without_machine(unit).try_expand(value).is_none() {
             return Err("unknown specifier; use %H, %m, %i, %n, %N or %p, and %% for a percent sign".into());
+        }
+        if unit.instance().is_none() && value.replace("%%", "").contains("%i") {
+            return Err("%i applies only to templates and their instances".into());
         }
         let watched_path = || {
             let path = value.strip_prefix("key:").filter(|path| !path.contains('='));
@@ -347,8 +394,14 @@ impl ConditionOptions {
                         "%H and %m require Global=true in [X-Fleet], because a condition moves no unit",
                     );
                 }
-                let opposite = Condition { is_negated: !condition.is_negated, ..condition };
-                self.start_conditions().any(|it| *it == opposite).then_some("contradicts another condition")
+                let needs_key = |path: &String| Condition {
+                    is_negated: false,
+                    subject: ConditionSubject::Key { path: path.clone(), value: None },
+                };
+                let mut all =
+                    self.start_conditions().cloned().chain(self.environment.values().map(needs_key));
+                all.any(|it| it.excludes(&condition))
+                    .then_some("contradicts another line; all conditions must hold")
             }
             _ => None,
         }
@@ -385,6 +438,15 @@ impl ConditionOptions {
         lines.extend(self.environment.iter().map(|(name, path)| format!("KeyEnvironment={name}={path}")));
         lines
     }
+}
+
+/// Returns whether a grant for `path` would expose the join tokens, the scheduler's own decisions would change it, or it
+/// misspells the flags' directory.
+fn is_reserved_path(path: &str) -> bool {
+    watch_root(path) == ROOT
+        || [TOKENS_DIR, PLACEMENTS_DIR, ASSIGNMENTS_DIR, "/muster/flag"]
+            .iter()
+            .any(|it| is_at_or_below(path, it))
 }
 
 fn unquoted_value(entry: &UnitFileEntry) -> &str {

@@ -134,7 +134,8 @@ impl UnitOptions {
     /// Parses `[X-Fleet]` and `[X-Muster]`, expanding `%n`, `%N`, `%p` and `%i` for `unit`. Unknown options are errors.
     pub fn parse(unit: &UnitName, text: &str) -> Result<Self, UnitFileError> {
         let entries = unitfile::parse(text)?;
-        let mut options = Self::from_entries(unit, &entries)?;
+        let conditions = ConditionOptions::parse(unit, &entries)?.map(Box::new);
+        let mut options = Self { conditions, ..Self::from_entries(unit, &entries)? };
         options.resources = ResourceOptions::parse(&entries)?;
         let ResourceOptions { priority, preempt, .. } = options.resources;
         if options.global && (priority != 0 || preempt) {
@@ -143,7 +144,6 @@ impl UnitOptions {
         }
         options.job = JobOptions::parse(unit, &entries)?;
         options.quadlet = quadlet::is_quadlet(&entries);
-        options.conditions = ConditionOptions::parse(unit, &entries)?.map(Box::new);
         options.parse_update_options(unit, &entries)?;
         Ok(options)
     }
