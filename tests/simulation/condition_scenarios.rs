@@ -400,3 +400,16 @@ fn each_replica_follows_its_own_key_within_50_ms() {
         }
     });
 }
+
+#[test]
+fn replicas_that_are_updated_while_stopped_start_with_the_new_file() {
+    check(async || {
+        let file = "[Service]; ExecStart=/root/work hold; [X-Muster]; Replicas=3; UpdateHealthy=2s; RunWhile=key:/muster/flags/on";
+        launch(&[Workload { file, ..TUNED }]).await;
+        change(TUNED, Do::Update).await;
+        wait(5).await;
+        set(ON).await;
+        wait(30).await;
+        REPLICAS.iter().for_each(|unit| expect(unit, true, 1));
+    });
+}

@@ -331,6 +331,8 @@ impl TemplateUpdate<'_> {
         let mut available = self.all_replicas().filter(|replica| self.is_available(replica)).count();
         let mut replicas: Vec<&Replica> = replicas.filter(|replica| replica.is_placed).collect();
         replicas.sort_by_key(|replica| self.is_available(replica));
+        let awaits_user =
+            self.request.paused || self.policy().strategy == UpdateStrategy::Canary && !self.request.promoted;
         let mut step_for = |replica: &Replica| {
             if replica.version == version {
                 return replica.is_withdrawn.then_some(UpdateStep::Restore);
@@ -343,7 +345,10 @@ impl TemplateUpdate<'_> {
             if replica.hash == *hash {
                 return Some(UpdateStep::Switch { version, restarts: false, keeps_withdrawn });
             }
-            // A replica that is down anyway takes the new file, and waits with that.
+            // A stopped replica needs no turn. Otherwise it would start with the old file when its wait ends.
+            if replica.is_stopped_by_condition && !awaits_user {
+                return Some(restart);
+            }
             if version == self.request.id && replica.update_blocker.is_some() && replica.wait.is_none() {
                 return replica.is_withdrawn.then_some(UpdateStep::Restore);
             }

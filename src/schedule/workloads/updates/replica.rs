@@ -74,6 +74,7 @@ pub(super) struct Replica {
     pub version: u64,
     pub hash: String,
     pub is_placed: bool,
+    pub is_stopped_by_condition: bool,
     /// The condition that the replica waits for. Its deadline does not run meanwhile.
     pub wait: Option<(WaitKind, String)>,
     /// The condition that would keep the replica from starting with the update's file.
@@ -204,6 +205,7 @@ impl Replica {
             version: record.version_id()?,
             hash: record.hash.clone(),
             is_placed: placement.is_some(),
+            is_stopped_by_condition: cluster.is_stopped_by_condition(unit),
             wait: wait.map(|it| (it.kind, it.reason.clone())),
             update_blocker: cluster.blocked_starts.get(unit).cloned(),
             health,
