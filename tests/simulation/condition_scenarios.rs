@@ -413,3 +413,14 @@ fn replicas_that_are_updated_while_stopped_start_with_the_new_file() {
         REPLICAS.iter().for_each(|unit| expect(unit, true, 1));
     });
 }
+
+#[test]
+fn a_new_standby_lets_its_primary_start_first() {
+    check(async || {
+        let file = "[Service]; ExecStartPre=/root/work 3; ExecStart=/root/work hold; Environment=WARM_UP=4; \
+                    [X-Muster]; Heartbeat=yes; HealthCheck=/root/check %n";
+        launch(&[Workload { file, ..QUICK }, STANDBY]).await;
+        wait(40).await;
+        expect(STANDBY.unit, false, 0);
+    });
+}

@@ -244,6 +244,13 @@ impl<'a> ConditionFacts<'a> {
         })
     }
 
+    /// Returns whether a unit that provides `subject` is starting, or runs and may only be warming up.
+    pub(super) fn may_appear_soon(&self, subject: &ConditionSubject) -> bool {
+        self.providers(subject)
+            .into_iter()
+            .any(|unit| self.is_about_to_run(unit) || self.cluster.running.contains_key(unit))
+    }
+
     fn adopted_health(&self, name: &str) -> impl Iterator<Item = bool> {
         let wanted = name.parse::<UnitName>().ok();
         let adopted = self.cluster.adopted.iter();

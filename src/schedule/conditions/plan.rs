@@ -14,6 +14,9 @@ use crate::model::options::conditions::{Condition, ConditionOptions, ConditionSu
 use crate::model::records::conditions::{ConditionState, ConditionWait, KeyDigests, WaitKind};
 use crate::model::records::unit::{DesiredUnitState, UnitJobType, UnitState};
 
+/// Longest time for which a new standby waits for a primary that is starting.
+const PRIMARY_START_TIMEOUT: Duration = Duration::from_secs(30);
+
 #[derive(Debug, Default)]
 pub struct ConditionPlan {
     /// Steps to write at once.
@@ -149,7 +152,11 @@ impl CopyPlanner<'_, '_> {
             return self.permit_start();
         }
         if let Some((condition, verdict)) = self.facts.start_blocker(self.options, &copy.specifiers()) {
+            self.timers.yielding_since = None;
             return self.wait(Some(&condition), verdict, copy.is_stopped() || !self.may_be_running());
+        }
+        if let Some((condition, verdict)) = self.starting_primary() {
+            return self.wait(Some(&condition), verdict, true);
         }
         if copy.is_stopped() && self.now < self.timers.earliest_start() {
             self.plan.recheck_by(Some(self.timers.earliest_start()));
@@ -157,6 +164,28 @@ impl CopyPlanner<'_, '_> {
             return self.wait(None, Verdict { holds: Some(false), reason, kind: WaitKind::Transient }, true);
         }
         self.permit_start()
+    }
+
+    /// Keeps a standby that is submitted or booted together with its primary from starting first. Once the standby has
+    /// settled into its wait, it starts without delay.
+    fn starting_primary(&mut self) -> Option<(Condition, Verdict)> {
+        let negated = self.options.start_conditions().filter(|it| it.is_negated);
+        let condition = negated
+            .map(|it| it.expand(&self.copy.specifiers()))
+            .find(|it| it.key_path().is_none() && self.facts.may_appear_soon(&it.subject))?;
+        let wait = self.copy.state.and_then(|state| state.waits_for.as_ref());
+        if wait.is_some_and(|it| it.kind != WaitKind::Transient || it.condition.is_none())
+            || self.may_be_running()
+        {
+            return None;
+        }
+        let ends_at = *self.timers.yielding_since.get_or_insert(self.now) + PRIMARY_START_TIMEOUT;
+        if ends_at <= self.now {
+            return None;
+        }
+        self.plan.recheck_by(Some(ends_at));
+        let reason = format!("{}, but may be starting", self.facts.evaluate(&condition).reason);
+        Some((condition, Verdict { holds: Some(false), reason, kind: WaitKind::Transient }))
     }
 
     /// A job's planner starts no run while the job is in `blocked_starts`, and repeats a run that a new generation ends.

@@ -35,6 +35,8 @@ pub(super) struct CopyTimers {
     pub healthy_since: Option<(Duration, Option<u32>)>,
     /// The last start that this scheduler has seen.
     pub started_at: Option<Duration>,
+    /// Time since which a new standby has let its primary go first.
+    pub yielding_since: Option<Duration>,
     stopped_at: Option<Duration>,
     flaps: u32,
     /// The request, the generation and whether the copy was stopped, as last seen.
@@ -57,7 +59,7 @@ impl CopyTimers {
             if self.earliest_start() + STABLE_TIME < now {
                 self.flaps = 0;
             }
-            (self.started_at, self.healthy_since) = (Some(now), None);
+            (self.started_at, self.healthy_since, self.yielding_since) = (Some(now), None, None);
         }
     }
 
