@@ -106,8 +106,12 @@ impl ConditionSources {
         fresh: &FreshKeys,
         read: impl FnOnce(&ConditionFacts<'_>) -> T,
     ) -> T {
-        let locked: Vec<_> =
-            self.keys.iter().map(|(path, (mirror, _))| (path.as_str(), mirror.lock())).collect();
+        let locked: Vec<_> = self
+            .keys
+            .iter()
+            .filter(|(_, (mirror, _))| !mirror.is_denied())
+            .map(|(path, (mirror, _))| (path.as_str(), mirror.lock()))
+            .collect();
         let keys = KeyValues(locked.iter().map(|(path, guard)| (*path, guard.tree())).collect());
         read(&ConditionFacts::new(
             cluster,

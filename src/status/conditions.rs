@@ -25,17 +25,21 @@ pub fn condition_state<'a>(
     }
 }
 
-/// Returns the note of `muster unit ls` for a unit that waits, or whose restart is pending.
+/// Returns the note of `muster unit ls` for a unit that waits, or cannot follow its keys yet.
 pub fn condition_note(view: &ClusterView, unit: &UnitName, id: &MachineId) -> Option<String> {
-    let state = condition_state(view, unit, id).filter(|it| it.waits_for.is_some() || it.restart_pending)?;
+    let state = condition_state(view, unit, id)
+        .filter(|it| it.waits_for.is_some() || it.restart_pending || !it.obstacle.is_empty())?;
     let keeps_old_copy =
         state.waits_for.is_some() && !state.stopped && view.machine_running_unit(unit).is_some();
     Some(format!("{state}{}", if keeps_old_copy { "; the old copy keeps running" } else { "" }))
 }
 
-/// Returns whether a unit's wait is a problem, or `None` if the unit does not wait.
+/// Returns whether a unit's wait is a problem, or `None` if the unit neither waits nor lacks a right.
 pub fn is_wait_a_problem(view: &ClusterView, unit: &UnitName, id: &MachineId) -> Option<bool> {
-    let wait = condition_state(view, unit, id)?.waits_for.as_ref()?;
+    let state = condition_state(view, unit, id)?;
+    let Some(wait) = &state.waits_for else {
+        return (!state.restart_pending && !state.obstacle.is_empty()).then_some(true);
+    };
     Some(match wait.kind {
         WaitKind::Idle => false,
         WaitKind::Transient | WaitKind::Dependency => wait.since.age_seconds(wall_time()) > LONG_WAIT_SECONDS,

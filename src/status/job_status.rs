@@ -67,6 +67,9 @@ pub fn result_text(run: &FinishedRun) -> String {
 /// Describes when the job runs next, or why no run is scheduled.
 pub fn next_run_text(view: &ClusterView, unit: &UnitName, now: Timestamp) -> String {
     let job = job_state(view, unit);
+    if let Some(reason) = view.placements.get(unit).and_then(|it| it.conditions.as_ref()?.wait_reason()) {
+        return format!("no run while {reason}");
+    }
     let repeat = job.and_then(|job| job.repeat.as_ref()).map(|repeat| repeat.not_before);
     let next = job.and_then(JobState::next_due).into_iter().chain(repeat).min();
     let is_started = view.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Launched);

@@ -8,10 +8,10 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::event::{
-    EventKind, Explanation, ExplanationSubject, MAX_EVENTS, Timeline, TimelineEvent, TimelineQuery,
+    Cause, EventKind, Explanation, ExplanationSubject, MAX_EVENTS, Timeline, TimelineEvent, TimelineQuery,
 };
 use super::explain::{explain, is_template_of};
-use super::interpret::{JournalInterpreter, hostname_or_id};
+use super::interpret::{JournalInterpreter, describe_key_change, hostname_or_id};
 use crate::client::{Client, ClientError, GetOptions, JournalError};
 use crate::cluster::Snapshot;
 use crate::model::journal::{
@@ -223,13 +223,16 @@ pub async fn fetch_explanation(
 ) -> Result<Explanation, JournalError> {
     let records = Box::pin(read_records_as_entries(client)).await?;
     let (mut explanation, mut awaited) = explain_one(client, subject, &records).await?;
+    // After the reason for a wait, a time would read as that of the key or heartbeat.
+    explanation.since.take_if(|_| awaited.is_some());
     if let Some(key) = awaited.as_ref().and_then(Condition::key_path) {
-        // The summary says everything but who changed the key.
-        explanation.causes.retain_mut(|cause| {
-            let Some(user) = &cause.user else { return false };
-            cause.text = format!("key {key} was changed by {user}");
-            true
-        });
+        match client
+            .read_journal(&JournalQuery { newest_first: true, limit: 1, ..JournalQuery::for_key(key, true) })
+            .await
+        {
+            Err(JournalError::Client(error)) if error.is_denied() => {}
+            page => explanation.causes = page?.entries.iter().filter_map(key_change_cause).collect(),
+        }
     }
     for depth in 0..MAX_AWAITED_UNITS {
         let Some(unit) = awaited.and_then(|condition| provider_of(&condition, &records)) else { break };
@@ -240,6 +243,18 @@ pub async fn fetch_explanation(
         awaited = next;
     }
     Ok(explanation)
+}
+
+fn key_change_cause(entry: &JournalEntry) -> Option<Cause> {
+    let by = entry.user.as_ref().map(|user| format!(" by {user}")).unwrap_or_default();
+    let text = describe_key_change(key_change_of(entry)?) + &by;
+    Some(Cause {
+        index: entry.index,
+        time: entry.time,
+        kind: EventKind::RecordChanged,
+        user: entry.user.clone(),
+        text,
+    })
 }
 
 /// Returns the unit or template that a heartbeat or unit condition is about.

@@ -93,14 +93,14 @@ pub fn keys_start_reload_restart_and_stop_a_unit(admin: Machine<'_>, host: Machi
 }
 
 fn the_timeline_names_keys_and_users(one: Machine<'_>) {
-    eventually_prints(one, "muster unit ls", "is not \"on\" (changed by root)");
-    prints(one, "muster why app", true, "key /muster/flags/app was changed by root");
+    eventually_prints(one, "muster unit ls", "is not \"on\"");
+    prints(one, "muster why app", true, "key /muster/flags/app was set by root");
     prints(one, "muster why app", true, "app.service waits on m4: key /muster/flags/app is not \"on\"");
     prints(
         one,
         "muster timeline --unit app",
         true,
-        "told to restart on m4: key /muster/flags/version has changed (by root)",
+        "told to restart on m4: key /muster/flags/version has changed",
     );
     prints(one, "(muster timeline; muster unit status app) | grep hidden-value", false, "");
     eventually_prints(one, "muster status >/dev/null; echo status $?", "status 0");
@@ -126,11 +126,15 @@ fn a_granted_key_selects_the_copy_of_a_global_unit(one: Machine<'_>, four: Machi
     expect_state(one, "backup", "inactive");
     one.ok(&["muster", "kv", "set", "/service/db/leader", "m1"]);
     expect_state(four, "backup", "inactive");
-    eventually_prints(
+    eventually_prints(one, "muster why backup", "may start on m1: key /service/db/leader is \"m1\"");
+    prints(
         one,
-        "muster why backup",
-        "may start on m1: key /service/db/leader is \"m1\", changed by root",
+        &format!("{} && muster kv rm /service/db/leader", grant.replace("grant", "revoke")),
+        true,
+        "",
     );
+    eventually_prints(one, "muster unit ls", "not following its keys: machines may not read");
+    expect_state(one, "backup", "active");
 }
 
 fn apply_runs_the_migration_first(one: Machine<'_>, four: Machine<'_>) {

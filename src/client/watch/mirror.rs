@@ -4,6 +4,7 @@
 //! that callers do not mistake lost data for an empty desired state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -69,6 +70,7 @@ pub struct Mirror {
 struct MirrorState {
     dir: String,
     tree: Mutex<Option<DirectoryTree>>,
+    is_denied: AtomicBool,
     /// Counter that is incremented whenever the mirrored directory changes, to wake waiting tasks.
     change_counter: watch::Sender<u64>,
     feeds: Mutex<Vec<Weak<Mutex<ChangedMirrorKeys>>>>,
@@ -82,6 +84,7 @@ impl MirrorState {
     fn replace(&self, new_tree: DirectoryTree) {
         let mut tree = self.tree();
         *tree = Some(new_tree);
+        self.is_denied.store(false, Ordering::Relaxed);
         self.update_feeds(|changed| *changed = ChangedMirrorKeys::Everything);
         drop(tree);
         self.change_counter.send_modify(|count| *count += 1);
@@ -127,6 +130,7 @@ impl Mirror {
         let shared = Arc::new(MirrorState {
             dir: dir.into(),
             tree: Mutex::new(None),
+            is_denied: AtomicBool::new(false),
             change_counter: changes,
             feeds: Mutex::default(),
         });
@@ -151,6 +155,11 @@ impl Mirror {
     /// Like [`Self::read`], but also returns `None` until the copy has all changes up to the store index `index`.
     pub fn read_since<T>(&self, index: u64, reader: impl FnOnce(&DirectoryTree) -> T) -> Option<T> {
         self.shared.tree().as_ref().filter(|tree| tree.index >= index).map(reader)
+    }
+
+    /// Returns whether the store denied the last read, so that the copy no longer follows it.
+    pub fn is_denied(&self) -> bool {
+        self.shared.is_denied.load(Ordering::Relaxed)
     }
 
     /// Locks the local copy of the directory. Hold the guard only briefly, because it blocks updates to the copy.
@@ -189,6 +198,10 @@ async fn mirror_directory(client: Client, shared: Arc<MirrorState>) {
                 tracing::debug!(dir = shared.dir, %error, "watch of a mirrored directory failed; reloading");
             }
             Err(error) => {
+                if error.is_denied() && !shared.is_denied.swap(true, Ordering::Relaxed) {
+                    shared.update_feeds(|changed| *changed = ChangedMirrorKeys::Everything);
+                    shared.change_counter.send_modify(|count| *count += 1);
+                }
                 tracing::debug!(dir = shared.dir, %error, "cannot read a mirrored directory; retrying")
             }
         }

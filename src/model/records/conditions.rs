@@ -29,6 +29,9 @@ pub struct ConditionState {
     /// A key of `RestartOn=` has changed, and the unit has not restarted yet.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub restart_pending: bool,
+    /// Why a started copy cannot follow its keys: a missing right, or the condition that its restart waits for.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub obstacle: String,
     /// Human-readable change that has caused the last start, restart or reload.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cause: String,
@@ -124,7 +127,11 @@ impl fmt::Display for ConditionState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.wait_reason() {
             Some(reason) => write!(f, "waiting: {reason}"),
-            None if self.restart_pending => write!(f, "restart pending: {}", self.with_author(&self.cause)),
+            None if self.restart_pending && self.obstacle.is_empty() => {
+                write!(f, "restart pending until other copies are healthy and budgets allow: {}", self.cause)
+            }
+            None if self.restart_pending => write!(f, "restart pending: {}", self.obstacle),
+            None if !self.obstacle.is_empty() => write!(f, "not following its keys: {}", self.obstacle),
             None if self.cause.is_empty() => f.write_str("no condition is unmet"),
             None => f.write_str(&self.with_author(&self.cause)),
         }

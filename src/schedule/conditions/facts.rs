@@ -95,14 +95,15 @@ impl<'a> ConditionFacts<'a> {
         conditions.chain(keys).find(|(_, verdict)| verdict.holds != Some(true))
     }
 
-    fn key_problem(&self, path: &str, variable: Option<&String>) -> Option<Verdict> {
+    pub(super) fn key_problem(&self, path: &str, variable: Option<&String>) -> Option<Verdict> {
         let Some(tree) = self.keys.tree_of(path) else { return Some(unreadable_key(path)) };
+        let variable = variable?;
         let (problem, kind) = match tree.files.get(path) {
             Some(file) => (unusable_value_reason(&file.value)?, WaitKind::Error),
             None if tree.files_at(path).next().is_some() => ("is a directory", WaitKind::Error),
             None => ("is missing", WaitKind::Idle),
         };
-        Some(Verdict { holds: Some(false), reason: format!("key {path} for {} {problem}", variable?), kind })
+        Some(Verdict { holds: Some(false), reason: format!("key {path} for {variable} {problem}"), kind })
     }
 
     fn key_verdict(&self, path: &str, expected: Option<&str>) -> Verdict {

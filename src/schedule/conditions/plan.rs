@@ -331,13 +331,27 @@ impl CopyPlanner<'_, '_> {
 
     /// Passes changes for `ReloadOn=` and `KeyEnvironment=` on to the agent, and marks those for `RestartOn=`.
     fn follow_keys(&self) -> Option<ConditionStep> {
-        let (copy, stored, present) = (self.copy, self.copy.state?, self.digests()?);
-        if present == stored.digests && !stored.restart_pending && stored.waits_for.is_none() {
+        let (copy, stored, specifiers) = (self.copy, self.copy.state?, self.copy.specifiers());
+        let present = self.digests().unwrap_or(stored.digests);
+        let restart_pending = present.restart != stored.digests.restart;
+        let obstacle = match restart_pending {
+            true => self.facts.start_blocker(self.options, &specifiers).map(|(_, verdict)| verdict),
+            false => self
+                .options
+                .key_paths()
+                .find_map(|path| self.facts.key_problem(&specifiers.expand(path), None)),
+        };
+        let obstacle = obstacle.map(|verdict| verdict.reason).unwrap_or_default();
+        if present == stored.digests
+            && obstacle == stored.obstacle
+            && !stored.restart_pending
+            && stored.waits_for.is_none()
+        {
             return None;
         }
-        let restart_pending = present.restart != stored.digests.restart;
         let digests = KeyDigests { restart: stored.digests.restart, ..present };
-        let mut state = ConditionState { waits_for: None, restart_pending, digests, ..stored.clone() };
+        let mut state =
+            ConditionState { waits_for: None, restart_pending, obstacle, digests, ..stored.clone() };
         let changed: &[String] = if restart_pending && !stored.restart_pending {
             &self.options.restart_on
         } else if !restart_pending && present.reload != stored.digests.reload {

@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use super::change::{RecordChange, str_or_empty};
+use crate::model::journal::JournalKeyChange;
 use crate::timeline::event::{EventKind, TimelineEvent};
 
 /// Returns the event for a change of the field `conditions` in a placement, or in an assignment of a global unit.
@@ -24,11 +25,7 @@ pub(super) fn condition_event(change: &RecordChange, unit: &str, machine: &str) 
         let is_new = wait["reason"] != old["waits_for"]["reason"]
             || old["stopped"] != new["stopped"]
             || change.is_field_changed("machine");
-        let verb = if new["stopped"] != true && change.new["job"].is_null() {
-            "waits to replace its running copy"
-        } else {
-            "waits"
-        };
+        let verb = if !new["permit"].is_null() { "waits to replace its running copy" } else { "waits" };
         event(EventKind::UnitWaiting, verb, str_or_empty(&wait["reason"])).filter(|_| is_new)
     } else if change.raw.is_removal() || is_told_to_stop {
         None
@@ -37,7 +34,11 @@ pub(super) fn condition_event(change: &RecordChange, unit: &str, machine: &str) 
     } else if is_digest_changed("restart") {
         event(EventKind::RestartRequested, "was told to restart", cause)
     } else if is_digest_changed("reload") {
-        event(EventKind::ReloadRequested, "was told to reload", cause)
+        event(
+            EventKind::ReloadRequested,
+            "was told to reload",
+            if new["restart_pending"] == true { "" } else { cause },
+        )
     } else {
         None
     }
@@ -45,11 +46,15 @@ pub(super) fn condition_event(change: &RecordChange, unit: &str, machine: &str) 
 
 pub(super) fn flag_event(change: &RecordChange) -> Option<TimelineEvent> {
     let raw = change.raw;
-    let verb = match raw.action.as_str() {
+    let is_changed = raw.is_removal() || raw.withheld || raw.value != raw.prev_value;
+    is_changed.then(|| change.event(EventKind::RecordChanged, describe_key_change(raw)))
+}
+
+pub(in crate::timeline) fn describe_key_change(change: &JournalKeyChange) -> String {
+    let verb = match change.action.as_str() {
         "expire" => "expired",
-        _ if raw.is_removal() => "was removed",
-        _ if raw.value == raw.prev_value && !raw.withheld => return None,
+        _ if change.is_removal() => "was removed",
         _ => "was set",
     };
-    Some(change.event(EventKind::RecordChanged, format!("key {} {verb}", raw.key)))
+    format!("key {} {verb}", change.key)
 }

@@ -16,6 +16,7 @@ use crate::model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
 use crate::model::journal::{JournalChange, JournalEntry, JournalKeyChange, TimelineKey};
 pub(super) use change::hostname_or_id;
 use change::{RecordChange, str_or_empty};
+pub(super) use conditions::describe_key_change;
 
 #[derive(Debug, Default)]
 pub(super) struct JournalInterpreter {
