@@ -41,8 +41,11 @@ pub fn is_wait_a_problem(view: &ClusterView, unit: &UnitName, id: &MachineId) ->
         return (!state.restart_pending && !state.obstacle.is_empty()).then_some(true);
     };
     Some(match wait.kind {
-        WaitKind::Idle => false,
-        WaitKind::Transient | WaitKind::Dependency => wait.since.age_seconds(wall_time()) > LONG_WAIT_SECONDS,
+        // With a permit, an old copy runs in place of the one that was asked for.
+        WaitKind::Idle if state.permit.is_none() => false,
+        WaitKind::Idle | WaitKind::Transient | WaitKind::Dependency => {
+            wait.since.age_seconds(wall_time()) > LONG_WAIT_SECONDS
+        }
         WaitKind::Error => true,
     })
 }

@@ -70,7 +70,7 @@ pub enum DrainState {
     Finished,
     /// The unit moved to another machine and failed there.
     Failed(String),
-    /// No other machine can take the unit.
+    /// No other machine can take the unit, or a condition keeps it from starting there.
     Unplaceable(String),
     Pending(String),
 }
@@ -99,9 +99,13 @@ pub fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> 
     let is_refused = new_state.is_some_and(|state| state.refused);
     match unit_operation_status(view, unit, AwaitedUnitState::Started(0)) {
         UnitOperationStatus::Reached(message)
-            if old_state.is_some() && view.placements.get(unit).is_some_and(PlacementRecord::is_waiting) =>
+            if old_state.is_some()
+                && view
+                    .placements
+                    .get(unit)
+                    .is_some_and(|it| it.is_waiting() && !it.is_stopped_by_condition()) =>
         {
-            DrainState::Pending(message)
+            DrainState::Unplaceable(message)
         }
         UnitOperationStatus::Reached(message) if old_state.is_some_and(|state| state.active.is_running()) => {
             DrainState::Pending(format!("{message}; waiting until it and its dependents are healthy there"))

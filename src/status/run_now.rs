@@ -11,7 +11,7 @@ pub enum RunNowProgress {
     Pending(String),
     /// No machine is eligible.
     Blocked(String),
-    /// The run has started, or is waiting for a retry.
+    /// The run has started, or is waiting for a retry or a condition.
     Started(String),
     Finished(FinishedRun),
     Withdrawn,
@@ -37,6 +37,9 @@ pub fn run_now_progress(view: &ClusterView, unit: &UnitName, request: u64) -> Ru
     }
     if record.generation > request && record.run_now != Some(record.generation) && !serves(job.run_now) {
         return RunNowProgress::Withdrawn;
+    }
+    if let Some(reason) = view.placements.get(unit).and_then(|it| it.conditions.as_ref()?.wait_reason()) {
+        return RunNowProgress::Started(format!("the run waits: {reason}"));
     }
     match view.placements.get(unit).map(|placement| (placement, placement.machine.as_ref())) {
         Some((placement, None)) if placement.unit_generation >= request => {

@@ -63,7 +63,8 @@ impl FollowedKeys {
             return Err("its keys have changed again; waiting for the scheduler".into());
         }
         // A reload starts no main process, so it does not wait for a missing variable.
-        if job == UnitJobType::Reload { Ok(()) } else { self.write(unit, &source).await }
+        let written = self.write(unit, &source).await;
+        if job == UnitJobType::Reload { Ok(()) } else { written }
     }
 
     /// Returns `path` with its specifiers expanded, and the keys there.
