@@ -51,8 +51,9 @@ fn write_unit(admin: Machine<'_>, host: Machine<'_>, name: &str, service: &str, 
 }
 
 pub fn keys_start_reload_restart_and_stop_a_unit(admin: Machine<'_>, host: Machine<'_>) {
+    let verb = if shell(admin, "grep 'api = 3' /etc/muster/muster.toml").0 { "put" } else { "set" };
     let set =
-        |key: &str, value: &str| admin.ok(&["muster", "kv", "set", &format!("/muster/flags/{key}"), value]);
+        |key: &str, value: &str| admin.ok(&["muster", "kv", verb, &format!("/muster/flags/{key}"), value]);
     let expect_log =
         |events: &str| eventually_prints(host, "echo \"[$(xargs </tmp/log)]\"", &format!("[{events}]"));
     let variable = || shell(host, "cat /tmp/variable").1;
