@@ -167,8 +167,14 @@ mod tests {
         assert!(!copy.apply("/d", &file("/d/a", "v", 4)));
         assert_eq!(copy.files["/d/a"].modified_index, 4);
         assert!(!copy.apply("/d", &KeyChange { key: "/d/sub", index: 5, state: KeyState::Directory }));
-        assert!(!copy.apply("/d", &file("/d", "v", 6)));
         assert!(!copy.apply("/d", &file("/e", "v", 7)));
         assert_eq!(copy.files.len(), 1);
+    }
+
+    #[test]
+    fn the_root_can_be_a_single_key() {
+        let mut copy = tree(&[]);
+        assert!(copy.apply("/d", &file("/d", "v", 6)));
+        assert_eq!(copy.files_at("/d").count(), 1);
     }
 }

@@ -147,7 +147,9 @@ async fn only_changes_that_affect_scheduling_cause_a_plan() {
         ("reboot/default/holders/m1", reboot("waiting-for-lock", "m3"), 0),
         ("reboot/default/holders/m1", reboot("draining", "a.service"), 1),
         ("reboot/default/holders/m1", reboot("draining", "b.service"), 0),
-        ("machines/m1/info", info("b", false), 0),
+        // Conditions are checked again after a boot.
+        ("machines/m1/info", info("b", false), 1),
+        ("machines/m1/info", json!({"id": "m1", "hostname": "m1", "boot_id": "b", "version": "9"}), 0),
         ("reboot/default/holders/m1", reboot("back", ""), 1),
         ("reboot/default/holders/m1", json!(null), 1),
         ("reboot/default/holders/m1", json!("invalid"), 1),
