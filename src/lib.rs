@@ -31,8 +31,8 @@
 //! | [`agent`] | this machine's presence, facts, units and command executions; the agent API | desired state, next steps |
 //! | [`ops`] | every change of units, machines, budgets and runs: rules, preview and writes, for all front ends | effect of a change, plan of a folder |
 //! | [`status`] | the cluster's state as people see it: rows, reasons, problems, progress and logs | |
-//! | [`reboot`] | the reboot lock and the phases of a reboot | semaphore, lifecycle, preconditions |
-//! | [`schedule`] | unit placement, updates and scheduled jobs; the engine holds the scheduler lease and writes placements | all planning |
+//! | [`reboot`] | the reboot lock, the phases of a reboot, and a machine's part in patching | semaphore, lifecycle, preconditions |
+//! | [`schedule`] | unit placement, conditions, updates, scheduled jobs and patch waves; the engine holds the scheduler lease and writes placements | all planning |
 //! | [`heartbeat`] | refreshing TTL keys; detecting lost and recovered heartbeats | tracker |
 //! | [`timeline`] | events and their causes, from the store's journal | interpretation, causes |
 //! | [`lock`] | locks and elections for applications, as queues of TTL keys | queue |
