@@ -46,7 +46,7 @@ impl PatchRecordError {
     }
 }
 
-/// What the store says about one machine of a reboot group.
+/// The stored records of one machine of a reboot group.
 #[derive(Clone, Debug)]
 pub struct PatchMember {
     pub info: RebootdInfo,

@@ -1,7 +1,7 @@
 //! Procedures that set up this machine: `install`, `init`, `join` and `leave`, its certificates, and restarts of its
 //! store node.
 //!
-//! They combine the files of `enrollment` with the store and Muster's own services. Each can be repeated after a
+//! These procedures combine the files of `enrollment` with the store and Muster's own services. Each can be repeated after a
 //! failure, and reports its steps through a [`Progress`] function.
 
 pub mod certificates;

@@ -69,7 +69,7 @@ impl DriverOutcome {
     }
 }
 
-/// What patching needs from the local machine.
+/// The operations on the local machine that patching needs.
 pub trait PatchHost: Send + Sync {
     /// Runs the driver once per boot for each `call`, and never twice at a time. A repeated call, also by a later
     /// rebootd, returns the outcome of the first. Dropping the future does not stop the driver.

@@ -1,4 +1,4 @@
-//! What all parts of rebootd share: the store, the machine and the settings.
+//! The context that all parts of rebootd share: the store, the machine and the settings.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -9,7 +9,7 @@ use crate::config::{RebootPolicy, RebootdFragment, RebootdSettings};
 use crate::model::records::reboot::PolicyStatus;
 use crate::reboot::RebootError;
 
-/// What the group's policy means for this machine.
+/// This machine's settings, combined with the group's policy.
 #[derive(Clone, Debug)]
 pub struct EffectiveSettings {
     pub settings: Arc<RebootdSettings>,

@@ -1,4 +1,4 @@
-//! What a reboot waits for.
+//! The conditions that can block a reboot.
 
 use serde::{Deserialize, Serialize};
 
