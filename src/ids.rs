@@ -28,6 +28,11 @@ pub struct UnitName(Arc<str>);
 #[serde(try_from = "String", into = "String")]
 pub struct AdmissionId(Box<str>);
 
+/// Name of a secret: 1 to 255 letters, digits, `.`, `_` and `-`, of which the first is a letter or digit.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct SecretName(Arc<str>);
+
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// The text is empty or longer than systemd allows.
@@ -64,6 +69,8 @@ pub const UNIT_SUFFIXES: [&str; 11] = [
 
 const ADMISSION_ID_HEX_DIGITS: usize = 16;
 const MAX_MACHINE_ID_BYTES: usize = 64;
+/// systemd's limit for the name of a credential.
+const MAX_SECRET_NAME_BYTES: usize = 255;
 /// Maximum length of a unit name. File names are limited to 255 bytes, and systemd appends `.d` for the drop-in
 /// directory.
 const MAX_UNIT_NAME_BYTES: usize = 253;
@@ -89,6 +96,12 @@ impl AdmissionId {
         Self(format!("{number:016x}").into())
     }
 
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl SecretName {
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -164,6 +177,21 @@ impl FromStr for AdmissionId {
     }
 }
 
+impl FromStr for SecretName {
+    type Err = NameError;
+
+    fn from_str(text: &str) -> Result<Self, NameError> {
+        let kind = "secret name";
+        validate_identifier(kind, text, MAX_SECRET_NAME_BYTES, |c| {
+            c.is_ascii_alphanumeric() || "._-".contains(c)
+        })?;
+        match text.chars().next().filter(|c| !c.is_ascii_alphanumeric()) {
+            Some(bad) => Err(NameError::Beginning { kind, text: text.into(), bad }),
+            None => Ok(Self(text.into())),
+        }
+    }
+}
+
 impl FromStr for UnitName {
     type Err = NameError;
 
@@ -223,6 +251,7 @@ macro_rules! text_conversions {
 
 text_conversions!(AdmissionId);
 text_conversions!(MachineId);
+text_conversions!(SecretName);
 text_conversions!(UnitName);
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! Fuzz target for unit files; see [`crate::fuzzing`].
 
 use super::options::conditions::{Condition, CopySpecifiers};
+use super::options::credentials::{CredentialOptions, attach_files};
 use super::options::{UnitOptions, UnitPatterns};
 use super::unitfile::{UnitFileEntry, parse};
 use crate::ids::UnitName;
 
 /// The first line is the unit's name, the rest its text.
-pub fn unit_file(input: &[u8]) {
-    let input = String::from_utf8_lossy(input);
+pub fn unit_file(bytes: &[u8]) {
+    let input = String::from_utf8_lossy(bytes);
     let (name, text) = input.split_once('\n').unwrap_or(("", &input));
     let unit = name.parse().unwrap_or_else(|_| web());
     if let Ok(entries) = parse(text) {
@@ -21,6 +22,14 @@ pub fn unit_file(input: &[u8]) {
         };
         assert_eq!(describe(&entries), describe(&again));
     }
+    if let Ok(options) = CredentialOptions::of_unit_file(text) {
+        options.rewrite_unit_file(text, "/run");
+        let values = options.secrets.keys().map(|name| (name.clone(), Vec::new())).collect();
+        for file in options.delivered_files(&values).unwrap_or_default() {
+            assert!(file.path.split('/').all(|part| !["", ".."].contains(&part)), "{}", file.path);
+        }
+    }
+    attached_file(bytes);
     if let Ok(options) = UnitOptions::parse(&unit, text) {
         let record = serde_json::to_string(&options).expect("options can be written");
         assert_eq!(serde_json::from_str::<UnitOptions>(&record).expect("decode the encoded value"), options);
@@ -28,6 +37,20 @@ pub fn unit_file(input: &[u8]) {
             UnitPatterns::new(patterns).matches(&unit);
         }
     }
+}
+
+/// Checks that the content of a `File=` survives in the unit's text, and adds no setting to it.
+pub(super) fn attached_file(content: &[u8]) {
+    const UNIT: &str = "[X-Muster]\nFile=a\n";
+    const MAX_CONTENT_BYTES: usize = 128 << 10;
+    let content = content.get(..MAX_CONTENT_BYTES).unwrap_or(content);
+    let text = attach_files(UNIT.into(), |_| Ok(Some(content.into()))).expect("the file fits");
+    let options = CredentialOptions::of_unit_file(&text).expect("any content is valid");
+    assert_eq!(options.files["a"], content);
+    assert_eq!(
+        options.rewrite_unit_file(&text, ""),
+        format!("{UNIT}\n[Service]\nLoadCredential=a:/files/a\n")
+    );
 }
 
 pub fn condition(input: &[u8]) {

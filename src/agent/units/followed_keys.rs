@@ -13,6 +13,7 @@ use crate::agent::steps::UnitRequest;
 use crate::client::{Client, Mirror};
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::conditions::{ConditionOptions, CopySpecifiers, unusable_value_reason};
+use crate::model::options::credentials::environment_file_line;
 use crate::model::records::conditions::key_digest;
 use crate::model::records::machine::MachineInfo;
 use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, UnitJobType};
@@ -94,7 +95,7 @@ impl FollowedKeys {
             if let Some(problem) = unusable_value_reason(value) {
                 return Err(format!("key {path} for {name} {problem}"));
             }
-            text += &format!("{name}=\"{}\"\n", escape(value));
+            text += &environment_file_line(name, value);
         }
         self.files.write_environment(unit, &text).map_err(|error| format_error_chain(&error))
     }
@@ -137,9 +138,4 @@ fn hashes_and_digests(assignments: &DirectoryTree) -> BTreeMap<UnitName, (String
         (digest != 0 && desired > DesiredUnitState::Inactive).then_some((unit, (hash, digest)))
     });
     versions.collect()
-}
-
-/// Escapes the characters that are special between double quotes in an `EnvironmentFile=`; see systemd.exec(5).
-fn escape(value: &str) -> String {
-    value.chars().flat_map(|c| "\"\\`$".contains(c).then_some('\\').into_iter().chain([c])).collect()
 }

@@ -453,7 +453,7 @@ fn unquoted_value(entry: &UnitFileEntry) -> &str {
     entry.value.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(&entry.value)
 }
 
-fn is_variable_name(name: &str) -> bool {
+pub(super) fn is_variable_name(name: &str) -> bool {
     name.starts_with(|c: char| !c.is_ascii_digit())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }

@@ -2,6 +2,7 @@
 
 pub mod affinity;
 pub mod conditions;
+pub mod credentials;
 pub mod failure;
 pub mod heartbeat;
 pub mod partition;
@@ -12,7 +13,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::UnitName;
+use crate::ids::{SecretName, UnitName};
 
 use super::nearest::most_similar_word;
 use super::pattern::NamePattern;
@@ -21,6 +22,7 @@ use super::unitfile::quadlet;
 use super::unitfile::{self, OptionsError, UnitFileEntry, UnitFileError};
 use affinity::Affinity;
 use conditions::ConditionOptions;
+use credentials::CredentialOptions;
 use failure::{OnFailure, OnHeartbeatLost};
 use resources::ResourceOptions;
 use update_policy::UpdatePolicy;
@@ -87,11 +89,17 @@ pub struct UnitOptions {
     /// The unit file is a Quadlet file, so the unit needs a machine with Podman.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub quadlet: bool,
+    /// The version of each secret that the unit uses. A text that is not stored yet has no versions.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<SecretName, Option<u64>>,
+    /// The unit's text carries files, such as those of `File=`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_files: bool,
 }
 
 pub(super) const MUSTER_SECTION: &str = "X-Muster";
 
-/// `[X-Muster]` options that are not about affinity, heartbeats, resources, jobs, updates or conditions.
+/// `[X-Muster]` options that are not about affinity, heartbeats, resources, jobs, updates, conditions or credentials.
 const GENERAL_MUSTER_OPTIONS: [&str; 6] =
     ["OnPartition", "OnFailure", "FailureLimit", "Budget", ON_HEARTBEAT_LOST_OPTION, REPLICAS_OPTION];
 
@@ -144,6 +152,8 @@ impl UnitOptions {
         }
         options.job = JobOptions::parse(unit, &entries)?;
         options.quadlet = quadlet::is_quadlet(&entries);
+        let CredentialOptions { files, secrets, .. } = CredentialOptions::parse(unit, &entries)?;
+        (options.has_files, options.secrets) = (!files.is_empty(), secrets);
         options.parse_update_options(unit, &entries)?;
         Ok(options)
     }
@@ -173,8 +183,13 @@ impl UnitOptions {
 
     /// Returns the names of the `[X-Muster]` options whose groups have parsers of their own.
     fn separately_parsed_options() -> impl Iterator<Item = &'static str> {
-        let groups =
-            [ResourceOptions::OPTIONS, JobOptions::OPTIONS, UpdatePolicy::OPTIONS, ConditionOptions::OPTIONS];
+        let groups = [
+            ResourceOptions::OPTIONS,
+            JobOptions::OPTIONS,
+            UpdatePolicy::OPTIONS,
+            ConditionOptions::OPTIONS,
+            CredentialOptions::OPTIONS,
+        ];
         HEARTBEAT_OPTIONS.into_iter().chain(groups.into_iter().flatten().copied())
     }
 

@@ -65,6 +65,9 @@ pub struct MachineInfo {
     /// Whether this machine's agent supports `WaitFor=` and the related options. Agents of earlier releases ignore them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_follow_conditions: bool,
+    /// Whether this machine's agent supports `File=` and secrets. Agents of earlier releases start units without them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_deliver_credentials: bool,
 }
 
 impl MachineInfo {

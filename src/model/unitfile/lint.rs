@@ -2,6 +2,7 @@
 
 use super::start_check;
 use super::{UnitFileEntry, UnitFileError};
+use crate::model::options::credentials::CredentialOptions;
 use crate::model::options::{self, MUSTER_SECTION, UnitOptions};
 use crate::model::records::job;
 use crate::model::unitfile;
@@ -48,7 +49,12 @@ pub fn compatibility_warnings(text: &str) -> Vec<String> {
 }
 
 fn suggest_section_name(entry: &UnitFileEntry) -> Option<&'static str> {
-    if entry.key.eq_ignore_ascii_case("OnPartition") {
+    let is_misplaced_credential = CredentialOptions::OPTIONS.contains(&&*entry.key)
+        && match &*entry.section {
+            "Container" => entry.key != "Secret",
+            section => ["Unit", "Service", "Install"].contains(&section),
+        };
+    if is_misplaced_credential || entry.key.eq_ignore_ascii_case("OnPartition") {
         return Some(MUSTER_SECTION);
     }
     // Skip long names, which are slow to compare: a section name can be a megabyte long.

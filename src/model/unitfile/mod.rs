@@ -3,9 +3,12 @@
 //! systemd ignores sections whose names start with `X-`. `[X-Fleet]` holds fleet's options, with the same meaning as in
 //! fleet, and `[X-Muster]` holds Muster's options.
 
+pub mod attached_files;
 pub mod lint;
 pub mod quadlet;
 pub mod reserved_units;
+pub mod secret_versions;
+pub(super) mod sections;
 pub mod socket;
 pub mod specifiers;
 pub mod start_check;
@@ -71,6 +74,8 @@ pub enum UnitFileError {
     /// An option has an invalid value.
     #[error("line {line}: {key}={value}: {problem}")]
     Value { line: usize, key: String, value: String, problem: String },
+    #[error("no line names the file {path}; add File={path} to [X-Muster], or remove the file's section")]
+    UnusedFile { path: String },
     #[error(transparent)]
     Options(#[from] OptionsError),
 }

@@ -54,6 +54,7 @@ pub(super) async fn admit(
     }
     let submitted: Vec<_> = offered.iter().filter_map(|it| it.new_record()).collect();
     let mut warnings = check_conditions(client, &submitted).await?;
+    require_credential_support(client, &offered).await?;
     for effect in offered {
         require_unscheduled_timer_service(client, effect, effects).await?;
         if effect.change.request == UnitCommand::Submit && effect.change.unit.is_template() {
@@ -184,6 +185,23 @@ async fn require_job_support(client: &Client, unit: &UnitName, record: &UnitReco
     let reason =
         format!("the agent on {} is from a release without Schedule=; upgrade Muster there", old.hostname);
     Err(OpsError::refused(unit, reason))
+}
+
+/// Rejects units with files or secrets while a registered agent would start them without.
+async fn require_credential_support(client: &Client, effects: &[&UnitEffect]) -> Result<(), OpsError> {
+    let first_use = effects.iter().find_map(|effect| {
+        let options = &effect.after.as_ref()?.options;
+        let option =
+            if options.secrets.is_empty() { options.has_files.then_some("File=")? } else { "Secret=" };
+        Some((&effect.change.unit, option))
+    });
+    let Some((unit, option)) = first_use else { return Ok(()) };
+    let infos = machine_infos(&client.read_tree(model::MACHINES_DIR).await?.files);
+    let old = infos.all_valid().filter(|(_, info)| !info.can_deliver_credentials);
+    let names = old.map(|(_, info)| info.hostname.as_str()).collect::<Vec<_>>().join(", ");
+    let reason =
+        format!("the agent on {names} is from a release that ignores {option}; upgrade Muster there");
+    if names.is_empty() { Ok(()) } else { Err(OpsError::refused(unit, reason)) }
 }
 
 /// Lints a submitted unit file with [`lint::check_unit_file`]. A file that is already stored for this unit or its

@@ -1,10 +1,12 @@
 //! Finds a unit's text in a local file or a template.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use crate::cli::Failure;
 use crate::client::Client;
 use crate::ids::UnitName;
+use crate::model::options::credentials::{MAX_CREDENTIAL_BYTES, attach_files};
 use crate::model::records::unit::UnitRecord;
 use crate::model::unitfile;
 use crate::model::unitfile::quadlet::{self, CONTAINER_SUFFIX, QuadletFiles};
@@ -108,12 +110,35 @@ pub(super) fn read_local_template(
     Ok(read_sibling_unit_file(argument, template)?.map(|text| parse_unit(unit, text)).transpose()?)
 }
 
-/// Reads a unit file and returns the text to store. For a Quadlet file, bundles the files that it refers to.
+/// Reads a unit file and returns the text to store, which includes the files that it refers to.
 fn read_unit_file(path: &Path) -> Result<Option<String>, Failure> {
     let Some(text) = read_text(path).map_err(Failure::new)? else { return Ok(None) };
     let refuse = |problem: String| Failure::new(format!("{}: {problem}", path.display()));
     reject_unsupported_quadlet(path, &text).map_err(refuse)?;
-    quadlet::bundle(text, |name| read_text(&path.with_file_name(name))).map(Some).map_err(refuse)
+    let text = quadlet::bundle(text, |name| read_text(&path.with_file_name(name))).map_err(refuse)?;
+    attach_files(text, |name| read_attached_file(path, name)).map(Some).map_err(refuse)
+}
+
+/// Reads a file that travels with the unit file `unit_path`. Refuses a link that leaves the unit's folder, because a
+/// folder from another author could otherwise publish any file of this computer.
+fn read_attached_file(unit_path: &Path, name: &str) -> Result<Option<Vec<u8>>, String> {
+    let read_error = |error: std::io::Error| format!("cannot read {name}: {error}");
+    let folder = unit_path.with_file_name(".").canonicalize().map_err(read_error)?;
+    let path = match folder.join(name).canonicalize() {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        path => path.map_err(read_error)?,
+    };
+    if !path.starts_with(&folder) {
+        Err(format!("a link to {} leaves the unit's folder; copy the file instead", path.display()))
+    } else if path.is_dir() {
+        Err(format!("{name} is a directory; name each file on a line of its own"))
+    } else if !path.is_file() {
+        Err(format!("{name} is not a regular file"))
+    } else if path.metadata().map_err(read_error)?.len() > MAX_CREDENTIAL_BYTES as u64 {
+        Err(format!("{name} is larger than 1 MiB, systemd's limit for a unit's files and secrets"))
+    } else {
+        std::fs::read(&path).map(Some).map_err(read_error)
+    }
 }
 
 /// Rejects Quadlet files that Muster cannot run: unsupported types, companion files such as `.volume`, and `.container`

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::unitfile::{self, UnitFileEntry, UnitFileError};
+use crate::model::unitfile::sections::lines_with_section_names;
+use crate::model::unitfile::{self, UnitFileEntry, UnitFileError, attached_files};
 
 /// Kinds of companion files, as `(file name suffix, main section)`.
 const COMPANION_KINDS: [(&str, &str); 3] =
@@ -36,7 +37,7 @@ impl QuadletFiles {
         {
             files.companions.entry(file.into()).or_default();
         }
-        for entry in entries {
+        for entry in entries.into_iter().filter(|it| attached_files::section_path(&it.section).is_none()) {
             match split_section_name(&entry.section) {
                 Some((file, section)) => {
                     let original = UnitFileEntry { section: section.into(), ..entry.clone() };
@@ -82,15 +83,20 @@ pub(super) fn is_safe_file_name(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
 }
 
+/// Returns whether the source of a `Volume=` is a relative path. The name of a volume has no slash.
+pub fn is_relative_volume_source(source: &str) -> bool {
+    source.starts_with('.') || source.contains('/') && !source.starts_with(['/', '%', '$'])
+}
+
 /// Returns what an `Image=`, `Network=`, `Volume=` or `Mount=` entry refers to, such as `data.volume`. Returns `None`
-/// for other entries and for absolute paths.
+/// for other entries, for absolute paths and for the files that `Volume=` takes from the unit's folder.
 pub(super) fn referenced_resource_name(entry: &UnitFileEntry) -> Option<&str> {
     let value = entry.value.trim_matches('"');
     let source = match (&*entry.section, entry.key.as_str()) {
         ("Container" | "Volume", "Image") => value,
         ("Container", "Network") => value.split(':').next()?,
         // A value without a colon is only a path in the container.
-        ("Container", "Volume") => value.split_once(':')?.0,
+        ("Container", "Volume") => value.split_once(':').filter(|it| !is_relative_volume_source(it.0))?.0,
         ("Container", "Mount") => {
             value.split(',').find_map(|field| field.strip_prefix("source=").or(field.strip_prefix("src=")))?
         }
@@ -137,27 +143,15 @@ pub fn to_systemd_analyze_input(text: &str) -> String {
 fn rename_sections(text: &str, new_name: impl Fn(&str) -> Option<String>) -> String {
     let rename = |(line, header): (&str, Option<&str>)| match header.and_then(&new_name) {
         Some(name) => format!("[{name}]\n"),
-        None => format!("{line}\n"),
+        None => format!("{}\n", line.lines().next().unwrap_or_default()),
     };
-    lines_with_section_names(text).map(rename).collect()
-}
-
-/// Returns the lines of a unit file, each with the name of the section that it opens, if any.
-fn lines_with_section_names(text: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
-    let mut is_continued = false;
-    text.trim_start_matches('\u{feff}').lines().map(move |line| {
-        if line.trim_start().starts_with(['#', ';']) {
-            return (line, None);
-        }
-        let is_continuation = std::mem::replace(&mut is_continued, unitfile::has_line_continuation(line));
-        let header = line.trim().strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-        (line, header.filter(|_| !is_continuation))
-    })
+    lines_with_section_names(text.trim_start_matches('\u{feff}')).map(rename).collect()
 }
 
 /// Splits a section name such as `data.volume/Volume` into the file name and the section in that file.
 fn split_section_name(name: &str) -> Option<(&str, &str)> {
-    name.split_once('/').filter(|(file, _)| is_companion_file(file))
+    name.split_once('/')
+        .filter(|(file, _)| is_companion_file(file) && attached_files::section_path(name).is_none())
 }
 
 #[cfg(test)]

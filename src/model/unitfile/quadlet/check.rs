@@ -11,8 +11,8 @@ use crate::model::options::MUSTER_SECTION;
 use crate::model::records::job::schedule_entries;
 use crate::model::unitfile::{self, UnitFileEntry};
 
-const RELATIVE_PATH_ERROR: &str =
-    "a relative path does not exist on the machines; use an absolute path to a file that they have";
+const RELATIVE_PATH_ERROR: &str = "only Volume= and EnvironmentFile= take a relative path; use an absolute path on the machines, \
+    or %d/NAME with File=NAME in [X-Muster]";
 
 /// Validates a Podman Quadlet unit file. Any other unit file is accepted.
 ///
@@ -123,13 +123,6 @@ fn unsupported_setting_error(
         }
         "AuthFile" | "CertDir" | "Rootfs" if is_relative(value) => Some(RELATIVE_PATH_ERROR),
         "SeccompProfile" if value != "unconfined" && is_relative(value) => Some(RELATIVE_PATH_ERROR),
-        // Only the first path is checked if the value has quotes, because a quoted path may contain spaces.
-        "EnvironmentFile"
-            if is_relative(value)
-                || !value.contains(['"', '\'']) && value.split_whitespace().any(is_relative) =>
-        {
-            Some(RELATIVE_PATH_ERROR)
-        }
         _ if leaves_cgroup && stops_on_partition => Some(
             "not allowed with OnPartition=stop (the default with Schedule=), because systemd can kill a container only \
              in the service's cgroup",
@@ -182,9 +175,7 @@ mod tests {
         for (lines, expected) in [
             ("ServiceName=x", "line 3: ServiceName=x: the service is always named after the file"),
             ("ContainerName=web", "add %i"),
-            ("Volume=./html:/www", "relative path"),
             ("Mount=type=bind,source=../a,dst=/a", "relative path"),
-            ("EnvironmentFile=/etc/a web.env", "relative path"),
             ("Volume=d.volume:/d", "d.volume was not found"),
             ("Volume=d@.volume:/d", "only letters"),
             ("Network=db.container", "not .container files"),

@@ -11,7 +11,9 @@ mod bundle;
 mod check;
 mod service;
 
-pub use bundle::{QuadletFiles, bundle, is_companion_file, to_systemd_analyze_input};
+pub use bundle::{
+    QuadletFiles, bundle, is_companion_file, is_relative_volume_source, to_systemd_analyze_input,
+};
 pub use check::check;
 pub use service::{
     ContainerService, GENERATED_STOP_COMMAND_COUNT, PULL_TIMEOUT, UPDATE_FAILED_MESSAGE_SUFFIX,

@@ -1,6 +1,6 @@
 //! Reads and validates the unit files in a folder.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use crate::cli::Failure;
@@ -8,6 +8,7 @@ use crate::cli::arguments::unit_name;
 use crate::cli::commands::unit::{combine_failures, source};
 use crate::ids::UNIT_SUFFIXES;
 use crate::model::nearest::most_similar_word;
+use crate::model::options::credentials::CredentialOptions;
 use crate::model::unitfile::quadlet;
 use crate::ops::folder::{FolderFile, UnitFolder};
 
@@ -36,11 +37,15 @@ pub(super) fn read_folder(directory: &Path) -> Result<UnitFolder, Failure> {
     let mut failures = Vec::new();
     for name in entry_names(directory)? {
         let path = directory.join(&name);
-        if let Err(failure) = add_entry(&mut folder, &path, name) {
-            failures.push(failure_with_path(&path, &failure.message));
+        if let Err(failure) = add_entry(&mut folder, &path, name.clone()) {
+            failures.push((name, failure_with_path(&path, &failure.message)));
         }
     }
-    combine_failures(failures)?;
+    // A file that a unit names is data, even if its name resembles a misspelled unit type.
+    let attached = attached_entry_names(&folder);
+    failures.retain(|(name, _)| !attached.contains(name) || classify_entry(name, false).is_ok());
+    combine_failures(failures.into_iter().map(|(_, failure)| failure).collect())?;
+    folder.skipped.retain(|name| !attached.contains(name));
     let UnitFolder { files, skipped } = &mut folder;
     let is_bundled = |name: &str| files.values().any(|file| file.parsed.text.contains(&format!("[{name}/")));
     skipped.retain(|name| !(quadlet::is_companion_file(name) && is_bundled(name)));
@@ -51,6 +56,14 @@ pub(super) fn read_folder(directory: &Path) -> Result<UnitFolder, Failure> {
         )));
     }
     Ok(folder)
+}
+
+/// Returns the entries of the folder that travel with its units. The name of a subfolder ends in a slash.
+fn attached_entry_names(folder: &UnitFolder) -> BTreeSet<String> {
+    let options =
+        folder.files.values().filter_map(|file| CredentialOptions::of_unit_file(&file.parsed.text).ok());
+    let paths = options.flat_map(|options| options.files.into_keys());
+    paths.filter_map(|path| path.split_inclusive('/').next().map(String::from)).collect()
 }
 
 fn add_entry(folder: &mut UnitFolder, path: &Path, name: String) -> Result<(), Failure> {

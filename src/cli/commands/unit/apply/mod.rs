@@ -23,7 +23,7 @@ use crate::status::update_status::UpdateStatus;
 /// Make the cluster run the unit files in a folder
 ///
 /// Validates all files and prints a plan. Then creates and starts new units, and replaces and restarts changed ones.
-/// Subfolders, hidden files and files that are not units are skipped. See `muster help folders`.
+/// Files that a unit names travel with it; other files and subfolders are skipped. See `muster help folders`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
     /// Folder of unit files

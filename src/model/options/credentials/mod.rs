@@ -1,0 +1,121 @@
+//! `File=`, `Secret=` and `SecretEnvironment=`: the files and secrets that travel with a unit.
+//!
+//! - `parse` reads these options, and the settings that use their files and secrets.
+//! - `container` has podman's syntax for those settings.
+//! - `delivery` decides which files the agent writes, and points the unit's text at them.
+
+mod container;
+mod delivery;
+mod parse;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::SecretName;
+use crate::model::unitfile::attached_files::{AttachedFiles, is_noncharacter};
+use container::MountTarget;
+pub use delivery::{DeliveredFile, SecretValues, environment_file_line};
+pub use parse::attach_files;
+
+/// systemd's limit for all credentials of a unit (systemd.exec(5)).
+pub const MAX_CREDENTIAL_BYTES: usize = 1 << 20;
+
+/// systemd keeps credentials in a tmpfs of the size of that limit, where each takes whole pages.
+const PAGE_BYTES: usize = 4096;
+
+/// Limit for a variable's name and value. podman reads lines of at most 64 KiB.
+const MAX_VARIABLE_BYTES: usize = 63 << 10;
+
+/// The properties of a secret's value that decide whether a unit can use it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretShape {
+    pub bytes: usize,
+    /// The value is UTF-8 without NUL bytes.
+    pub is_text: bool,
+    pub has_line_break: bool,
+}
+
+impl SecretShape {
+    pub fn of(value: &[u8]) -> Self {
+        Self {
+            bytes: value.len(),
+            is_text: str::from_utf8(value)
+                .is_ok_and(|text| !text.contains(|c| c == '\0' || is_noncharacter(c))),
+            has_line_break: value.contains(&b'\n') || value.contains(&b'\r'),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum CredentialSource {
+    File(String),
+    Secret(SecretName),
+}
+
+/// A unit's files and secrets, and the ways in which its processes receive them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CredentialOptions {
+    pub files: AttachedFiles,
+    /// The version of each secret. A text that is not stored yet has none.
+    pub secrets: BTreeMap<SecretName, Option<u64>>,
+    is_container: bool,
+    /// Sources of the files in `%d`, by name.
+    credentials: BTreeMap<String, CredentialSource>,
+    variables: BTreeMap<String, SecretName>,
+    mounts: Vec<(CredentialSource, MountTarget)>,
+    environment_files: Vec<CredentialSource>,
+    /// Replacements for the entries that name a file or secret, by line number.
+    rewritten_entries: BTreeMap<usize, String>,
+}
+
+/// Stands for the agent's directory in rewritten entries. No unit file contains this character.
+const DIRECTORY_PLACEHOLDER: char = '\0';
+
+impl CredentialOptions {
+    pub const OPTIONS: &[&str] = &["File", "Secret", "SecretEnvironment"];
+
+    pub fn is_empty(&self) -> bool {
+        self.files.is_empty() && self.secrets.is_empty()
+    }
+
+    /// Checks that systemd and podman can pass the values on unchanged. Skips the secrets whose shape is unknown.
+    pub fn check_values(&self, shape_of: impl Fn(&SecretName) -> Option<SecretShape>) -> Result<(), String> {
+        for (variable, secret) in &self.variables {
+            let problem = match shape_of(secret) {
+                Some(shape) if !shape.is_text => "has a NUL byte or is not UTF-8".into(),
+                Some(shape) if variable.len() + shape.bytes > MAX_VARIABLE_BYTES => {
+                    format!("is longer than {} KiB", MAX_VARIABLE_BYTES >> 10)
+                }
+                Some(shape) if shape.has_line_break && self.is_container => {
+                    "has a line break (`echo` adds one at the end; `printf %s` does not)".into()
+                }
+                _ => continue,
+            };
+            return Err(format!(
+                "secret {secret} does not fit the variable {variable}, because it {problem}; change the value, or \
+                 pass it as a file with Secret={secret}"
+            ));
+        }
+        for source in &self.environment_files {
+            if let CredentialSource::Secret(secret) = source
+                && shape_of(secret).is_some_and(|shape| !shape.is_text)
+            {
+                return Err(format!("secret {secret} must be UTF-8 text, because EnvironmentFile= names it"));
+            }
+        }
+        let files = self.files.iter().map(|(path, content)| path.len() + content.len());
+        let secrets =
+            self.secrets.keys().map(|name| name.as_str().len() + shape_of(name).unwrap_or_default().bytes);
+        let total: usize = files.chain(secrets).map(|bytes| bytes.next_multiple_of(PAGE_BYTES)).sum();
+        if total > MAX_CREDENTIAL_BYTES {
+            return Err(format!(
+                "the unit's files and secrets take {} KiB, but systemd's limit is 1 MiB",
+                total >> 10
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,112 @@
+use super::*;
+use crate::model::fuzz_test;
+
+/// Attaches `content` as each file that `text` names, except `missing`.
+fn with_files(text: &str, content: &[u8]) -> Result<(String, CredentialOptions), String> {
+    let text = attach_files(text.into(), |path| Ok((path != "missing").then(|| content.into())))?;
+    let options = CredentialOptions::of_unit_file(&text).map_err(|error| error.to_string())?;
+    Ok((text, options))
+}
+
+fn rewritten(text: &str) -> String {
+    let (text, options) = with_files(text, b"A=b\n").unwrap();
+    options.rewrite_unit_file(&text, "/D")
+}
+
+#[test]
+fn any_content_survives_and_stays_data() {
+    let (all_bytes, long_line): (Vec<u8>, _) = ((0..=255).collect(), "€".repeat(20_000));
+    let texts = [
+        "",
+        "\n",
+        "a",
+        " a \r\n\r\n",
+        "[Service]\nExecStart=/x \\\n# c\n",
+        "\u{feff}\"%i\" $A\u{ffff}",
+        &long_line,
+    ];
+    texts.map(str::as_bytes).into_iter().chain([&all_bytes[..]]).for_each(fuzz_test::attached_file);
+}
+
+#[test]
+fn stored_text_can_be_submitted_again_unless_the_file_differs() {
+    let (text, _) = with_files("[X-Muster]\nFile=./a", b"# one\n").unwrap();
+    assert_eq!(text, "[X-Muster]\nFile=./a\n\n[X-Muster-File a]\nLine=\"# one\"\n");
+    assert_eq!(with_files(&text, b"# one\n").unwrap().0, text);
+    assert!(with_files(&text, b"# two\n").unwrap_err().contains("differs"));
+}
+
+#[test]
+fn service_loads_credentials_and_variables() {
+    let own = "[X-Muster]\nFile=missing\nFile=\nFile=conf/a.env\nSecret=db\nSecretEnvironment=T=token\n";
+    assert_eq!(
+        rewritten(&format!("[Service]\nEnvironmentFile=-%d/a.env\n{own}")),
+        format!(
+            "[Service]\nEnvironmentFile=/D/environment/0\n{own}\n[Service]\nLoadCredential=a.env:/D/files/conf/a.env\n\
+             LoadCredential=db:/D/secrets/db\nEnvironmentFile=/D/variables\n"
+        )
+    );
+}
+
+#[test]
+fn container_mounts_private_copies_and_keeps_podmans_secrets() {
+    let text = rewritten(
+        "[Container]\nEnvironmentFile=\"/a b\" \\\n .env\nVolume=./c:/c:z,ro\nExec=x %d/argument\n\
+         Secret=own db,target=pw,uid=5,mode=0400\nSecret=token,type=env\nPodmanArgs=--authfile=%d/registry\n\
+         [X-Muster]\nSecret=db token registry argument plain\n",
+    );
+    assert!(
+        text.contains("EnvironmentFile=\"/a b\" /D/environment/0\n\nExec=x %d/argument\nSecret=own\n\n"),
+        "{text}"
+    );
+    let end = "ExecStartPre=chown 5:0 /D/mounts/1\n\n[Container]\nEnvironmentFile=/D/variables\n\
+               Volume=/D/mounts/0:/c:ro,Z\nVolume=/D/mounts/1:/run/secrets/pw:ro,Z\n\
+               Volume=/D/mounts/2:%d/argument:ro,Z\nVolume=/D/mounts/3:/run/secrets/plain:ro,Z\n";
+    assert!(text.ends_with(end), "{text}");
+}
+
+#[test]
+fn refusal_names_the_cause() {
+    for (lines, expected) in [
+        ("File=../a", "leaves the unit's folder"),
+        ("File=/etc/a", "leaves the unit's folder"),
+        ("File=missing", "line 2: File=missing: missing was not found"),
+        ("File=%i.conf", "specifiers"),
+        ("File=\"a b\"", "only ASCII"),
+        ("File=a/db\nSecret=db", "also delivered as %d/db"),
+        ("Secret=db,type=env", "[Container]"),
+        ("Secret=../db", "must not contain"),
+        ("SecretEnvironment=db", "VARIABLE=SECRET"),
+        ("SecretEnvironment=A=a A=b", "already comes from"),
+        ("SecretEnvironment=A=a\n[Container]\nEnvironment=B=1 A=2", "already comes from"),
+        ("Secret=a\n[Service]\nLoadCredential=a:/a", "already provides"),
+        ("File=a\n[Service]\nEnvironmentFile=a", "%d/a"),
+        ("Secret=a\n[Container]\nSecret=a,mode=9", "invalid option"),
+        ("[Container]\nVolume=./a:/a", "cannot be writable"),
+        ("[Container]\nVolume=a/../../b:/a:ro", "leaves the unit's folder"),
+        ("[Container]\nEnvironmentFile=\"/a\" ../b", "leaves the unit's folder"),
+        ("[X-Muster-File ../a]\nLine=\"\"", "no line names"),
+        ("File=a\n[X-Muster-File a]\nReplicas=2", "expected Line="),
+    ] {
+        let error = with_files(&format!("[X-Muster]\n{lines}"), b"").unwrap_err();
+        assert!(error.contains(expected), "{lines}: {error}");
+    }
+    for content in [&b"A=\xe9"[..], b"A=\0", b"A=1\rB=2"] {
+        assert!(with_files("[Container]\nEnvironmentFile=a", content).is_err(), "{content:?}");
+    }
+}
+
+#[test]
+fn values_must_fit_their_use() {
+    let fits = |lines: &str, value: &[u8]| {
+        let (_, options) = with_files(&format!("[X-Muster]\n{lines}"), b"").unwrap();
+        options.check_values(|_| Some(SecretShape::of(value))).is_ok()
+    };
+    let largest = vec![b'x'; MAX_CREDENTIAL_BYTES - 1];
+    assert!(
+        fits("Secret=a", &largest) && !fits("Secret=ab", &largest) && !fits("Secret=a\nFile=b", &largest)
+    );
+    assert!(fits("Secret=a", b"\0") && !fits("SecretEnvironment=A=a", b"\0"));
+    assert!(fits("SecretEnvironment=A=a", b"a\n") && !fits("SecretEnvironment=A=a", &largest));
+    assert!(!fits("Secret=a\n[Container]\nSecret=a,type=env", b"a\n"));
+}
