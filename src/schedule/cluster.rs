@@ -38,6 +38,9 @@ pub struct ClusterState {
     /// Units that are starting or about to start, each with its machine. A `oneshot` service counts as starting until it
     /// exits.
     pub starting: BTreeSet<(UnitName, MachineId)>,
+    /// Active units that count as starting because their machine has yet to confirm a request. The request may leave
+    /// their process alone.
+    pub unconfirmed: BTreeSet<UnitName>,
     /// The `oneshot` services that have succeeded. Each value has the machine that ran the service and the generation of
     /// the unit record at that time.
     pub finished: BTreeMap<UnitName, (MachineId, u64)>,
@@ -240,6 +243,7 @@ impl ClusterState {
     /// The caller must first remove the unit from `starting`.
     fn refresh_unit(&mut self, snapshot: &Snapshot, unit: &UnitName) {
         self.running.remove(unit);
+        self.unconfirmed.remove(unit);
         self.finished.remove(unit);
         self.job_states.remove(unit);
         self.failed.remove(unit);
@@ -307,6 +311,9 @@ impl ClusterState {
         let awaits_request = state.unit_generation < requested && state.error.is_empty() && !is_unplaced;
         if state.active.is_starting() || awaits_request || awaits_update || awaits_restart {
             self.starting.insert((unit.clone(), id.clone()));
+        }
+        if state.active.is_running() && (awaits_request || awaits_restart) && !awaits_update {
+            self.unconfirmed.insert(unit.clone());
         }
         let is_latest = self.is_unit_state_current(&unit, &id, state);
         let is_job = self.units.get(&unit).is_some_and(|record| record.options.job.is_scheduled());

@@ -302,3 +302,17 @@ fn replicas_that_missed_a_request_while_unplaced_move_within_the_budget() {
         run(Cordon(0, false)).await;
     });
 }
+
+#[test]
+fn replicas_that_have_not_confirmed_a_start_keep_their_budget() {
+    check_with(Setup { drains_before_reboot: false, ..usual() }, async || {
+        run(SetBudget(name(WEB.unit), 1)).await;
+        launch(&[WEB]).await;
+        wait(20).await;
+        run(Reboot(1)).await;
+        inject(1, LagWatches("/muster/assignments", seconds(60)));
+        change(WEB, UnitOperation::Start).await;
+        wait(70).await;
+        run(CancelReboot(1)).await;
+    });
+}

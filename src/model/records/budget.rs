@@ -88,6 +88,8 @@ pub struct BudgetMembers {
     /// The budget's units that are not running and its machines that are offline. Both planned and unplanned outages are
     /// included.
     pub down: BTreeSet<String>,
+    /// The units in `down` that may still be serving. Disrupting one of them needs room in the budget.
+    pub unconfirmed: BTreeSet<String>,
     /// The budget's adopted units, by machine id. Adopted units cannot move, so reserving a slot for a machine also
     /// counts its adopted units as unavailable.
     pub adopted: BTreeMap<String, Vec<String>>,
@@ -194,8 +196,13 @@ impl Budget {
         let mut unavailable_after = unavailable.clone();
         unavailable_after.extend(counted.iter().flat_map(|slot| covered.members_disrupted_by(slot)).cloned());
         let limit = self.max_unavailable.to_count(covered.members.len());
+        let may_be_serving = |slot: &&BudgetSlot| {
+            covered.unconfirmed.contains(&slot.unit_or_machine)
+                && self.reserved_slots.iter().all(|held| held.unit_or_machine != slot.unit_or_machine)
+        };
         // Allow a reservation that makes no further unit or machine unavailable, even above the limit.
-        if unavailable_after.len() > limit && unavailable_after != unavailable {
+        let is_disruptive = unavailable_after != unavailable || counted.iter().any(may_be_serving);
+        if unavailable_after.len() > limit && is_disruptive {
             let names = unavailable.iter().cloned().collect::<Vec<_>>().join(", ");
             let unavailable = if names.is_empty() {
                 "currently unavailable: none".into()
@@ -268,6 +275,17 @@ mod tests {
                 .unwrap_err(),
             "at most 1 of 3 may be unavailable, currently unavailable: c"
         );
+    }
+
+    #[test]
+    fn an_unconfirmed_member_needs_room_although_it_counts_as_down() {
+        let reserve = |down: &[&str]| {
+            let covered =
+                BudgetMembers { unconfirmed: ["a".into()].into(), ..budget_members(&["a", "b"], down) };
+            budget_with_limit("1").reserve_slots(&covered, &[slot("a", DisruptionCause::Reboot)])
+        };
+        assert_eq!(reserve(&["a"]), Ok(true));
+        assert!(reserve(&["a", "b"]).is_err());
     }
 
     #[test]

@@ -86,6 +86,7 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
                 || cluster.is_stopped_by_condition(unit));
         if !is_available && !timer_services.contains(unit) {
             coverage.down.insert(unit.to_string());
+            coverage.unconfirmed.extend(may_be_serving(cluster, unit).then(|| unit.to_string()));
         }
     }
     for adopted in &cluster.adopted {
@@ -121,6 +122,13 @@ pub fn is_unit_running(cluster: &ClusterState, unit: &UnitName) -> bool {
     machines.into_iter().flatten().any(|id| {
         !cluster.starting.contains(&(unit.clone(), id.clone())) && !claims::is_preempted_on(cluster, unit, id)
     }) && !cluster.is_withdrawn(unit)
+}
+
+/// Returns whether a unit counts as down only until its machine confirms a request.
+fn may_be_serving(cluster: &ClusterState, unit: &UnitName) -> bool {
+    cluster.unconfirmed.contains(unit)
+        && !cluster.is_withdrawn(unit)
+        && cluster.units.get(unit).is_some_and(|it| it.desired == DesiredUnitState::Launched)
 }
 
 /// Returns the replicas that must send a heartbeat before their disruption budget slot is released, each with its

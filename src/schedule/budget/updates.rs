@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{budget_members, has_running_timer, is_unit_running, newly_covered_machines};
+use super::{budget_members, has_running_timer, is_unit_running, may_be_serving, newly_covered_machines};
 use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
 use crate::model::records::budget::{Budget, BudgetMembers, BudgetSlot, DisruptionCause};
@@ -192,7 +192,8 @@ fn required_budget_slot(
         .as_ref()
         .or_else(running_on)
         .filter(|from| Some(*from) != to)?;
-    let is_running = cluster.machines.contains_key(from) && is_unit_running(cluster, unit);
+    let is_running = cluster.machines.contains_key(from)
+        && (is_unit_running(cluster, unit) || may_be_serving(cluster, unit));
     is_running.then(|| BudgetSlot {
         unit_or_machine: unit.to_string(),
         // A preempted unit may never run again, so it gets a `Stop` slot, which expires, instead of a `Move` slot.

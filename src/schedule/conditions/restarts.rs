@@ -42,7 +42,10 @@ pub(super) fn plan_restarts(
     for (copy, available_at) in copies.iter().filter(|(copy, _)| is_restart_pending(copy)) {
         let is_counted = available_at.is_none_or(|at| at > now);
         let has_room = unavailable - usize::from(is_counted) < max_unavailable(copy, copies.len());
-        if (has_room || available_at.is_none())
+        // A copy can be serving before its machine has confirmed the latest placement.
+        let is_down =
+            available_at.is_none() && !copy.machine_id.is_some_and(|id| facts.is_healthy(copy.unit, id, 0));
+        if (has_room || is_down)
             && let Some(step) = restart_step(facts, copy)
         {
             unavailable += usize::from(!is_counted);
