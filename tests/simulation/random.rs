@@ -243,7 +243,9 @@ impl Generator {
             // A move or update rightly waits for ever while its `WaitFor=` is false.
             with(|world| world.faults.triggers.clear());
             sleep(with(|world| world.faults.end.saturating_sub(now())) + seconds(30)).await;
-            run(Operation::SetFlag(READY, 0, None)).await;
+            while with(|world| world.store.text(READY).is_none()) {
+                run(Operation::SetFlag(READY, 0, None)).await;
+            }
         }
         settle().await;
     }

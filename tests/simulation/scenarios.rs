@@ -316,3 +316,14 @@ fn replicas_that_have_not_confirmed_a_start_keep_their_budget() {
         run(CancelReboot(1)).await;
     });
 }
+
+#[test]
+fn a_late_write_leaves_no_record_of_a_cancelled_reboot() {
+    check(async || {
+        at_next("write /muster/reboot/default/holders", DelayRequest(seconds(7)));
+        run(Reboot(1)).await;
+        wait(1).await;
+        run(CancelReboot(1)).await;
+        wait(10).await;
+    });
+}

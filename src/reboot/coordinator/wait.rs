@@ -10,7 +10,7 @@ use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::clock::wall_time;
 use crate::config::RebootStrategy;
 use crate::model::RecordTime;
-use crate::model::records::reboot::{RebootBlocker, RebootRecord, RebootRequest};
+use crate::model::records::reboot::{RebootBlocker, RebootPhase, RebootRecord, RebootRequest};
 use crate::reboot::RebootError;
 use crate::reboot::host::RebootHost;
 use crate::reboot::lock::LockSnapshot;
@@ -27,6 +27,8 @@ const MAX_WATCH_WAIT: Duration = Duration::from_secs(60);
 /// Maximum time to wait for a watch event while reboots are paused or the reboot window is closed. The state is then
 /// read again.
 const MAX_WATCH_WAIT_WHILE_PAUSED: Duration = Duration::from_secs(10 * 60);
+/// Time after which a write that has timed out is no longer expected to take effect.
+const LATE_WRITE_DELAY: Duration = Duration::from_secs(15);
 /// Interval for polling two conditions that cannot be watched: whether the reboot window is open, and whether a holder
 /// of the reboot lock has gone offline.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -51,7 +53,14 @@ type BlockReasonAndDelay = (RebootBlocker, Duration);
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Waits for a request or trigger and creates the reboot record.
     pub(super) async fn wait_for_request(&self, boot_id: &str) -> Result<ActiveReboot, RebootError> {
-        let (request, request_index) = self.next_request().await?;
+        let mut next_request = pin!(self.next_request());
+        let (request, request_index) = match tokio::time::timeout(LATE_WRITE_DELAY, &mut next_request).await {
+            Ok(request) => request?,
+            Err(_) => {
+                self.remove_late_record(boot_id).await?;
+                next_request.await?
+            }
+        };
         self.context.wait_until_machine_id_available().await?;
         // Republish this machine's info, because the reboot forecast needs to know whether it currently runs an agent.
         self.info.publish(None).await?;
@@ -72,6 +81,18 @@ impl<H: RebootHost> RebootCoordinator<H> {
             ..RebootRecord::new(since, boot_id.to_string(), request.reason)
         };
         self.advance_phase(ActiveReboot::new(record, 0), RebootEvent::Requested).await
+    }
+
+    /// Removes the record of a reboot that was cancelled after the record's creation had timed out.
+    async fn remove_late_record(&self, boot_id: &str) -> Result<(), RebootError> {
+        let (records, id) = (&self.context.records, &self.context.id);
+        if let Some((record, index)) = records.read_reboot_record(id).await?
+            && record.phase == RebootPhase::WaitingForWindow
+            && record.boot_id == boot_id
+        {
+            records.remove_record_if_unchanged(id, index).await?;
+        }
+        Ok(())
     }
 
     /// Waits for a reboot request or a local trigger. Returns the request and its store index. The index is `None` if a
