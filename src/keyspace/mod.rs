@@ -183,6 +183,11 @@ impl Keyspace {
         &self.history
     }
 
+    /// Drops the events up to store index `index`. Members may differ in the length of their history.
+    pub fn drop_history_until(&mut self, index: u64) {
+        self.history.drop_until(index);
+    }
+
     /// Returns the next time at which a key or lease expires or an unfinished backup restore times out, in nanoseconds on the
     /// cluster clock.
     pub fn next_expiry(&self) -> Option<i64> {

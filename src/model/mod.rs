@@ -7,6 +7,7 @@
 mod active_state;
 pub mod builtin_roles;
 pub mod duplicate_id;
+pub mod erasure;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
 pub mod journal;

@@ -9,6 +9,7 @@
 pub mod adoption;
 pub mod budget;
 mod conditions;
+pub mod erasure;
 mod error;
 pub mod folder;
 pub mod machine;

@@ -121,7 +121,8 @@ fn value_from_adjacent_entries(
     {
         return gap_error(reason);
     }
-    let withheld = || Err("the journal left this value out, because it is secret or too large".into());
+    let withheld =
+        || Err("the journal left this value out, because it is secret, erased or too large".into());
     if let Some(JournalEntry { index, change: JournalChange::Key(change), .. }) = earlier {
         match &change.value {
             _ if key_depth(&change.key) > key_depth(key) => return Ok(PastValue::Directory),

@@ -219,3 +219,64 @@ async fn every_member_names_the_user_and_shows_only_what_the_caller_may_read() {
     }
     assert_eq!(two.request("GET", "/muster/v1/journal?topic=cluster&limit=0", None).status, 400);
 }
+
+/// Returns whether a file below `directory` contains `text`.
+fn is_on_disk(directory: &Path, text: &str) -> bool {
+    Command::new("grep").args(["-rqsF", text]).arg(directory).status().expect("grep runs").success()
+}
+
+#[test]
+fn forget_erases_values_from_every_file_even_on_a_member_that_was_down() {
+    let mut cluster = Cluster::start(3, &[]);
+    let first = put(&cluster.nodes[0], "/app/password", "marker-one");
+    put(&cluster.nodes[0], "/app/password", "marker-two");
+    put(&cluster.nodes[0], "/app/password-hint", "kept");
+    cluster.nodes[0].request("DELETE", "/v2/keys/app?recursive=true", None);
+    for node in &cluster.nodes {
+        wait_for("the value to be in the journal", TIMEOUT, || {
+            is_on_disk(&node.data_dir().join("journal"), "marker-two")
+        });
+    }
+    cluster.nodes[2].terminate();
+    cluster.nodes[0].wait_until_healthy();
+    assert!(refusal(&cluster.nodes[0], "kv forget /app").contains("use --recursive"));
+    let output = run(&cluster.nodes[0], "-o json kv forget app//password/");
+    let outcome: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    assert_eq!(output.status.code(), Some(5), "{output:?}");
+    assert!(outcome["pending"][cluster.nodes[2].name()].is_string(), "{outcome}");
+
+    cluster.nodes[2].start();
+    for node in &mut cluster.nodes {
+        wait_for("the values to leave the disk", TIMEOUT, || !is_on_disk(node.data_dir(), "marker-"));
+        let watch =
+            |key| node.request("GET", &format!("/v2/keys/app/{key}?wait=true&waitIndex={first}"), None);
+        assert!(watch("password").text().contains("\"errorCode\":401"));
+        node.kill();
+        node.start();
+        assert_eq!(history(node, "/app/password", "action")[..3], ["set", "set", "delete"]);
+        assert!(!printed(node, "-o json kv history -r /").contains("marker-"));
+        assert_eq!(history(node, "/app/password-hint", "value")[0], "kept");
+    }
+    wait_for("all members to erase", TIMEOUT, || {
+        run(&cluster.nodes[0], "kv forget -r /app").status.success()
+    });
+    assert_eq!(history(&cluster.nodes[1], "/app/password-hint", "value")[0], "-");
+    assert_eq!(printed(&cluster.nodes[0], "kv ls /muster/erasures/requests"), "");
+}
+
+#[test]
+fn omitted_prefixes_and_pgp_keys_are_recorded_without_values() {
+    let cluster = Cluster::start(1, &["--journal-omit-values", "/app/private/*,/m"]);
+    let node = &cluster.nodes[0];
+    let pgp = "-----BEGIN+PGP+PRIVATE+KEY+BLOCK-----marker";
+    for (key, value) in [("/app/private/a", "marker"), ("/musterx", "marker"), ("/app/key", pgp)] {
+        put(node, key, value);
+        put(node, key, value);
+        assert_eq!(history(node, key, "value"), ["-", "-"]);
+    }
+    for key in ["/app/privateer", "/muster/flags/a"] {
+        put(node, key, "kept");
+        assert_eq!(history(node, key, "value"), ["kept"]);
+    }
+    assert!(!is_on_disk(&node.data_dir().join("journal"), "marker"));
+}

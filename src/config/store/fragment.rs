@@ -129,6 +129,10 @@ declare_store_settings! {
         #[arg(value_name = "DURATION")]
         journal_age: String = "90d", "Age at which the journal drops changes";
 
+        #[arg(value_name = "PREFIXES", value_delimiter = ',')]
+        #[serde(default, deserialize_with = "deserialize_string_list")]
+        journal_omit_values: Vec<String>, "Key prefixes whose values the journal does not record";
+
         #[arg(value_name = "N")]
         max_connections: u64 = "20000", "Maximum number of client connections; further clients get status 503";
 

@@ -1,4 +1,4 @@
-//! The `store.journal`, `store.journal_bytes` and `store.journal_age` settings.
+//! The settings of the store's journal.
 
 use std::time::Duration;
 
@@ -31,4 +31,18 @@ pub(super) fn parse_journal_limits(fragment: &StoreFragment) -> Result<Option<Jo
         .ok_or_else(|| setting_error("journal_age", "expected a duration of 1s or more, such as 90d"))?;
     let is_enabled = fragment.journal.unwrap_or_else(|| setting_default("journal"));
     Ok(is_enabled.then_some(JournalLimits { max_bytes, max_age }))
+}
+
+/// Validates `store.journal_omit_values`. A prefix may end in `*`, as the paths of roles do.
+pub(super) fn parse_omitted_prefixes(prefixes: Option<&[String]>) -> Result<Vec<String>, ConfigError> {
+    let parse = |text: &String| {
+        let prefix = text.trim().trim_end_matches('*');
+        if !prefix.starts_with('/') || prefix.contains('*') || prefix.contains("//") {
+            let problem =
+                format!("invalid prefix \"{text}\": expected the start of a key, such as /app/passwords/");
+            return Err(setting_error("journal_omit_values", problem));
+        }
+        Ok(prefix.to_string())
+    };
+    prefixes.unwrap_or_default().iter().map(parse).collect()
 }

@@ -8,7 +8,7 @@ use url::Url;
 
 use super::bootstrap::{self, BootstrapMethod};
 use super::fragment::setting_default;
-use super::journal::{JournalLimits, parse_journal_limits};
+use super::journal::{JournalLimits, parse_journal_limits, parse_omitted_prefixes};
 use super::urls::{format_urls, parse_urls, setting_error, url_lists_match};
 use super::{
     AuditScope, AuthTokenSettings, AuthorityFiles, ClientApiSettings, StoreFragment, V3Settings, join,
@@ -46,6 +46,8 @@ pub struct StoreSettings {
     pub history_bytes: u64,
     /// Size and age limits of the journal of past changes; `None` if the journal is disabled.
     pub journal: Option<JournalLimits>,
+    /// Prefixes of the keys whose values the journal leaves out.
+    pub journal_omit_values: Vec<String>,
     /// Limit on concurrent client connections.
     pub max_connections: usize,
     pub max_watchers: u64,
@@ -131,6 +133,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
             history_events: nonzero_or_default("history_events", f.history_events)?,
             history_bytes: nonzero_or_default("history_bytes", f.history_bytes)?,
             journal,
+            journal_omit_values: parse_omitted_prefixes(f.journal_omit_values.as_deref())?,
             max_connections: parse_max_connections(f.max_connections)?,
             max_watchers: nonzero_or_default("max_watchers", f.max_watchers)?,
             join_urls: join,

@@ -66,20 +66,24 @@ impl KeyspaceHistory {
             Some(chunk) => Arc::make_mut(chunk).push_back(event),
             None => self.chunks.push_back(Arc::new(VecDeque::from([event]))),
         }
-        while self.count > 1
-            && let Some(front) = self.chunks.front().and_then(|chunk| chunk.front())
-            && (self.count as u64 > self.limits.events || self.bytes > self.limits.bytes)
-        {
-            self.bytes -= front.approx_bytes();
-            self.last_dropped_index = front.index;
-            self.pop();
-        }
+        self.drop_oldest_while(|it, _| {
+            it.count > 1 && (it.count as u64 > it.limits.events || it.bytes > it.limits.bytes)
+        });
     }
 
     /// Drops the oldest events until the rest fit in about `bytes`.
     pub(in crate::keyspace) fn shrink_to_bytes(&mut self, bytes: u64) {
-        while self.bytes > bytes
-            && let Some(front) = self.chunks.front().and_then(|chunk| chunk.front())
+        self.drop_oldest_while(|history, _| history.bytes > bytes);
+    }
+
+    /// Drops the events up to store index `index`.
+    pub(in crate::keyspace) fn drop_until(&mut self, index: u64) {
+        self.drop_oldest_while(|_, oldest| oldest.index <= index);
+    }
+
+    fn drop_oldest_while(&mut self, is_due: impl Fn(&Self, &KeyspaceEvent) -> bool) {
+        while let Some(front) = self.chunks.front().and_then(|chunk| chunk.front())
+            && is_due(self, front)
         {
             self.bytes -= front.approx_bytes();
             self.last_dropped_index = front.index;

@@ -7,6 +7,7 @@ pub mod compaction;
 pub mod disk_budget;
 pub mod disk_limit;
 mod entry_cache;
+mod erase;
 pub mod faults;
 pub mod filesystem;
 #[cfg(any(test, fuzzing))]

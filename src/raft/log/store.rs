@@ -157,6 +157,13 @@ impl LogStore {
         self.0.first_kept_index.subscribe()
     }
 
+    /// Continues the log in a new segment. Returns the index of the next entry.
+    pub async fn start_segment(&self) -> io::Result<u64> {
+        let before = self.0.wal.index_range().1;
+        self.write_durably(Wal::start_segment).await?;
+        Ok(before.max(self.0.wal.index_range().1))
+    }
+
     /// Whether a vote is stored, which shows that Raft has run on this log.
     pub fn has_vote(&self) -> bool {
         lock(&self.0.vote).is_some()

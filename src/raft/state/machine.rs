@@ -211,6 +211,10 @@ impl StateMachine {
         &self.0.metrics
     }
 
+    pub fn drop_history_until(&self, index: u64) {
+        self.write().keyspace.drop_history_until(index);
+    }
+
     fn write(&self) -> RwLockWriteGuard<'_, ReplicatedState> {
         self.0.state.write().expect("replica lock poisoned")
     }

@@ -3,6 +3,7 @@
 use tokio::sync::watch;
 
 use crate::keyspace::{AppliedChange, Command, Key};
+use crate::model::erasure::ERASURE_REQUESTS_DIR;
 use crate::model::records::certificate::{CA_RECORD_KEY, REVOCATIONS_DIR};
 
 pub struct StateChangeNotifier {
@@ -15,7 +16,8 @@ impl StateChangeNotifier {
         Self { cluster_changed: watch::Sender::new(()), next_expiry: watch::Sender::new(next_expiry) }
     }
 
-    /// Watches for possible changes of the members, the cluster version, the CAs and the revoked certificates.
+    /// Watches for possible changes of the members, the cluster version, the CAs, the revoked certificates and the
+    /// erasure requests.
     pub fn watch_cluster_changes(&self) -> watch::Receiver<()> {
         self.cluster_changed.subscribe()
     }
@@ -46,7 +48,7 @@ impl StateChangeNotifier {
 
     pub(super) fn notify_applied(&self, commands: &[Command], changes: &[AppliedChange]) {
         if !commands.iter().all(is_key_command)
-            || changes.iter().any(|change| affects_ca_or_revocations(change.event.key()))
+            || changes.iter().any(|change| concerns_members(change.event.key()))
         {
             self.notify_cluster_changed();
         }
@@ -70,10 +72,10 @@ fn is_key_command(command: &Command) -> bool {
     )
 }
 
-/// Returns whether a change to `key` may affect the trusted CAs or the revoked certificates. This includes changes to
-/// their parent directories.
-fn affects_ca_or_revocations(key: &Key) -> bool {
-    [CA_RECORD_KEY, REVOCATIONS_DIR]
+/// Returns whether a change to `key` may affect the trusted CAs, the revoked certificates or the erasure requests. This
+/// includes changes to their parent directories.
+fn concerns_members(key: &Key) -> bool {
+    [CA_RECORD_KEY, REVOCATIONS_DIR, ERASURE_REQUESTS_DIR]
         .map(str::as_bytes)
         .iter()
         .any(|path| key.is_below(path) || path.starts_with(key.as_bytes()))

@@ -16,7 +16,9 @@ pub const MAX_VALUE_BYTES: usize = 1 << 20;
 /// Placeholder that the journal stores instead of a join token's key, because the real key contains the secret's hash.
 const MASKED_TOKEN_KEY: &[u8] = b"/muster/tokens/(secret)";
 
-const PRIVATE_KEY_MARKER: &[u8] = b"PRIVATE KEY-----";
+/// Ends of the header lines of PEM and of OpenPGP (RFC 9580, section 6.2.1).
+const PRIVATE_KEY_MARKERS: [&[u8]; 3] =
+    [b"PRIVATE KEY-----", b"PGP PRIVATE KEY BLOCK-----", b"PGP SECRET KEY BLOCK-----"];
 
 /// Key actions in the order of their on-disk tags: an action's index in this list is the tag of its journal entries.
 const ACTIONS_BY_TAG: [EventAction; 7] = [
@@ -103,7 +105,8 @@ fn mask_token_key(key: &Key) -> &[u8] {
 
 fn holds_private_key(value: &[u8]) -> bool {
     value.contains(&b'-')
-        && value.windows(PRIVATE_KEY_MARKER.len()).any(|it| it[0] == b'P' && it == PRIVATE_KEY_MARKER)
+        && (0..value.len())
+            .any(|at| value[at] == b'P' && PRIVATE_KEY_MARKERS.iter().any(|it| value[at..].starts_with(it)))
 }
 
 impl<'a> StoredNode<'a> {
@@ -202,6 +205,17 @@ impl<'a> StoredChange<'a> {
             removed: removed.iter().map(mask_token_key).collect(),
             removed_more,
         }
+    }
+
+    /// Removes the old and the new value. Returns whether the change had one.
+    pub fn withhold_values(&mut self) -> bool {
+        let mut had_value = false;
+        for node in self.prev.iter_mut().chain([&mut self.node]) {
+            if matches!(node.content, StoredNodeContent::Value(_) | StoredNodeContent::Earlier) {
+                (node.content, had_value) = (StoredNodeContent::Withheld, true);
+            }
+        }
+        had_value
     }
 
     /// Rebuilds the watch event for this change. Returns `None` if the journal did not store one of its values.

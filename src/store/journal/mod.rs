@@ -4,13 +4,14 @@
 //! - `recorder` queues applied events. Only this step runs on Raft's task, and it only clones pointers.
 //! - `writer` is a background thread that encodes (`entry`), indexes (`segment`) and stores (`part`) them.
 //! - `parts` splits the journal into several sled databases (parts) and deletes the oldest to limit its size.
-//! - `database` closes older parts to limit memory.
+//! - `database` closes older parts to limit memory. `erase` leaves values out, or removes them later.
 //! - `read` answers queries from the parts that the writer has published; `watch` serves old watches from them.
 //! - A gap entry marks changes that were not recorded. Corruption, errors and panics here never stop the store.
 
 mod bloom;
 mod database;
 mod entry;
+mod erase;
 mod part;
 mod parts;
 mod read;
@@ -31,6 +32,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch as channel};
 
 use crate::config::JournalLimits;
+use crate::model::erasure::Erasures;
 use crate::model::journal::{JournalPage, JournalQuery, JournalSelector};
 use crate::raft::RaftNode;
 pub use read::JournalReadPermissions;
@@ -73,10 +75,16 @@ pub struct Journal {
 impl Journal {
     /// Starts the journal's writer thread, which opens `directory` in the background. `owner` is the id of the data
     /// directory; an existing journal with a different owner is discarded.
-    pub fn start(directory: PathBuf, owner: u64, limits: JournalLimits) -> io::Result<Self> {
+    pub fn start(
+        directory: PathBuf,
+        owner: u64,
+        limits: JournalLimits,
+        omitted_prefixes: Vec<String>,
+    ) -> io::Result<Self> {
         let recorder = Arc::new(JournalRecorder::default());
         let (sender, state) = channel::channel(JournalState::default());
-        let writer = writer::JournalWriter::new(directory, owner, limits, recorder.clone(), sender);
+        let writer =
+            writer::JournalWriter::new(directory, owner, limits, omitted_prefixes, recorder.clone(), sender);
         std::thread::Builder::new().name("journal".into()).spawn(move || writer.run())?;
         Ok(Self { recorder, state, read_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)) })
     }
@@ -114,14 +122,22 @@ impl Journal {
 
     /// Waits until all changes that this node has applied are in the journal, and returns a snapshot of the journal.
     async fn current_view(&self) -> Result<Arc<JournalView>, JournalReadError> {
-        let request = self.recorder.request_write();
-        let mut state = self.state.clone();
-        let written = state.wait_for(|state| state.served_request >= request);
-        match tokio::time::timeout(READ_WAIT_TIMEOUT, written).await {
-            Ok(Ok(state)) => state.view.clone().map_err(JournalReadError::Unavailable),
-            Ok(Err(_)) => Err(JournalReadError::Unavailable("its writer has ended".into())),
-            Err(_) => Err(JournalReadError::Busy),
+        let view = self.view_after(self.recorder.request_write());
+        tokio::time::timeout(READ_WAIT_TIMEOUT, view).await.unwrap_or(Err(JournalReadError::Busy))
+    }
+
+    async fn view_after(&self, request: u64) -> Result<Arc<JournalView>, JournalReadError> {
+        match self.state.clone().wait_for(|state| state.served_request >= request).await {
+            Ok(state) => state.view.clone().map_err(JournalReadError::Unavailable),
+            Err(_) => Err(JournalReadError::Unavailable("its writer has ended".into())),
         }
+    }
+
+    /// Removes values from the journal's files. The changes stay listed.
+    pub async fn erase(&self, erasures: Erasures) -> Result<(), JournalReadError> {
+        let index = erasures.last_index();
+        let view = self.view_after(self.recorder.request_erasure(erasures)).await?;
+        if view.last_erasure >= index { Ok(()) } else { Err(JournalReadError::Busy) }
     }
 
     /// Runs `read` on a blocking thread. If the read finds corrupt data, tells the writer to start a new journal.

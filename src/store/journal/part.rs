@@ -26,6 +26,7 @@ use crate::util::atomic_file::{self, DEFAULT_MODE};
 const FORMAT_ID: &str = "muster-journal-1";
 
 const SEAL_FILE_NAME: &str = "seal";
+const REPLACEMENT_EXTENSION: &str = "new";
 
 /// Maximum size of one value in the sled database; longer data is split into several values. This bounds sled's pages,
 /// which hold up to 16 values each, however large the values are.
@@ -110,6 +111,51 @@ impl JournalPart {
         let temporary = self.directory.join("seal.new");
         let line = format!("{FORMAT_ID} {owner:x} {}\n", self.segment_count);
         atomic_file::replace(&self.directory.join(SEAL_FILE_NAME), &temporary, DEFAULT_MODE, line.as_bytes())
+    }
+
+    /// Replaces the part by a copy in which `edit` may replace each chunk. In place, sled would keep the old bytes in its
+    /// file. The handle is unusable after an error.
+    pub fn rewrite(
+        &mut self,
+        owner: u64,
+        edit: impl Fn(&[u8]) -> io::Result<Option<Vec<u8>>>,
+    ) -> io::Result<()> {
+        let directory = self.directory.with_extension(REPLACEMENT_EXTENSION);
+        let copy = Self { database: JournalDatabase::open_or_create(&directory)?, directory, ..self.clone() };
+        for segment in 1..self.segment_count {
+            for slot in 0..self.summary(segment)?.chunk_count as u8 {
+                let chunk = self.chunk(segment, slot)?;
+                copy.insert_split_value(
+                    segment_db_key(b'c', segment, &[slot]),
+                    edit(&chunk)?.unwrap_or(chunk),
+                )?;
+            }
+        }
+        // All other keys sort after those of the chunks.
+        for pair in self.database.handle()?.range(&b"d"[..]..) {
+            let (key, value) = pair?;
+            copy.database.handle()?.insert(key, value)?;
+        }
+        copy.seal(owner)?;
+        drop(copy);
+        sync_parent(&self.directory)?;
+        self.clone().delete()?;
+        Self::finish_rewrite(&self.directory)?;
+        *self = Self::open(self.directory.clone(), owner)?;
+        Ok(())
+    }
+
+    /// Moves a complete copy from [`Self::rewrite`] to `directory`, and deletes an incomplete one.
+    pub fn finish_rewrite(directory: &Path) -> io::Result<()> {
+        let copy = directory.with_extension(REPLACEMENT_EXTENSION);
+        if !Self::has_seal_file(&copy)? {
+            return if copy.try_exists()? { fs::remove_dir_all(copy) } else { Ok(()) };
+        }
+        if directory.try_exists()? {
+            fs::remove_dir_all(directory)?;
+        }
+        fs::rename(copy, directory)?;
+        sync_parent(directory)
     }
 
     /// Deletes the part's files.
@@ -230,6 +276,10 @@ impl JournalPart {
             });
         segments.collect()
     }
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
 fn segment_number(key: &[u8]) -> io::Result<u32> {

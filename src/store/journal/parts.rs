@@ -13,9 +13,11 @@ use std::time::Duration;
 use nix::sys::statvfs::statvfs;
 
 use super::entry::corruption_error;
+use super::erase::{erase_in_chunk, has_values_to_erase};
 use super::part::JournalPart;
 use super::segment::{Segment, SegmentSummary};
 use crate::config::JournalLimits;
+use crate::model::erasure::Erasures;
 
 /// Number of parts in a full journal. A new part starts when the current part reaches the journal's size or age limit
 /// divided by this number.
@@ -78,12 +80,17 @@ impl JournalParts {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let mut numbers = Vec::new();
         for entry in fs::read_dir(directory)? {
-            numbers.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u64>().ok()));
+            numbers.extend(entry?.path().file_stem().and_then(|name| name.to_str()?.parse::<u64>().ok()));
         }
         numbers.sort_unstable();
+        numbers.dedup();
         let (mut closed, mut newest_number) = (Vec::<(JournalPart, u64)>::new(), 1);
         for number in numbers {
             let path = part_directory(directory, number);
+            JournalPart::finish_rewrite(&path)?;
+            if !path.try_exists()? {
+                continue;
+            }
             // A crash has interrupted the part's creation or deletion.
             if !JournalPart::has_seal_file(&path)? {
                 tracing::warn!(directory = %path.display(), "deleting a part of the store's change journal that a crash left incomplete");
@@ -115,6 +122,23 @@ impl JournalParts {
 
     pub fn seal(&self) -> io::Result<()> {
         self.newest.seal(self.owner)
+    }
+
+    /// Erases values durably. After an error, the journal must be opened again.
+    pub fn erase(&mut self, erasures: &Erasures) -> io::Result<()> {
+        let owner = self.owner;
+        let erase_in = |part: &mut JournalPart| {
+            if has_values_to_erase(part, erasures)? {
+                part.rewrite(owner, |chunk| erase_in_chunk(chunk, erasures))?;
+            }
+            part.size_on_disk()
+        };
+        for (part, size) in &mut self.closed {
+            *size = erase_in(part)?;
+            part.trim_cache();
+        }
+        self.newest_bytes = erase_in(&mut self.newest)?;
+        self.seal()
     }
 
     /// Makes room for a segment and stores it. `now` is in milliseconds since 1970.

@@ -79,7 +79,7 @@ pub enum SearchTarget<'a> {
 
 impl SearchTarget<'_> {
     /// Returns the segments in `range` that may contain a match, each with a bitmap of the chunks to read.
-    fn candidate_chunks(&self, part: &JournalPart, range: Range<u32>) -> io::Result<BTreeMap<u32, u64>> {
+    pub fn candidate_chunks(&self, part: &JournalPart, range: Range<u32>) -> io::Result<BTreeMap<u32, u64>> {
         let mut found = BTreeMap::new();
         match self {
             Self::Topics(topics) => {

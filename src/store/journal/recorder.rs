@@ -11,6 +11,7 @@ use crate::keyspace::{
     AppliedChange, AppliedCommand, Command, CommandError, CommandOutput, Key, Keyspace, KeyspaceEvent,
     RestoreStep,
 };
+use crate::model::erasure::Erasures;
 use crate::model::journal::JournalChange;
 use crate::raft::AppliedBatch;
 
@@ -84,6 +85,8 @@ pub struct WriterInput {
     pub request: u64,
     /// Corruption reported by a reader: the `generation` of the damaged journal, and the error message.
     pub damage: Option<(u64, String)>,
+    /// Values to erase after the entries have been written.
+    pub erasures: Erasures,
     pub is_closed: bool,
 }
 
@@ -231,6 +234,12 @@ impl JournalRecorder {
         queue.input.request
     }
 
+    /// Like [`Self::request_write`], but the writer thread also erases values.
+    pub fn request_erasure(&self, erasures: Erasures) -> u64 {
+        self.queue().input.erasures.0.extend(erasures.0);
+        self.request_write()
+    }
+
     pub fn report_corruption(&self, generation: u64, problem: String) {
         let mut queue = self.queue();
         queue.input.damage = Some((generation, problem));
@@ -270,7 +279,7 @@ impl JournalRecorder {
             .map_or((baseline.last_change, baseline.time), |it| (it.index, it.time));
         let baseline = KeyspaceBaseline { index, last_change: last.0, time: last.1 };
         (queue.bytes, queue.due) = (0, None);
-        let next = WriterInput { baseline, entries: buffer, index, request, damage: None, is_closed };
+        let next = WriterInput { baseline, entries: buffer, index, request, is_closed, ..Default::default() };
         let input = std::mem::replace(&mut queue.input, next);
         queue.is_loaded.then_some(input)
     }

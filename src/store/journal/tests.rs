@@ -8,6 +8,7 @@ use super::{Journal, JournalReadPermissions};
 use crate::clock::LogEntryTimestamp;
 use crate::config::JournalLimits;
 use crate::keyspace::{Command, Key, Keyspace, Ttl, WriteContent};
+use crate::model::erasure::{ErasureRequest, Erasures};
 use crate::model::journal::{
     JournalChange, JournalEntry, JournalQuery, JournalSelector, journal_topics_for_unit,
 };
@@ -47,7 +48,7 @@ fn disk_usage(path: &Path) -> u64 {
 
 impl Node {
     fn start(directory: &Path, limits: JournalLimits, keyspace: Keyspace) -> Self {
-        let journal = Journal::start(directory.join("journal"), 1, limits).unwrap();
+        let journal = Journal::start(directory.join("journal"), 1, limits, Vec::new()).unwrap();
         journal.recorder().record_initial_keyspace(&keyspace);
         Self { keyspace, journal, time: now_millis() }
     }
@@ -203,6 +204,33 @@ async fn the_age_limit_drops_old_changes() {
     }
     let entries = node.read(JournalQuery::for_key("/a", false)).await;
     assert_eq!(entries.iter().map(|entry| entry.index).collect::<Vec<_>>(), [2, 3]);
+}
+
+#[tokio::test]
+async fn erasure_reaches_closed_parts_and_survives_a_crash_during_the_swap() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut node = Node::start(directory.path(), LIMITS, Keyspace::new(1));
+    for days_ago in [40, 20, 0] {
+        node.time = now_millis() - days_ago * DAY_MILLIS;
+        node.apply(&[set("/a", "old"), set("/ab", "kept")]);
+        node.wait_for_writer().await;
+    }
+    let erasures =
+        Erasures(vec![(node.keyspace.index(), ErasureRequest { key: "/a".into(), recursive: true })]);
+    node.apply(&[set("/a", "new")]);
+    node.journal.erase(erasures).await.unwrap();
+    node.journal.stop().await;
+    drop(node.journal);
+    let part = |name: &str| directory.path().join("journal").join(name);
+    std::fs::rename(part("00000001"), part("00000001.new")).unwrap();
+    std::fs::create_dir(part("00000002.new")).unwrap();
+
+    let node = Node::start(directory.path(), LIMITS, node.keyspace);
+    let entries = node.read(JournalQuery::for_key("", true)).await;
+    let json = serde_json::to_string(&entries).unwrap();
+    let counts = ["old", "kept", "new"].map(|value| json.matches(&format!("value\":\"{value}")).count());
+    assert_eq!((entries.len(), counts), (7, [0, 5, 1]), "{json}");
+    assert!(!part("00000002.new").exists());
 }
 
 /// Measures the query for one unit's day. Run it in a release build with `--ignored --nocapture`.

@@ -36,4 +36,6 @@ pub struct JournalView {
     pub last_entry_with_topic: JournalPosition,
     /// Store index after which the journal has no gaps.
     pub complete_after: u64,
+    /// Store index of the last erasure request that this process has carried out.
+    pub last_erasure: Option<u64>,
 }

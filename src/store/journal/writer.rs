@@ -11,6 +11,7 @@ use nix::errno::Errno;
 use tokio::sync::watch;
 
 use super::entry::{StoredChange, StoredEntry, StoredEntryBody, corruption_error};
+use super::erase::is_omitted;
 use super::parts::JournalParts;
 use super::recorder::{JournalRecorder, QueuedEntry, QueuedEntryBody, WriterInput, now_millis};
 use super::segment::{Segment, SegmentSummary, is_muster_or_locksmith_key};
@@ -40,6 +41,8 @@ pub struct JournalWriter {
     directory: PathBuf,
     owner: u64,
     limits: JournalLimits,
+    omitted_prefixes: Vec<String>,
+    last_erasure: Option<u64>,
     recorder: Arc<JournalRecorder>,
     state: watch::Sender<JournalState>,
     parts: Option<JournalParts>,
@@ -58,6 +61,7 @@ impl JournalWriter {
         directory: PathBuf,
         owner: u64,
         limits: JournalLimits,
+        omitted_prefixes: Vec<String>,
         recorder: Arc<JournalRecorder>,
         state: watch::Sender<JournalState>,
     ) -> Self {
@@ -65,6 +69,8 @@ impl JournalWriter {
             directory,
             owner,
             limits,
+            omitted_prefixes,
+            last_erasure: None,
             recorder,
             state,
             parts: None,
@@ -212,7 +218,7 @@ impl JournalWriter {
             while !segment.is_full()
                 && let Some(entry) = entries.next()
             {
-                push_entry(&mut segment, entry, parts.newest.begins_after)?;
+                push_entry(&mut segment, entry, parts.newest.begins_after, &self.omitted_prefixes)?;
             }
             if !segment.topics.is_empty() {
                 self.last_entry_with_topic = segment.summary.last;
@@ -223,6 +229,13 @@ impl JournalWriter {
             }
             segment = Segment::after(parts.newest.newest);
         }
+        if let Some(index) = input.erasures.last_index() {
+            if let Err(error) = parts.erase(&input.erasures) {
+                self.parts = None;
+                return Err(error);
+            }
+            self.last_erasure = Some(index);
+        }
         let SegmentSummary { last, complete_after, .. } = parts.newest.newest;
         Ok(JournalView {
             generation: self.generation,
@@ -231,6 +244,7 @@ impl JournalWriter {
             last_entry: last,
             last_entry_with_topic: self.last_entry_with_topic,
             complete_after,
+            last_erasure: self.last_erasure,
         })
     }
 }
@@ -249,7 +263,12 @@ fn prefetch(entries: &[QueuedEntry]) {
 
 /// Adds `entry` to `segment`. Skips entries that the journal already has, because Raft reapplies its log after a
 /// restart. `part_begins_after` is the store index after which the current journal part begins.
-fn push_entry(segment: &mut Segment, entry: &QueuedEntry, part_begins_after: u64) -> io::Result<()> {
+fn push_entry(
+    segment: &mut Segment,
+    entry: &QueuedEntry,
+    part_begins_after: u64,
+    omitted_prefixes: &[String],
+) -> io::Result<()> {
     let SegmentSummary { last, complete_after, term: known_term, .. } = segment.summary;
     let (position, time) = (JournalPosition::at(entry.index), entry.time);
     let user = entry.user.as_deref().unwrap_or_default().as_bytes();
@@ -276,8 +295,11 @@ fn push_entry(segment: &mut Segment, entry: &QueuedEntry, part_begins_after: u64
             // change.
             let is_compared = is_muster_or_locksmith_key(event.key().as_bytes());
             let stored_after = if is_compared { u64::MAX } else { part_begins_after.max(complete_after) };
-            let body =
-                StoredEntryBody::Change(StoredChange::new(event, removed, *removed_more, stored_after));
+            let mut change = StoredChange::new(event, removed, *removed_more, stored_after);
+            if is_omitted(omitted_prefixes, change.key) {
+                change.withhold_values();
+            }
+            let body = StoredEntryBody::Change(change);
             segment.push(&StoredEntry { position, time, user, body }, false);
             Ok(())
         }

@@ -2,6 +2,7 @@
 
 pub(super) mod bootstrap;
 pub(super) mod certificates;
+mod erasure;
 pub(super) mod listeners;
 pub(super) mod run;
 pub(super) mod run_error;

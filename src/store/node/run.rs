@@ -9,6 +9,7 @@ use tokio_util::task::TaskTracker;
 
 use super::bootstrap::{discovery, join};
 use super::certificates;
+use super::erasure::erase_on_request;
 use super::listeners::{StoreListeners, move_to_runtime};
 use super::run_error::{StoreNodeError, rejection_error};
 use super::runtimes::RuntimeHandles;
@@ -116,7 +117,7 @@ pub async fn run(
         publish_member(&store, &settings, start_epoch).await?;
         store.mark_member_published();
         log_ready(&settings, id.cluster);
-        report_phase_changes(&node, report).await
+        tokio::join!(report_phase_changes(&node, report), erase_on_request(&store, &settings.data_dir)).0
     };
     let result = tokio::select! {
         result = serve => result,
@@ -241,8 +242,14 @@ async fn start_raft_node(
         .and_then(|()| StoreMetrics::new(registry))
         .map_err(io::Error::other)
         .map_err(data_dir_error)?;
-    let start_journal =
-        |limits| Journal::start(settings.data_dir.join(JOURNAL_DIR), storage.data_dir_id, limits);
+    let start_journal = |limits| {
+        Journal::start(
+            settings.data_dir.join(JOURNAL_DIR),
+            storage.data_dir_id,
+            limits,
+            settings.journal_omit_values.clone(),
+        )
+    };
     let journal = settings.journal.map(start_journal).transpose().map_err(data_dir_error)?;
     let feed =
         AppliedFeed::start(PendingBatches::new(member, start_epoch), settings.max_watchers, journal, metrics);

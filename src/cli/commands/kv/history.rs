@@ -1,4 +1,6 @@
-//! `muster kv history` and `muster kv get --at`, which read the store's journal.
+//! `muster kv history`, `muster kv get --at` and `muster kv forget`: the past values of keys.
+
+use std::time::Duration;
 
 use jiff::tz::TimeZone;
 
@@ -9,10 +11,14 @@ use crate::cli::{Failure, Format};
 use crate::client::{Client, ClientError, EtcdError, JournalError, KeyNode, KeyResponse};
 use crate::clock::wall_time;
 use crate::model::journal::{JournalChange, JournalEntry, JournalQuery};
+use crate::ops::OpsError;
+use crate::ops::erasure::erase_past_values;
 use crate::status::logs::parse_time;
 use crate::timeline::{PastValue, PointInTime, read_past_value};
 
 const MAX_LISTED_CHANGES: u64 = 100_000;
+
+const PENDING_EXIT_STATUS: u8 = 5;
 
 /// etcd's error code for a missing key.
 const KEY_NOT_FOUND_ERROR_CODE: u32 = 100;
@@ -35,6 +41,53 @@ pub(super) struct KeyHistoryArgs {
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_LISTED_CHANGES))]
     lines: u64,
+}
+
+/// Erase the past values of a key on all members
+///
+/// The values leave each member's journal, watch history, log and snapshot. The times and authors of the changes stay.
+/// So does the present value: remove or replace the key first. Backups are not changed. Requires the root role.
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = "Exit status 5 means that some members have not erased the values yet. They do so without a further command."
+)]
+pub(super) struct ForgetKeyArgs {
+    /// The key or directory
+    key: String,
+
+    /// Include the keys below a directory
+    #[arg(short, long)]
+    recursive: bool,
+
+    /// Time to wait for the members
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "1min")]
+    wait: Duration,
+}
+
+impl ForgetKeyArgs {
+    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+        let outcome = match erase_past_values(client, &self.key, self.recursive, self.wait).await {
+            Err(OpsError::Store(error)) => return Err(output.report_store_error(error)),
+            outcome => outcome?,
+        };
+        let key = &outcome.key;
+        if output.format == KvOutputFormat::Known(Format::Json) {
+            jsonln!(serde_json::to_string(&outcome)?);
+        } else if !outcome.erased.is_empty() {
+            outln!("{key}: past values erased on {}", outcome.erased.join(", "));
+        }
+        if outcome.exists {
+            errln!(
+                "muster: {key} still exists; to erase its present value too, remove it and repeat this command"
+            );
+        } else if outcome.is_unknown {
+            errln!("muster: the journal had no change of {key}; check the spelling");
+        }
+        for (member, reason) in &outcome.pending {
+            errln!("muster: not yet erased on {member}: {reason}");
+        }
+        if outcome.pending.is_empty() { Ok(()) } else { Err(Failure::with_code(PENDING_EXIT_STATUS, "")) }
+    }
 }
 
 fn report_journal_error(output: &KvOutput, error: JournalError) -> Failure {
@@ -77,7 +130,7 @@ fn history_row(entry: &JournalEntry) -> Vec<String> {
                 Some(value) => value.replace('\n', "\\n"),
                 None if change.dir => "(directory)".into(),
                 None if change.is_removal() => String::new(),
-                None => "(left out: secret or too large)".into(),
+                None => "(left out: secret, erased or too large)".into(),
             };
             (change.action.as_str(), change.key.as_str(), value)
         }

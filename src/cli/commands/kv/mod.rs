@@ -58,6 +58,7 @@ enum KvSubcommand {
     Get(read::GetKeyArgs),
     /// List the past changes of a key, with time, user and value
     History(history::KeyHistoryArgs),
+    Forget(history::ForgetKeyArgs),
     /// Write a key, whether it exists or not
     Set(write::SetKeyArgs),
     /// Create a key; fail if it exists
@@ -124,6 +125,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
             KvSubcommand::Ls(command) => command.run(&client, &output).await,
             KvSubcommand::Get(command) => command.run(&client, &output).await,
             KvSubcommand::History(command) => command.run(&client, &output).await,
+            KvSubcommand::Forget(command) => command.run(&client, &output).await,
             KvSubcommand::Set(command) => command.run(&client, &output).await,
             KvSubcommand::Mk(command) => command.run(&client, &output).await,
             KvSubcommand::Update(command) => command.run(&client, &output).await,

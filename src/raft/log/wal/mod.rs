@@ -215,10 +215,15 @@ impl Wal {
     /// Creates the first segment of a new log and blocks until it is durable.
     fn create_first_segment(&self) -> io::Result<()> {
         let (sender, receiver) = mpsc::channel();
+        self.start_segment(Box::new(move |result| drop(sender.send(result))))?;
+        receiver.recv().map_err(|_| flush_thread_exited_error())?
+    }
+
+    /// Continues the log in a new segment, so that a purge can delete the file with the latest entries.
+    pub fn start_segment(&self, on_durable: DurableCallback) -> io::Result<()> {
         let mut pending = PendingRecords::new(self.state(), self.0.segment_bytes);
         pending.start_segment(0);
-        pending.send(0, Box::new(move |result| drop(sender.send(result))))?;
-        receiver.recv().map_err(|_| flush_thread_exited_error())?
+        pending.send(0, on_durable)
     }
 
     fn state(&self) -> MutexGuard<'_, WalState> {
