@@ -41,6 +41,9 @@ const EXEC_FAILED_EXIT_STATUS: i32 = 203;
 
 const MAX_LOGGED_COMMAND_CHARS: usize = 200;
 
+const MISSING_INPUT_REASON: &str =
+    "the agent no longer has the input; send it with `muster run attach --again --stdin`";
+
 pub(super) struct RunExecutor {
     client: Client,
     systemd: Systemd,
@@ -222,9 +225,13 @@ impl RunExecution {
             self.unload_unit().await;
             self.wait_for_exit().await;
         }
-        // If the command did not start, the journal only has output of earlier attempts.
-        let last_words =
-            if has_started { self.systemd.command_output(&self.run.unit_name()).await } else { Vec::new() };
+        // If the command did not start, the journal only has output of earlier attempts. Output may repeat the input, which
+        // must stay out of the store.
+        let last_words = if has_started && !run.stdin {
+            self.systemd.command_output(&self.run.unit_name()).await
+        } else {
+            Vec::new()
+        };
         let took = match is_new_claim {
             true => u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX),
             // An earlier task started the command, so use the stored start time.
@@ -352,6 +359,8 @@ impl RunExecution {
     /// # Errors
     /// Fails only if it is certain that the command did not start.
     async fn start_command(&self, run: &RunRecord) -> Result<(), String> {
+        let input =
+            run.stdin.then(|| super::run_inputs::take(&self.run).ok_or(MISSING_INPUT_REASON)).transpose()?;
         let mut argv = run.command.clone();
         let program = argv.first_mut().ok_or("the command is empty")?;
         *program = find_program(program).ok_or_else(|| format!("program {program} not found"))?;
@@ -371,13 +380,13 @@ impl RunExecution {
             timeout: run.timeout_seconds.map_or(Duration::MAX, Duration::from_secs),
         };
         let unit = self.run.unit_name();
-        let mut started = self.systemd.start_command(&unit, &command).await;
+        let mut started = self.systemd.start_command(&unit, &command, input.as_deref()).await;
         if started.as_ref().is_err_and(BusError::is_refusal)
             && matches!(self.systemd.wait_for_command(&unit).await, Ok(Some(_)))
         {
             // The unit of an earlier, finished execution is still loaded.
             self.unload_unit().await;
-            started = self.systemd.start_command(&unit, &command).await;
+            started = self.systemd.start_command(&unit, &command, input.as_deref()).await;
         }
         match started {
             Ok(()) => Ok(()),

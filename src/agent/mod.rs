@@ -20,6 +20,7 @@ mod metrics;
 mod move_health;
 pub mod presence;
 mod report;
+mod run_inputs;
 pub mod steps;
 pub mod units;
 

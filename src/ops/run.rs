@@ -4,20 +4,23 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use tokio_util::bytes::Bytes;
 
 use super::OpsError;
 use super::machine::parse_metadata_pair;
 use super::unit::history::current_user_at_host;
-use crate::client::{Client, DeleteOptions, PutOptions};
+use crate::client::{AgentClient, Client, DeleteOptions, PutOptions};
 use crate::clock::wall_time;
+use crate::config::ClientSettings;
 use crate::ids::MachineId;
 use crate::model::records::budget::{self, MaxUnavailable};
 use crate::model::records::machine::effective_metadata;
-use crate::model::records::run::{RUN_TTL_SECONDS, RunId, RunProgress, RunRecord};
+use crate::model::records::run::{RUN_INPUT_ROUTE, RUN_TTL_SECONDS, RunId, RunProgress, RunRecord};
 use crate::model::tree::DirectoryTree;
 use crate::model::{Key, RecordTime, machine_info_key};
 use crate::schedule::budget as books;
 use crate::status::ClusterView;
+use crate::util::concurrent::run_concurrently;
 
 /// Maximum time that a retry of `muster run` waits for the previous attempt to end. It applies to machines that went
 /// offline during that attempt and have reconnected.
@@ -35,6 +38,42 @@ pub struct NewRun {
     pub fail_fast: bool,
     pub limit: Option<Duration>,
     pub as_user: Option<String>,
+    pub input: Option<RunInput>,
+}
+
+/// A command's standard input, which goes to the agents without passing through the store.
+pub struct RunInput {
+    pub bytes: Bytes,
+    pub settings: ClientSettings,
+    pub local_id: Option<MachineId>,
+}
+
+impl RunInput {
+    /// Sends the input to the present machines that `is_selected` accepts. Fails unless all of them have taken it.
+    async fn deliver(
+        &self,
+        view: &ClusterView,
+        id: &RunId,
+        is_selected: impl Fn(&MachineId) -> bool,
+    ) -> Result<(), OpsError> {
+        let agents = &AgentClient::new(&self.settings, &view.machines, self.local_id.clone())?;
+        let route = &format!("{RUN_INPUT_ROUTE}{id}");
+        let deliveries =
+            view.machines.iter().filter(|(id, _)| is_selected(id)).map(|(machine, info)| async move {
+                // Conditions and standard input were added in the same release.
+                let result = match info.can_follow_conditions {
+                    true => agents.put(machine, route, self.bytes.clone()).await,
+                    false => Err("its agent is from a release without --stdin; upgrade Muster there".into()),
+                };
+                result.map_err(|reason| {
+                    OpsError::Refused(format!(
+                        "nothing was started: cannot send the input to {}: {reason}",
+                        info.hostname
+                    ))
+                })
+            });
+        run_concurrently(deliveries.collect()).await.into_iter().collect()
+    }
 }
 
 /// Starts a command on the selected machines by writing a run record to the store. Returns the ID of the new run.
@@ -59,6 +98,9 @@ pub async fn create_run(client: &Client, args: &NewRun) -> Result<RunId, OpsErro
         crate::util::random::u32()
             .map_err(|error| OpsError::Refused(format!("cannot generate a random run ID: {error}")))?,
     );
+    if let Some(input) = &args.input {
+        input.deliver(&view, &id, |machine| machines.contains(machine)).await?;
+    }
     let run = RunRecord {
         command: args.command.clone(),
         since: RecordTime::new(wall_time()),
@@ -68,6 +110,7 @@ pub async fn create_run(client: &Client, args: &NewRun) -> Result<RunId, OpsErro
         fail_fast: args.fail_fast,
         timeout_seconds: args.limit.map(|limit| limit.as_secs()),
         user: args.as_user.clone(),
+        stdin: args.input.is_some(),
         stop_requested: false,
         machines,
         offline_machines: absent,
@@ -155,6 +198,7 @@ fn parse_progress(tree: &DirectoryTree, id: &RunId) -> Result<RunProgress, OpsEr
 pub async fn retry_unsuccessful_machines(
     client: &Client,
     id: &RunId,
+    input: Option<RunInput>,
     notify: fn(&str),
 ) -> Result<(), OpsError> {
     let (progress, tree) = wait_for_previous_attempt(client, id).await?;
@@ -179,6 +223,21 @@ pub async fn retry_unsuccessful_machines(
             " yet; machines that were lost during the run must come back first"
         };
         return Err(OpsError::Refused(format!("{id}: nothing to retry{hint}")));
+    }
+    let needs_input = |machine: &MachineId| {
+        let is_unstarted =
+            progress.run.machines.contains(machine) && !progress.executions.contains_key(machine);
+        is_unstarted || to_retry.contains(&machine) || returned.contains(machine)
+    };
+    match (input, progress.run.stdin) {
+        (Some(input), true) => input.deliver(&ClusterView::load(client).await?, id, needs_input).await?,
+        (None, true) => {
+            return Err(OpsError::Usage(format!(
+                "run {id} had input, which is not stored; send it again with --stdin"
+            )));
+        }
+        (Some(_), false) => return Err(OpsError::Usage(format!("run {id} was started without --stdin"))),
+        (None, false) => {}
     }
     update_run(client, id, |run| {
         run.stop_requested = false;

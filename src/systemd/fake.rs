@@ -279,6 +279,7 @@ impl ServiceManager for FakeSystemd {
         &'a self,
         _: &'a UnitName,
         _: &'a TransientCommand,
+        _: Option<&'a [u8]>,
     ) -> BoxFuture<'a, Result<(), BusError>> {
         async { Err(refusal_error("StartTransientUnit", NO_COMMANDS_MESSAGE.into())) }.boxed()
     }

@@ -290,6 +290,7 @@ pub trait ServiceManager: Send + Sync {
         &'a self,
         unit: &'a UnitName,
         command: &'a TransientCommand,
+        input: Option<&'a [u8]>,
     ) -> BoxFuture<'a, Result<(), BusError>>;
 
     /// Waits for the command of [`Self::start_command`] to exit. Returns `None` if the unit is not loaded.

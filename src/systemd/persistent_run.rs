@@ -1,8 +1,12 @@
 //! Runs commands as transient services that outlive the calling process. systemd keeps each result until the unit is
 //! explicitly unloaded.
 
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use tokio::time::sleep;
 use zbus::OwnedObjectPath;
 use zbus::wire::Variant;
@@ -20,7 +24,12 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 ///
 /// # Errors
 /// systemd is unreachable or refuses the unit, for example because the name is taken.
-pub async fn start(bus: &Bus, unit: &UnitName, command: &TransientCommand) -> Result<(), BusError> {
+pub async fn start(
+    bus: &Bus,
+    unit: &UnitName,
+    command: &TransientCommand,
+    input: Option<&[u8]>,
+) -> Result<(), BusError> {
     let mut unit_properties = transient::unit_properties(command);
     unit_properties.extend([
         ("RemainAfterExit", Variant::from(true)),
@@ -35,6 +44,15 @@ pub async fn start(bus: &Bus, unit: &UnitName, command: &TransientCommand) -> Re
         // journald can attribute their entries to the unit.
         ("UnsetEnvironment", Variant::from(vec!["JOURNAL_STREAM".to_string()])),
     ]);
+    if let Some(input) = input {
+        // Every local user could read `StandardInputData=` over the bus.
+        let file = anonymous_file(input).map_err(|cause| BusError::File {
+            action: "create",
+            path: "standard input".into(),
+            cause: cause.into(),
+        })?;
+        unit_properties.push(("StandardInputFileDescriptor", Variant::from(zbus::Fd::Owned(file.into()))));
+    }
     let auxiliary_units: Vec<(&str, Vec<(&str, Variant<'_>)>)> = Vec::new();
     let what = format!("running {}", command.argv.first().map_or("nothing", String::as_str));
     let connection = bus.connection().await?;
@@ -42,6 +60,13 @@ pub async fn start(bus: &Bus, unit: &UnitName, command: &TransientCommand) -> Re
     let _: OwnedObjectPath =
         call_on_connection(&connection, MANAGER, "StartTransientUnit", &what, &body).await?;
     Ok(())
+}
+
+/// Returns a file in memory that is ready for reading `content`.
+fn anonymous_file(content: &[u8]) -> io::Result<File> {
+    let file = File::from(memfd_create("muster-run-input", MFdFlags::MFD_CLOEXEC)?);
+    file.write_all_at(content, 0)?;
+    Ok(file)
 }
 
 /// Waits for the command to exit. Returns `None` if the unit is not loaded.

@@ -359,8 +359,8 @@ impl<M: Machine> Contract<M> {
         let command =
             TransientCommand { purpose: "run", argv, environment, user, working_dir, timeout: TIMEOUT };
         for status in [0, 3] {
-            self.systemd.start_command(&unit, &command).await.expect("start a command");
-            assert!(self.systemd.start_command(&unit, &command).await.is_err_and(|it| it.is_refusal()));
+            self.systemd.start_command(&unit, &command, None).await.expect("start a command");
+            assert!(self.systemd.start_command(&unit, &command, None).await.is_err_and(|it| it.is_refusal()));
             self.systemd = self.machine.connect().await;
             self.tell("command", &status.to_string()).await;
             let outcome = async || self.systemd.wait_for_command(&unit).await.expect("an outcome");

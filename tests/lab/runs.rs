@@ -71,6 +71,7 @@ fn command_runs_once_per_machine_despite_crashes() {
         "output lines are missing"
     );
 
+    step!(input_arrives_without_being_stored(&lab));
     step!(run_continues_after_client_exits(&lab));
     step!(partitioned_machine_keeps_slot_until_done(&lab));
     step!(agent_crash_does_not_repeat_command(&lab));
@@ -241,4 +242,31 @@ fn run_drain_and_reboot_share_budget() {
             && !output.contains("muster run")
             && !output.contains("reboot of")
     });
+}
+
+fn input_arrives_without_being_stored(lab: &Lab) {
+    let one = lab.machine(1);
+    let shell = |script: &str| one.run(&["sh", "-c", script]);
+    let digest = one.ok(&["sh", "-c", "head -c 1M /dev/urandom | tee /root/input | sha256sum"]);
+    let lines = ["m1", "m2", "m3"].map(|name| format!("{name}: {}", digest.trim()));
+    assert_exit(
+        &shell("muster run -i -u nobody -- sha256sum </root/input"),
+        0,
+        &lines.each_ref().map(String::as_str),
+    );
+    assert_exit(&shell("echo | cat - /root/input | muster run -i -- true"), 1, &["exceeds 1 MiB"]);
+    assert_exit(
+        &shell("{ muster run -m m2 -- wc -c; wc -c; } </root/input"),
+        0,
+        &["m2: 0\n", "use --stdin", "1048576"],
+    );
+    assert_exit(&shell("echo wrong | muster run -i -m m2 -- grep ^marker"), 1, &["status 1"]);
+    let again = format!("muster run attach --again {}", last_run_name(one));
+    assert_exit(&shell(&again), 64, &["send it again with --stdin"]);
+    assert_exit(&shell(&format!("echo marker-$((6 * 7)) | {again} --stdin")), 0, &["m2: marker-42"]);
+    assert_exit(
+        &lab.machine(2).run(&["sh", "-c", "grep -rl -D skip marker-42 /var/lib/muster* /run/muster"]),
+        1,
+        &[],
+    );
 }

@@ -150,6 +150,24 @@ impl StoreClients {
         Ok(())
     }
 
+    /// Checks that the API caller may change units, which is the permission for the agent's own log.
+    pub(super) async fn authorize_operator(
+        &self,
+        request: &Request<Bytes>,
+        action: &str,
+    ) -> Result<(), AgentApiError> {
+        let agent = "muster-agent.service"
+            .parse::<UnitName>()
+            .map_err(|error| AgentApiError::internal(error.to_string()))?;
+        self.authorize_logs(request, &[agent]).await.map_err(|error| match error.status {
+            StatusCode::FORBIDDEN => AgentApiError::new(
+                error.status,
+                format!("{action} requires a valid certificate that may change units"),
+            ),
+            _ => error,
+        })
+    }
+
     fn for_caller(&self, caller: CallerIdentity) -> Result<Client, ClientError> {
         let mut cache = self.caller_clients.lock().expect("client cache lock poisoned");
         if let Some((_, client)) = cache.iter().find(|(cached, _)| *cached == caller) {

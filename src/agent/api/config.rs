@@ -8,7 +8,6 @@ use super::clients::StoreClients;
 use super::fleet::AgentApiError;
 use crate::config::Config;
 use crate::daemon::http;
-use crate::ids::UnitName;
 use crate::ops::reboot_policy::list_settings;
 
 /// Responds with the settings that the files hold now. Configured commands may be confidential, so the caller needs the
@@ -17,16 +16,7 @@ pub(super) async fn config_response(
     clients: &StoreClients,
     request: &Request<Bytes>,
 ) -> Result<Response<String>, AgentApiError> {
-    let agent = "muster-agent.service"
-        .parse::<UnitName>()
-        .map_err(|error| AgentApiError::internal(error.to_string()))?;
-    clients.authorize_logs(request, &[agent]).await.map_err(|error| match error.status {
-        StatusCode::FORBIDDEN => AgentApiError::new(
-            error.status,
-            "reading settings requires a valid certificate that may change units",
-        ),
-        _ => error,
-    })?;
+    clients.authorize_operator(request, "reading settings").await?;
     let config = Config::load_default().map_err(|error| AgentApiError::internal(error.to_string()))?;
     let listing = list_settings(&config, Ok(&clients.for_request(request).await?)).await;
     Ok(http::json_response(StatusCode::OK, &json!(listing)))

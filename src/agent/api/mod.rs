@@ -21,6 +21,7 @@ use crate::agent::presence::facts;
 use crate::client::{Client, ClientError};
 use crate::config::ClientSettings;
 use crate::daemon::http::{self, HttpBody, HttpServer};
+use crate::model::records::run::{MAX_RUN_INPUT_BYTES, RUN_INPUT_ROUTE};
 
 use clients::StoreClients;
 use fleet::ListCache;
@@ -78,6 +79,13 @@ impl AgentApi {
                     let response = config::config_response(&api.clients, &request).await;
                     return response.unwrap_or_else(|error| error.response()).map(HttpBody::from);
                 }
+                let route = request.uri().path().strip_prefix("/muster/v1/").unwrap_or_default();
+                if let Some(run) =
+                    route.strip_prefix(RUN_INPUT_ROUTE).filter(|_| request.method() == Method::PUT)
+                {
+                    let response = api.accept_run_input(run, &request).await;
+                    return response.unwrap_or_else(|error| error.response()).map(HttpBody::from);
+                }
                 match journal::handle_request(&api, &request).await {
                     Some(response) => response,
                     None => api.handle_fleet_request(&request).await.map(HttpBody::from),
@@ -85,6 +93,21 @@ impl AgentApi {
             }
         });
         match never.await {}
+    }
+
+    async fn accept_run_input(
+        &self,
+        run: &str,
+        request: &Request<Bytes>,
+    ) -> Result<Response<String>, fleet::AgentApiError> {
+        self.clients.authorize_operator(request, "sending input to a command").await?;
+        let run = run.parse().map_err(|error| fleet::AgentApiError::bad_request(format!("{error}")))?;
+        if request.body().len() > MAX_RUN_INPUT_BYTES {
+            let problem = format!("the input exceeds {MAX_RUN_INPUT_BYTES} bytes");
+            return Err(fleet::AgentApiError::new(StatusCode::PAYLOAD_TOO_LARGE, problem));
+        }
+        super::run_inputs::hold(run, request.body().clone());
+        Ok(http::text_response(StatusCode::OK, String::new()))
     }
 
     /// Returns an error response if the caller's certificate is known to be invalid. Returns `None` if the certificate

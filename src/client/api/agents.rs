@@ -126,6 +126,21 @@ impl AgentClient {
         route: &str,
         parameters: &[(&str, String)],
     ) -> Result<ResponseLineReader, String> {
+        let (http, mut url) = self.route_url(machine, route)?;
+        url.query_pairs_mut().extend_pairs(parameters);
+        Self::send(http.get(url)).await
+    }
+
+    /// Sends confidential data to a machine's agent, over TLS or the local socket only.
+    pub async fn put(&self, machine: &MachineId, route: &str, body: Bytes) -> Result<(), String> {
+        let (http, url) = self.route_url(machine, route)?;
+        if url.scheme() != "https" && !self.is_local(machine) {
+            return Err("its agent listens without TLS".into());
+        }
+        Self::send(http.put(url).body(body)).await.map(drop)
+    }
+
+    fn route_url(&self, machine: &MachineId, route: &str) -> Result<(&reqwest::Client, Url), String> {
         let (http, mut url) = match (&self.local_agent, self.urls.get(machine)) {
             (Some((local_id, http)), _) if local_id == machine => {
                 (http, Url::parse("http://agent").map_err(|error| error.to_string())?)
@@ -138,14 +153,17 @@ impl AgentClient {
             }
         };
         url.set_path(&format!("/muster/v1/{route}"));
-        url.query_pairs_mut().extend_pairs(parameters);
+        Ok((http, url))
+    }
+
+    async fn send(request: reqwest::RequestBuilder) -> Result<ResponseLineReader, String> {
         let describe_error = |error: reqwest::Error| {
             let is_certificate_rejected = trust::is_client_certificate_rejected(&error);
             let advice =
                 "; passwords are never sent to agents, so create a certificate with `muster user cert`";
             RequestFailure::from_http(error).text + if is_certificate_rejected { advice } else { "" }
         };
-        let response = http.get(url).send().await.map_err(describe_error)?;
+        let response = request.send().await.map_err(describe_error)?;
         if response.status().is_success() {
             return Ok(ResponseLineReader { response, buffer: BytesMut::new() });
         }

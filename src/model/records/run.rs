@@ -23,6 +23,11 @@ pub const RUNS_DIR: &str = "/muster/runs";
 
 pub const RUN_TTL_SECONDS: u64 = 7 * 24 * 60 * 60;
 
+pub const MAX_RUN_INPUT_BYTES: usize = 1 << 20;
+
+/// Route of the agent's API below `/muster/v1/` that takes the input of a run, followed by the run's id.
+pub const RUN_INPUT_ROUTE: &str = "run-input/";
+
 /// Prefix of `run-ID`, the name of a `muster run` command in assignment keys and budget keys. No unit can have that
 /// name, because unit names have a suffix such as `.service`.
 const RUN_KEY_PREFIX: &str = "run-";
@@ -74,6 +79,9 @@ pub struct RunRecord {
     /// User that the command runs as; defaults to root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// Whether the command needs standard input, which the agents get directly from the user.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stdin: bool,
     /// A user has requested that the run stop.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "stopped")]
@@ -479,6 +487,7 @@ mod tests {
             fail_fast,
             timeout_seconds: None,
             user: None,
+            stdin: false,
             stop_requested: false,
         };
         let execution = |outcome: &Option<ExecutionOutcome>| ExecutionRecord {

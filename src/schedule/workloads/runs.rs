@@ -405,6 +405,7 @@ mod tests {
             fail_fast: false,
             timeout_seconds: None,
             user: None,
+            stdin: false,
             stop_requested: false,
         };
         let run_id = RunId::new(1);

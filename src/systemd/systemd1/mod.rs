@@ -279,8 +279,9 @@ impl ServiceManager for DbusServiceManager {
         &'a self,
         unit: &'a UnitName,
         command: &'a TransientCommand,
+        input: Option<&'a [u8]>,
     ) -> BoxFuture<'a, Result<(), BusError>> {
-        persistent_run::start(&self.bus, unit, command).boxed()
+        persistent_run::start(&self.bus, unit, command, input).boxed()
     }
 
     fn wait_for_command<'a>(

@@ -200,7 +200,12 @@ impl ServiceManager for Connection {
             .boxed()
     }
 
-    fn start_command<'a>(&'a self, unit: &'a UnitName, command: &'a TransientCommand) -> Reply<'a, ()> {
+    fn start_command<'a>(
+        &'a self,
+        unit: &'a UnitName,
+        command: &'a TransientCommand,
+        _: Option<&'a [u8]>,
+    ) -> Reply<'a, ()> {
         let start = move |manager: &mut Manager| {
             if manager.units.contains_key(unit) {
                 return Err(refusal("UnitExists", format!("Unit {unit} already exists.")));

@@ -3,15 +3,19 @@
 mod follow;
 mod list;
 
+use std::io::{self, IsTerminal, Read};
 use std::time::Duration;
 
 use clap::Subcommand;
 
+use crate::cli::terminal::this_machine;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
+use crate::config::ClientSettings;
 use crate::model::records::budget::MaxUnavailable;
+use crate::model::records::run::MAX_RUN_INPUT_BYTES;
 use crate::ops;
-use crate::ops::run::NewRun;
+use crate::ops::run::{NewRun, RunInput};
 
 /// Run a command on many machines and show its output and results
 ///
@@ -73,6 +77,10 @@ struct NewRunArgs {
     #[arg(short, long, value_name = "USER")]
     as_user: Option<String>,
 
+    /// Pass standard input, up to 1 MiB, to the command on each machine. Unlike the arguments, it is not stored
+    #[arg(short = 'i', long)]
+    stdin: bool,
+
     /// Print the run's id and exit without waiting
     #[arg(short, long)]
     detach: bool,
@@ -91,6 +99,9 @@ enum RunSubcommand {
         /// Retry on machines that failed, have an unknown result or were absent
         #[arg(long)]
         again: bool,
+        /// Pass standard input again, for a run that was started with --stdin
+        #[arg(short = 'i', long, requires = "again")]
+        stdin: bool,
     },
     /// List the runs of the last week
     #[command(visible_alias = "list")]
@@ -111,10 +122,25 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
                 "missing command; usage: muster run [OPTIONS] -- COMMAND, or muster run attach, ls or stop",
             )),
             None => {
-                let NewRunArgs { on, machines, max_away, budget, fail_fast, limit, as_user, detach, command } =
-                    args.new;
-                let run = NewRun { command, machines, on, max_away, budget, fail_fast, limit, as_user };
+                let NewRunArgs {
+                    on,
+                    machines,
+                    max_away,
+                    budget,
+                    fail_fast,
+                    limit,
+                    as_user,
+                    stdin,
+                    detach,
+                    command,
+                } = args.new;
+                let input = stdin.then(|| read_input(&settings)).transpose()?;
+                let run =
+                    NewRun { command, machines, on, max_away, budget, fail_fast, limit, as_user, input };
                 let run = ops::run::create_run(&client, &run).await?;
+                if !stdin && has_unread_input() {
+                    errln!("muster: the command gets no standard input; use --stdin to pass it");
+                }
                 if detach {
                     match context.output {
                         Format::Json => jsonln!(serde_json::json!({ "id": run })),
@@ -124,11 +150,14 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
                 }
                 follow::follow_run(&client, &settings, &run, context.output).await
             }
-            Some(RunSubcommand::Attach { run, again }) => {
+            Some(RunSubcommand::Attach { run, again, stdin }) => {
                 let run = list::find_run(&client, run.as_deref()).await?;
                 if again {
-                    ops::run::retry_unsuccessful_machines(&client, &run, |notice| errln!("muster: {notice}"))
-                        .await?;
+                    let input = stdin.then(|| read_input(&settings)).transpose()?;
+                    ops::run::retry_unsuccessful_machines(&client, &run, input, |notice| {
+                        errln!("muster: {notice}")
+                    })
+                    .await?;
                 }
                 follow::follow_run(&client, &settings, &run, context.output).await
             }
@@ -141,4 +170,25 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
             }
         }
     })
+}
+
+fn has_unread_input() -> bool {
+    !io::stdin().is_terminal() && rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|bytes| bytes > 0)
+}
+
+fn read_input(settings: &ClientSettings) -> Result<RunInput, Failure> {
+    if io::stdin().is_terminal() {
+        errln!("muster: type the command's input, and end it with Ctrl-D");
+    }
+    let mut bytes = Vec::new();
+    let read = io::stdin().take(MAX_RUN_INPUT_BYTES as u64 + 1).read_to_end(&mut bytes);
+    read.map_err(|error| Failure::new(format!("cannot read standard input: {error}")))?;
+    if bytes.len() > MAX_RUN_INPUT_BYTES {
+        return Err(Failure::new(format!(
+            "nothing was started: the input exceeds {} MiB",
+            MAX_RUN_INPUT_BYTES >> 20
+        )));
+    }
+    let local_id = this_machine::machine_id_or_local(None).ok();
+    Ok(RunInput { bytes: bytes.into(), settings: settings.clone(), local_id })
 }
