@@ -15,6 +15,8 @@ pub struct PlanPreview {
     pub lines: Vec<String>,
     /// At least one unit cannot be placed.
     pub has_unplaceable_unit: bool,
+    /// Hashes of the new unit files and of those that they replace. The lines do not show their content.
+    pub file_hashes: Vec<String>,
 }
 
 impl PlanPreview {
@@ -47,12 +49,13 @@ impl PlanPreview {
         Self {
             lines: actions.iter().map(line).collect(),
             has_unplaceable_unit: actions.iter().any(is_unplaceable),
+            file_hashes: Vec::new(),
         }
     }
 
     /// Returns a short hash that identifies this plan. `--dry-run` prints it, and the user can pass it to `--if-plan`.
     pub fn id(&self) -> String {
-        plan_id(&self.lines.join("\n"))
+        plan_id(&(self.lines.join("\n") + &self.file_hashes.concat()))
     }
 }
 

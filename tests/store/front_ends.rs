@@ -351,3 +351,19 @@ async fn an_edit_does_not_undo_a_change_that_the_user_has_not_seen() {
     let stopped = stop.apply_one(&fixture.client).await.expect("a stop").after.expect("a record");
     assert_eq!((stopped.desired, stopped.hash), (Loaded, unitfile::hash(OTHER)));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_plan_of_a_start_covers_the_content_of_its_file() {
+    let fixture = Fixture::new().await;
+    fixture.reset().await;
+    let start = |flag: &str, text| {
+        fixture
+            .run(&format!("muster unit start --replace {flag} ./free.service"), Some(("free.service", text)))
+    };
+    let (_, printed) = start("--dry-run", OTHER);
+    let id = printed.split_whitespace().skip_while(|word| *word != "--if-plan").nth(1).expect("a plan id");
+    let flags = format!("--no-block --if-plan {id}");
+    assert!(!start(&flags, "[Service]\nExecStart=/bin/sleep 1\n").0);
+    let (is_applied, printed) = start(&flags, OTHER);
+    assert!(is_applied, "{printed}");
+}

@@ -56,6 +56,9 @@ impl Plan {
         }
         let mut preview = PlanPreview::new(cluster, &actions);
         preview.lines.splice(0..0, lines);
+        for effect in self.effects.iter().filter(|it| it.new_file().is_some()) {
+            preview.file_hashes.extend(effect.before.iter().chain(&effect.after).map(|it| it.hash.clone()));
+        }
         if !preview.lines.is_empty() {
             preview.lines.extend(notes.iter().map(|(unit, note)| format!("{unit}: {note}")));
         }
