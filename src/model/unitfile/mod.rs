@@ -5,6 +5,7 @@
 
 pub mod attached_files;
 pub mod lint;
+pub mod passwords;
 pub mod quadlet;
 pub mod reserved_units;
 pub mod secret_versions;

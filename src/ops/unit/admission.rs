@@ -9,6 +9,7 @@ use crate::cluster::machine_infos;
 use crate::ids::UnitName;
 use crate::model;
 use crate::model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
+use crate::model::unitfile::passwords::password_warnings;
 use crate::model::unitfile::reserved_units::reserved_name_reason;
 use crate::model::unitfile::{self, lint};
 use crate::ops::conditions::check_conditions;
@@ -56,6 +57,8 @@ pub(super) async fn admit(
     let mut warnings = check_conditions(client, &submitted).await?;
     require_credential_support(client, &offered).await?;
     for effect in offered {
+        let passwords = effect.new_file().into_iter().flat_map(|file| password_warnings(&file.text));
+        warnings.extend(passwords.map(|warning| format!("{}: {warning}", effect.change.unit)));
         require_unscheduled_timer_service(client, effect, effects).await?;
         if effect.change.request == UnitCommand::Submit && effect.change.unit.is_template() {
             warnings.extend(outdated_instances_warning(records, effect, &names));

@@ -1,0 +1,91 @@
+//! Finds passwords in the text of a unit, which every machine and viewer can read. No warning repeats a value.
+
+use std::collections::BTreeSet;
+
+use crate::model::unitfile;
+
+/// Endings of the names of variables that usually hold a password.
+const NAME_ENDINGS: [&str; 16] = [
+    "PASSWORD",
+    "PASSWD",
+    "PASSPHRASE",
+    "_PASS",
+    "_PWD",
+    "_PW",
+    "SECRET",
+    "TOKEN",
+    "APIKEY",
+    "API_KEY",
+    "APP_KEY",
+    "ACCESS_KEY",
+    "ENCRYPTION_KEY",
+    "PRIVATE_KEY",
+    "SECRET_KEY",
+    "SECRET_KEY_BASE",
+];
+
+const MAX_LISTED_VARIABLES: usize = 5;
+
+pub fn password_warnings(text: &str) -> Vec<String> {
+    let entries = unitfile::parse(text).unwrap_or_default();
+    let values =
+        |key: &'static str| entries.iter().filter(move |it| it.key == key).map(|it| it.value.as_str());
+    let mut warnings = Vec::new();
+    if values("SetCredential").any(|value| !value.is_empty()) {
+        warnings.push("every machine and viewer can read the value of SetCredential=; store it with `muster secret set` and use Secret=".into());
+    }
+    let assignments = values("Environment").flat_map(str::split_whitespace);
+    let names: BTreeSet<&str> = assignments.filter_map(password_variable).collect();
+    if !names.is_empty() {
+        let verb = if names.len() == 1 { "looks like a password" } else { "look like passwords" };
+        let more = if names.len() > MAX_LISTED_VARIABLES { " and others" } else { "" };
+        let names = Vec::from_iter(names.into_iter().take(MAX_LISTED_VARIABLES)).join(", ");
+        warnings.push(format!(
+            "{names}{more} {verb}, which every machine and viewer can read; use `muster secret set` with Secret= or \
+             SecretEnvironment="
+        ));
+    }
+    warnings
+}
+
+/// Returns the name in `NAME=VALUE` if the value is probably a password, and no path, reference or switch.
+fn password_variable(assignment: &str) -> Option<&str> {
+    let (name, value) = assignment.split_once('=')?;
+    let [name, value] =
+        [name.trim_start_matches("export "), value].map(|it| it.trim().trim_matches(['"', '\'']));
+    let is_literal =
+        |value: &str| !value.is_empty() && !["/", "%d", "${", "file:"].iter().any(|it| value.starts_with(it));
+    let upper = format!("_{}", name.to_ascii_uppercase());
+    let is_named_so = NAME_ENDINGS.iter().any(|ending| upper.ends_with(ending))
+        && is_literal(value)
+        && unitfile::parse_bool(value).is_none();
+    let is_in_url =
+        url::Url::parse(value).is_ok_and(|url| url.password().is_some_and(|it| !it.starts_with('$')));
+    let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    (is_name && (is_named_so || is_in_url)).then_some(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passwords_are_named_without_their_values() {
+        for line in [
+            "SetCredential=db:hunter2",
+            "Environment=A=1 \"db_password=hunter2 x\"",
+            "Environment=PASS='hunter2'",
+            "Environment=DB=postgres://app:hunter2@db/app",
+        ] {
+            let warnings = password_warnings(&format!("[Service]\n{line}")).concat();
+            assert!(warnings.contains("Secret=") && !warnings.contains("hunter2"), "{line}: {warnings}");
+        }
+    }
+
+    #[test]
+    fn paths_switches_and_similar_names_give_no_warning() {
+        let text = "[Service]\nSetCredentialEncrypted=a:b\nEnvironment=PASSWORD_FILE=a TOKEN=%d/a BYPASS=a SECRET= \
+                    ALLOW_EMPTY_PASSWORD=yes PWD=/ DB=postgres://app@db:5432/app";
+        assert_eq!(password_warnings(text), [""; 0]);
+    }
+}
