@@ -28,6 +28,8 @@ use crate::world::{EventKind, World, now, record, seconds};
 const MAX_STALENESS: Duration = seconds(90);
 /// The same without faults.
 const NORMAL_STALENESS: Duration = seconds(1);
+/// Longest time without faults from the recovery of a copy to its heartbeat.
+const HEALTH_CHECK_DELAY: Duration = seconds(4);
 
 /// The past of one unit on one machine.
 #[derive(Default)]
@@ -44,6 +46,7 @@ pub struct CopyHistory {
     pub exits: Vec<(u64, i32)>,
     pub last_event: Option<UnitEvent>,
     pub began_at: Duration,
+    healthy_at: Duration,
 }
 
 #[derive(Default)]
@@ -190,7 +193,10 @@ impl World {
         match event {
             UnitEvent::Began(origin) => self.check_start(number, unit, origin, spec),
             UnitEvent::Active => {}
-            UnitEvent::Healthy => drop(self.history.disrupted.remove(unit)),
+            UnitEvent::Healthy => {
+                copy.healthy_at = now();
+                self.history.disrupted.remove(unit);
+            }
             UnitEvent::Exited(status) => {
                 copy.exits.push((spec.generation, status));
                 self.history.note_unit_failure(unit);
@@ -267,8 +273,10 @@ impl World {
             .template()
             .and_then(|it| self.store.read::<UnitRecord>(&model::unit_record_key(&it))?.update)
             .is_some();
+        // A copy that has not passed a check yet is not in discovery, and does not delay its move.
+        let is_announced = now() > self.history.copy(number, unit).healthy_at + HEALTH_CHECK_DELAY;
         require!(
-            !(is_handover && is_calm) || is_updated,
+            !(is_handover && is_calm && is_announced) || is_updated,
             "S5: m{number} stops {unit} before its successor is healthy"
         );
         self.history
