@@ -48,6 +48,7 @@ const PURE_MODULES: &[&str] = &[
     "lock/queue",
     "ops/folder/plan",
     "ops/unit/change",
+    "status/problems/",
     "timeline/explain",
     "timeline/interpret/",
 ];

@@ -30,6 +30,8 @@ pub fn unit_state(
         refused: false,
         drift: Vec::new(),
         heartbeat_lost_at: None,
+        failing_check: None,
+        crash_loop: None,
         failed_moves: FailedMoves::new(),
         error: problem.into(),
     }
@@ -54,6 +56,8 @@ pub fn not_installed_state(problem: &str) -> UnitState {
         refused: false,
         drift: Vec::new(),
         heartbeat_lost_at: None,
+        failing_check: None,
+        crash_loop: None,
         failed_moves: FailedMoves::new(),
         error: problem.into(),
     }

@@ -12,7 +12,8 @@ use crate::model::records::unit::DesiredUnitState;
 use crate::model::{RecordTime, replicas};
 use crate::reboot::overview::{MachineRebootStatus, PatchSummary, RebootGroupStatus};
 use crate::status::machines::{machine_needs_attention, machine_note};
-use crate::status::members::{MemberRow, unhealthy_members_problem};
+use crate::status::members::MemberRow;
+use crate::status::problems::unhealthy_members_problem;
 use crate::status::{ClusterView, UnitRow, problems};
 use crate::timeline::{EventKind, Severity, State, TimelineEvent};
 

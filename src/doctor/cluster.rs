@@ -18,7 +18,7 @@ use crate::model::REBOOT_DIR;
 use crate::model::records::patch::PATCH_DIR;
 use crate::model::records::reboot::{RebootGroup, RebootdInfo, parse_group_from_key, parse_rebootd_info_key};
 use crate::status::ClusterView;
-use crate::status::problems::reboot_request_command_line;
+use crate::status::problems::{Problem, abridge, reboot_request_command_line};
 use crate::status::report::fetch;
 use crate::status::report::health::{OverallHealth, assess_health};
 
@@ -69,7 +69,6 @@ pub(super) async fn check_cluster(source: &impl SettingsSource) -> Vec<Finding> 
     findings.extend(check_clocks(&client, &members).await);
     if let Ok(view) = ClusterView::load_units(&client).await {
         findings.extend(check_agent_ports(&view).await);
-        findings.extend(view.machines.values().filter_map(check_agent_stopped));
         findings.push(check_versions(&view));
     }
     findings.extend(records::check_records(&client).await);
@@ -79,16 +78,16 @@ pub(super) async fn check_cluster(source: &impl SettingsSource) -> Vec<Finding> 
         Some(user_client) => fetch_problems(user_client).await,
         None => None,
     };
+    if problems.is_none() {
+        findings.extend(problem_findings(&Box::pin(fetch_problems(&client)).await.unwrap_or_default()));
+    }
     findings.extend(match problems {
         None => vec![Finding::unknown(
             "cluster",
-            "units and reboots not checked: run `muster doctor` as root on a store member",
+            "other machines and their certificates not checked: run `muster doctor` as root on a store member",
         )],
         Some(problems) if problems.is_empty() => vec![Finding::ok("cluster", "healthy")],
-        Some(problems) => problems
-            .into_iter()
-            .map(|problem| Finding::failed("cluster", problem, "run `muster status` for details"))
-            .collect(),
+        Some(problems) => problem_findings(&problems),
     });
     findings
 }
@@ -150,19 +149,18 @@ async fn check_agent_ports(view: &ClusterView) -> Vec<Finding> {
      read locally").await
 }
 
-/// Returns a failed check if the store marks a machine's agent as stopped.
-///
-/// Muster 0.1 could set this mark while the agent was still running. `systemctl start` would then do nothing, so the
-/// suggested fix is `systemctl restart`.
-fn check_agent_stopped(info: &crate::model::records::machine::MachineInfo) -> Option<Finding> {
-    let name = &info.hostname;
-    info.agent_stopped.then(|| {
-        Finding::failed(
-            "cluster",
-            format!("the agent of {name} is marked as stopped"),
-            format!("run systemctl restart muster-agent on {name}"),
-        )
-    })
+fn problem_findings(problems: &[Problem]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (listed, omitted) in abridge(problems) {
+        findings.extend(listed.iter().map(|problem| {
+            let command = if problem.command.is_empty() { "muster status" } else { &problem.command };
+            Finding::failed("cluster", problem.text_with_time(), format!("run `{command}`"))
+        }));
+        findings.extend((omitted > 0).then(|| {
+            Finding::failed("cluster", format!("{omitted} more like this"), "run `muster status --all`")
+        }));
+    }
+    findings
 }
 
 /// Reports members whose clocks differ from this machine's.
@@ -249,8 +247,8 @@ async fn check_rebootd_reports(client: &Client) -> Vec<Finding> {
     findings
 }
 
-/// Returns one sentence per cluster problem, or `None` if access is denied.
-pub async fn fetch_problems(client: &Client) -> Option<Vec<String>> {
+/// Returns the cluster's problems, or `None` if access is denied.
+pub async fn fetch_problems(client: &Client) -> Option<Vec<Problem>> {
     let report = fetch::fetch_report(client, &RebootGroup::default()).await;
     let (health, problems) = assess_health(&report, wall_time());
     (health != OverallHealth::Refused && !report.is_access_denied).then_some(problems)

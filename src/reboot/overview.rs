@@ -92,6 +92,9 @@ pub struct RebootGroupStatus {
 pub struct PatchSummary {
     pub text: String,
     pub stopped: bool,
+    /// The machine whose failure has stopped the rollout.
+    #[serde(skip)]
+    pub stopped_by: Option<MachineId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,6 +130,11 @@ impl MachineRebootStatus {
     pub fn is_newly_requested(&self, now: Timestamp) -> bool {
         self.phase == PHASE_REQUESTED
             && self.since.is_some_and(|since| since.age_seconds(now) < REQUEST_PICKUP_GRACE_SECONDS)
+    }
+
+    /// Returns whether rebootd should have picked up the machine's reboot request by now, but has not.
+    pub fn is_request_ignored(&self, now: Timestamp) -> bool {
+        self.phase == PHASE_REQUESTED && !self.is_newly_requested(now)
     }
 
     /// Whether a reboot is requested or in progress.
@@ -319,15 +327,17 @@ async fn read_patch_summary(
 ) -> Result<Option<PatchSummary>, RebootError> {
     let records = PatchRecords::new(client, group);
     match records.read::<RolloutProgress>(&records.progress_key()).await {
-        Ok(read) => Ok(read
-            .filter(|(it, _)| it.is_active())
-            .map(|(it, _)| PatchSummary { text: it.describe(), stopped: it.stop.is_some() })),
+        Ok(read) => Ok(read.filter(|(it, _)| it.is_active()).map(|(it, _)| PatchSummary {
+            text: it.describe(),
+            stopped: it.stop.is_some(),
+            stopped_by: it.stop.and_then(|stop| stop.machine),
+        })),
         // The roles of version 0.2 allow no rollouts.
         Err(error) if error.is_denied() => Ok(None),
         Err(PatchRecordError::Store(cause)) => {
             Err(RebootError::Store { doing: "read the patch rollout", cause })
         }
-        Err(invalid) => Ok(Some(PatchSummary { text: invalid.to_string(), stopped: true })),
+        Err(invalid) => Ok(Some(PatchSummary { text: invalid.to_string(), stopped: true, stopped_by: None })),
     }
 }
 

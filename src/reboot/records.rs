@@ -20,7 +20,7 @@ use crate::model::{MACHINES_DIR, REBOOT_DIR, machine_info_key};
 pub type WithStoreIndex<T> = (T, u64);
 
 /// Possibly stale copy of the reboot records and the registered machines. Use it only for display.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct RebootRecordsSnapshot {
     reboots: Arc<DirectoryTree>,
     /// The unparsed `MachineInfo` of each registered machine.

@@ -1,7 +1,8 @@
 //! Describes units that wait for a key, a heartbeat or another unit.
 
+use jiff::Timestamp;
+
 use super::view::ClusterView;
-use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::records::conditions::{ConditionState, WaitKind};
 use crate::model::records::unit::DesiredUnitState;
@@ -35,7 +36,12 @@ pub fn condition_note(view: &ClusterView, unit: &UnitName, id: &MachineId) -> Op
 }
 
 /// Returns whether a unit's wait is a problem, or `None` if the unit neither waits nor lacks a right.
-pub fn is_wait_a_problem(view: &ClusterView, unit: &UnitName, id: &MachineId) -> Option<bool> {
+pub fn is_wait_a_problem(
+    view: &ClusterView,
+    unit: &UnitName,
+    id: &MachineId,
+    now: Timestamp,
+) -> Option<bool> {
     let state = condition_state(view, unit, id)?;
     let Some(wait) = &state.waits_for else {
         return (!state.restart_pending && !state.obstacle.is_empty()).then_some(true);
@@ -44,7 +50,7 @@ pub fn is_wait_a_problem(view: &ClusterView, unit: &UnitName, id: &MachineId) ->
         // With a permit, an old copy runs in place of the one that was asked for.
         WaitKind::Idle if state.permit.is_none() => false,
         WaitKind::Idle | WaitKind::Transient | WaitKind::Dependency => {
-            wait.since.age_seconds(wall_time()) > LONG_WAIT_SECONDS
+            wait.since.age_seconds(now) > LONG_WAIT_SECONDS
         }
         WaitKind::Error => true,
     })

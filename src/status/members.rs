@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::problems::format_affected_summary;
 use crate::client::{Client, ClientError, MemberInfo, MemberStatus, Reachability, ReportedMemberRole};
 use crate::model::records::reboot::RebootGroup;
 
@@ -47,13 +46,6 @@ impl From<&MemberStatus> for MemberRow {
 /// Returns the name to display. A member that has never started has only peer URLs.
 pub fn member_name(name: &str, peer_urls: &[String]) -> String {
     if name.is_empty() { peer_urls.join(",") } else { name.into() }
-}
-
-/// Sums up the unhealthy members, given each member's name and whether it is healthy.
-pub fn unhealthy_members_problem(members: impl ExactSizeIterator<Item = (String, bool)>) -> Option<String> {
-    let total = members.len();
-    let unhealthy = members.filter(|(_, is_healthy)| !is_healthy).map(|(name, _)| name);
-    format_affected_summary(unhealthy.collect(), total, "member", "is unhealthy", "are unhealthy")
 }
 
 /// Returns whether the store answers a linearizable read in time.

@@ -1,7 +1,7 @@
 //! The cluster's state, prepared for display. The commands and the dashboard share this module, so their output agrees.
 //!
 //! - [`ClusterView`] holds the parsed records of units and machines.
-//! - [`unit_rows`], [`job_status`], [`update_status`] and [`machines`] explain each state; [`problems`] sums them up.
+//! - [`unit_rows`], [`job_status`], [`update_status`] and [`machines`] explain each state; [`problems`] lists what is wrong.
 //! - [`progress`], [`drain`] and [`run_now`] tell how far a request has come.
 //! - [`log_entry`] parses the logs that agents serve; [`logs`] merges those of many machines.
 //! - [`report`] gathers everything that `muster status` shows, including the health of the store's [`members`].

@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
-use super::conditions::{condition_note, is_wait_a_problem};
-use super::job_status::{has_job_failed, job_note, job_state, next_run_text};
+use super::conditions::condition_note;
+use super::job_status::{job_note, job_state, next_run_text};
+use super::problems::{ProblemKind, adopted_fault, copy_fault, health_note};
 use super::update_status;
 use super::view::ClusterView;
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::ActiveState;
 use crate::model::records::adoption::AdoptedUnit;
-use crate::model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState, describe_exit};
+use crate::model::records::unit::{DesiredUnitState, UnitRecord, UnitState, describe_exit};
 use crate::model::replicas;
 
 /// One row of `muster unit ls`: a unit on one machine, or an unplaced unit.
@@ -30,8 +31,8 @@ pub struct UnitRow {
     pub note: String,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub adopted: bool,
-    #[serde(skip)]
-    is_adopted_and_unhealthy: bool,
+    #[serde(rename = "problem_kind", skip_serializing_if = "Option::is_none")]
+    problem: Option<ProblemKind>,
 }
 
 impl UnitRow {
@@ -49,36 +50,20 @@ impl UnitRow {
         self.state.is_none() && (self.unit.is_template() || self.desired == Some(DesiredUnitState::Inactive))
     }
 
-    /// Whether the unit has failed, or should run but is neither running nor starting.
+    /// Whether this copy of the unit has a [problem](super::problems).
     pub fn needs_attention(&self, view: &ClusterView) -> bool {
-        if self.adopted {
-            return self.is_adopted_and_unhealthy;
+        self.problem.is_some() || self.state.is_none() && view.parse_errors.contains_key(&self.unit)
+    }
+
+    /// Returns systemd's state of the copy, unless Muster knows better. Only a healthy copy is `active`.
+    pub fn state_word(&self) -> &str {
+        match (self.problem, &self.state) {
+            (Some(ProblemKind::UnitUnhealthy), _) => "unhealthy",
+            (Some(ProblemKind::UnitRestarting), _) => "restarting",
+            (_, None) => "pending",
+            (_, Some(state)) if state.active.is_running() && state.failing_check.is_some() => "starting",
+            (_, Some(state)) => state.active.as_str(),
         }
-        let record = view.units.get(&self.unit);
-        let should_run = self.desired == Some(DesiredUnitState::Launched)
-            && !self.unit.is_template()
-            && !view.is_finished(&self.unit);
-        let machine = self.machine.as_ref().filter(|id| should_run && view.machines.contains_key(*id));
-        if let Some(is_problem) = machine.and_then(|id| is_wait_a_problem(view, &self.unit, id)) {
-            return is_problem || self.state.as_ref().is_some_and(|state| !state.error.is_empty());
-        }
-        let Some(state) = &self.state else {
-            let has_reason = |record: &PlacementRecord| record.machine.is_none() && !record.reason.is_empty();
-            let is_lost = self.machine.as_ref().is_some_and(|id| !view.machines.contains_key(id));
-            let is_unplaced = view.placements.get(&self.unit).is_some_and(has_reason);
-            return view.parse_errors.contains_key(&self.unit) || should_run && (is_lost || is_unplaced);
-        };
-        if let Some(job) = job_state(view, &self.unit) {
-            return should_run && has_job_failed(job) || !state.error.is_empty();
-        }
-        let is_here = record.is_some_and(|record| record.options.global)
-            || view.placed_on(&self.unit) == self.machine.as_ref();
-        let has_ended = state.active.is_inactive() && !state.finished;
-        let is_up_to_date = record.is_some_and(|record| state.unit_generation >= record.generation);
-        state.active.is_failed()
-            || state.sub == "auto-restart"
-            || !state.error.is_empty()
-            || should_run && is_here && has_ended && is_up_to_date
     }
 }
 
@@ -122,7 +107,7 @@ pub fn rows_of_units(view: &ClusterView, units: &BTreeSet<UnitName>, all: bool) 
             state: None,
             note,
             adopted: false,
-            is_adopted_and_unhealthy: false,
+            problem: None,
         });
     }
     rows.extend(view.adopted.iter().filter(|it| units.contains(&it.unit)).map(|adopted| UnitRow {
@@ -133,7 +118,7 @@ pub fn rows_of_units(view: &ClusterView, units: &BTreeSet<UnitName>, all: bool) 
         state: adopted.report.as_ref().map(|report| report.state.clone()),
         note: adoption_note(view, adopted),
         adopted: true,
-        is_adopted_and_unhealthy: !adopted.is_healthy(),
+        problem: adopted_fault(view, adopted).map(|fault| fault.kind),
     }));
     rows.sort_by(|a, b| (&a.unit, &a.machine).cmp(&(&b.unit, &b.machine)));
     rows
@@ -155,7 +140,7 @@ fn row_from_unit_state(
         state: Some(state.clone()),
         note: note_cell(view, unit, record, id, state),
         adopted: false,
-        is_adopted_and_unhealthy: false,
+        problem: copy_fault(view, unit, Some(id), wall_time()).map(|fault| fault.kind),
     }
 }
 
@@ -170,7 +155,10 @@ fn note_cell(
 ) -> String {
     let explanation = explain_unit_state(view, unit, record, id, state);
     let drift = (!state.drift.is_empty()).then(|| format!("drift: {}", state.drift.join(", ")));
-    let notes: Vec<String> = [explanation].into_iter().filter(|note| !note.is_empty()).chain(drift).collect();
+    let starting = state.failing_check.as_ref().map(|check| format!("starting: check {}", check.error));
+    let health = health_note(view, unit, id, wall_time()).or(starting).unwrap_or_default();
+    let notes: Vec<String> =
+        [health, explanation].into_iter().filter(|note| !note.is_empty()).chain(drift).collect();
     notes.join("; ")
 }
 
@@ -256,6 +244,7 @@ fn row_without_unit_state(view: &ClusterView, unit: &UnitName, record: &UnitReco
         },
         None => pending_reason(view, unit),
     };
+    let problem = copy_fault(view, unit, machine.as_ref(), wall_time()).map(|fault| fault.kind);
     let hostname = machine.as_ref().and_then(|id| view.machines.get(id)).map(|info| info.hostname.clone());
     UnitRow {
         unit: unit.clone(),
@@ -265,13 +254,14 @@ fn row_without_unit_state(view: &ClusterView, unit: &UnitName, record: &UnitReco
         state: None,
         note,
         adopted: false,
-        is_adopted_and_unhealthy: false,
+        problem,
     }
 }
 
 fn pending_reason(view: &ClusterView, unit: &UnitName) -> String {
     match view.placements.get(unit) {
         Some(record) if !record.reason.is_empty() => record.reason.clone(),
+        _ if view.machines.is_empty() => "no machine is present".into(),
         _ => "not placed yet".into(),
     }
 }

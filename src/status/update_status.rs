@@ -105,6 +105,17 @@ impl UpdateStatus {
         self.is_blocked || !matches!(self.state, UpdateState::Running | UpdateState::Reverting)
     }
 
+    /// Describes a failed update, without advice.
+    pub fn failure_summary(&self) -> String {
+        let (new, old) = (revision_name(self.revision), revision_name(self.stable_revision));
+        let revert = match self.state {
+            UpdateState::Reverting => format!(" and is being reverted to {old}"),
+            UpdateState::Reverted => format!(" and was reverted to {old}"),
+            _ => String::new(),
+        };
+        format!("update to {new} failed{revert}: {}", self.failure)
+    }
+
     pub fn summary(&self) -> String {
         let Self { unit, replicas, updated, waiting_for, failure, .. } = self;
         let (new, old) = (revision_name(self.revision), revision_name(self.stable_revision));
@@ -120,8 +131,8 @@ impl UpdateStatus {
             UpdateState::Reverting => {
                 format!("reverting to {old}, because {failure}; waiting for {waiting_for}")
             }
-            UpdateState::Reverted => format!("update to {new} failed and was reverted to {old}: {failure}"),
-            UpdateState::Failed => format!("update to {new} failed: {failure}; {count}; {resume}"),
+            UpdateState::Reverted => self.failure_summary(),
+            UpdateState::Failed => format!("{}; {count}; {resume}", self.failure_summary()),
         }
     }
 }

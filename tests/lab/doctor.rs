@@ -63,7 +63,7 @@ fn doctor_diagnoses_faults_and_suggests_working_fixes() {
     let status = one.run(&["muster", "status"]);
     let output = String::from_utf8_lossy(&status.stdout).into_owned();
     assert_eq!(status.status.code(), Some(1), "{output}");
-    assert!(output.starts_with("Degraded") && output.contains("1 of 3 members is unhealthy: m3"), "{output}");
+    assert!(output.starts_with("Degraded") && output.contains("store member m3 is unreachable"), "{output}");
     // The store restarts in a loop because its port is in use.
     let port_holder = ["systemd-socket-activate", "--accept", "--listen=2379", "/bin/cat"];
     three.ok(&[&["systemd-run", "--unit=thief"], &port_holder[..]].concat());

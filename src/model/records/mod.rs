@@ -4,6 +4,7 @@ pub mod adoption;
 pub mod budget;
 pub mod certificate;
 pub mod conditions;
+pub mod health;
 pub mod heartbeat;
 pub mod job;
 pub(super) mod key;

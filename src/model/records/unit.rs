@@ -10,6 +10,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::ActiveState;
 
 use super::conditions::ConditionState;
+use super::health::{CrashLoop, FailingCheck};
 use super::job::JobState;
 use crate::model::RecordTime;
 use crate::model::options::UnitOptions;
@@ -400,6 +401,10 @@ pub struct UnitState {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "lost")]
     pub heartbeat_lost_at: Option<RecordTime>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failing_check: Option<Box<FailingCheck>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub crash_loop: Option<Box<CrashLoop>>,
     /// Set by the machine that a unit is leaving, while its copy waits for a healthy successor.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub failed_moves: FailedMoves,
@@ -416,6 +421,11 @@ pub type FailedMoves = BTreeMap<MachineId, String>;
 pub const UNMET_CONDITION_PREFIX: &str = "not started: ";
 
 impl UnitState {
+    /// Returns the failing health check, unless the unit is within its start period.
+    pub fn unhealthy_check(&self) -> Option<&FailingCheck> {
+        self.failing_check.as_deref().filter(|check| !check.starting)
+    }
+
     /// Returns whether the machine refused to load this cluster unit because of its name. The name is either reserved or
     /// already used by a unit installed on the machine. The systemd state fields then hold only placeholders.
     pub fn is_name_refused(&self) -> bool {
@@ -487,6 +497,8 @@ mod tests {
             refused: false,
             drift: Vec::new(),
             heartbeat_lost_at: None,
+            failing_check: None,
+            crash_loop: None,
             failed_moves: FailedMoves::new(),
             error: String::new(),
         };

@@ -8,15 +8,19 @@ use url::Url;
 use super::{MachinesAndUnits, MemberReport, ReportPart, StatusReport};
 use crate::client::{Client, ClientError};
 use crate::cluster::Snapshot;
+use crate::cluster::patch::child_names;
 use crate::enrollment::EnrollmentError;
 use crate::enrollment::certificates::{ca_warnings, indicates_machine_removed, is_rejected_by_members};
 use crate::heartbeat::HeartbeatError;
 use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
+use crate::model::REBOOT_DIR;
 use crate::model::records::reboot::RebootGroup;
 use crate::reboot::RebootError;
 use crate::reboot::member_probe::probe_members;
 use crate::reboot::overview::RebootGroupStatus;
-use crate::status::problems::store_warnings;
+use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
+use crate::status::members::member_name;
+use crate::status::problems::{MemberHealth, StoreHealth};
 use crate::status::{ALL_RECORDS, ClusterView};
 
 /// Fetches the status report. If one part cannot be read, the report contains the error in its place.
@@ -25,33 +29,61 @@ pub async fn fetch_report(client: &Client, group: &RebootGroup) -> StatusReport 
         Ok(MachinesAndUnits::new(ClusterView::new(Snapshot::load_permitted(client, ALL_RECORDS).await?)))
     };
     let heartbeats = async { list_heartbeats(client, None).await.map(|listing| listing.heartbeats) };
-    build_report(client, cluster, RebootGroupStatus::read(client, group), heartbeats, ca_warnings(client))
-        .await
+    let reboots = async {
+        let (names, _) = child_names(client, REBOOT_DIR)
+            .await
+            .map_err(|cause| RebootError::Store { doing: "list the reboot groups", cause: cause.into() })?;
+        let groups = names.iter().filter_map(|name| RebootGroup::from_key_component(name)).collect();
+        read_reboot_groups(client, group, &groups, None).await
+    };
+    build_report(client, cluster, Box::pin(reboots), heartbeats, ca_warnings(client)).await
+}
+
+/// The status of the reboot group that a report shows, and of the others.
+pub(super) type RebootGroups = (RebootGroupStatus, Vec<RebootGroupStatus>);
+
+pub(super) async fn read_reboot_groups(
+    client: &Client,
+    shown: &RebootGroup,
+    all: &BTreeSet<RebootGroup>,
+    snapshot: Option<RebootRecordsSnapshot>,
+) -> Result<RebootGroups, RebootError> {
+    let records = |group: &RebootGroup| {
+        RebootRecords::new(client.clone(), group.clone()).with_snapshot(snapshot.clone())
+    };
+    let (status, mut others) = (RebootGroupStatus::read_from(client, &records(shown)).await?, Vec::new());
+    for group in all {
+        if group == shown {
+            continue;
+        }
+        match RebootGroupStatus::read_from(client, &records(group)).await {
+            Ok(other) => others.push(other),
+            Err(error @ RebootError::Store { .. }) => return Err(error),
+            // The group has no lock, or has an invalid record, which is a problem of its own.
+            Err(_) => {}
+        }
+    }
+    Ok((status, others))
 }
 
 /// Builds the status report. Probes the store's members concurrently with reading the other parts of the report.
-pub async fn build_report(
+pub(super) async fn build_report(
     client: &Client,
     cluster: impl Future<Output = Result<MachinesAndUnits, ClientError>>,
-    reboot: impl Future<Output = Result<RebootGroupStatus, RebootError>>,
+    reboot: impl Future<Output = Result<RebootGroups, RebootError>>,
     heartbeats: impl Future<Output = Result<Vec<HeartbeatStatus>, HeartbeatError>>,
     ca_warnings: impl Future<Output = Result<Vec<String>, EnrollmentError>>,
 ) -> StatusReport {
-    let (members, cluster, reboot, heartbeats, ca_warnings, statuses) = tokio::join!(
-        fetch_member_reports(client),
-        cluster,
-        reboot,
-        heartbeats,
-        ca_warnings,
-        client.member_statuses()
-    );
+    let (members, cluster, reboot, heartbeats, ca_warnings) =
+        tokio::join!(fetch_member_reports(client), cluster, reboot, heartbeats, ca_warnings);
     let denied = matches!(&reboot, Err(RebootError::Store { cause, .. }) if cause.is_denied())
         || indicates_machine_removed(&members);
+    let ((members, store), (reboot, other_reboot_groups)) = (split(members), split(reboot));
     let mut report = StatusReport {
         // Ignore errors: the store may have no cluster CA, or the user may lack permission to read its records.
         ca_warnings: ca_warnings.unwrap_or_default(),
-        // Ignore errors: the `members` part already reports an unreachable store.
-        store_warnings: statuses.ok().flatten().as_ref().map(store_warnings).unwrap_or_default(),
+        store,
+        other_reboot_groups,
         is_access_denied: denied,
         fault: members.as_ref().err().or(cluster.as_ref().err()).and_then(ClientError::fault),
         members: ReportPart::from(members),
@@ -66,19 +98,46 @@ pub async fn build_report(
     report
 }
 
-async fn fetch_member_reports(client: &Client) -> Result<Vec<MemberReport>, ClientError> {
+fn split<A, B: Default, E>(result: Result<(A, B), E>) -> (Result<A, E>, B) {
+    result.map_or_else(|error| (Err(error), B::default()), |(first, second)| (Ok(first), second))
+}
+
+async fn fetch_member_reports(client: &Client) -> Result<(Vec<MemberReport>, StoreHealth), ClientError> {
     let no_addresses = BTreeSet::new();
-    let (members, leader, probes) =
-        tokio::join!(client.members(), client.leader(), probe_members(client, &no_addresses));
+    let (members, leader, probes, statuses) = tokio::join!(
+        client.members(),
+        client.leader(),
+        probe_members(client, &no_addresses),
+        client.member_statuses()
+    );
     // A missing leader is not an error: the table just marks no member as leader.
-    let leader = leader.ok().map(|member| member.id);
-    let mut reports = super::member_reports(&members?, leader.as_deref(), &probes?);
-    join_all(reports.iter_mut().filter(|member_report| member_report.healthy).map(async |member_report| {
-        let url = member_report.client_urls.iter().find(|url| url.starts_with("https"));
-        let Some(url) = url.and_then(|url| Url::parse(url).ok()) else { return };
-        member_report.certificate_expires_at =
-            client.server_certificate(&url).await.map(|certificate| certificate.not_after);
-    }))
-    .await;
-    Ok(reports)
+    let (members, leader) = (members?, leader.ok().map(|member| member.id));
+    let mut reports = super::member_reports(&members, leader.as_deref(), &probes?);
+    let validities: Vec<_> = reports.iter().map(|report| certificate_validity(client, report)).collect();
+    let validities = join_all(validities).await;
+    // etcd reports no statuses.
+    let mut store = statuses.ok().flatten().as_ref().map(StoreHealth::from_statuses).unwrap_or_default();
+    let reported = std::mem::take(&mut store.members);
+    let has_quorum = reports.iter().any(|report| report.healthy);
+    for (report, certificate_validity) in reports.iter_mut().zip(validities) {
+        report.certificate_expires_at = certificate_validity.map(|(_, end)| end);
+        let status = reported.iter().find(|it| it.id == report.id);
+        let is_listed_as_voter = members.iter().any(|it| it.id == report.id && !it.is_learner);
+        store.members.push(MemberHealth {
+            id: report.id.clone(),
+            name: member_name(&report.name, &report.peer_urls),
+            is_voter: status.map_or(is_listed_as_voter, |it| it.is_voter),
+            // Without a quorum, even a member that answers is not healthy.
+            is_reachable: report.healthy || !has_quorum && report.index.is_some(),
+            slow_round_trip_ms: status.and_then(|it| it.slow_round_trip_ms),
+            certificate_validity,
+        });
+    }
+    Ok((reports, store))
+}
+
+async fn certificate_validity(client: &Client, member: &MemberReport) -> Option<(i64, i64)> {
+    let url = member.client_urls.iter().find(|url| member.healthy && url.starts_with("https"))?;
+    let certificate = client.server_certificate(&Url::parse(url).ok()?).await?;
+    Some((certificate.not_before, certificate.not_after))
 }

@@ -6,15 +6,12 @@ use serde::Serialize;
 use super::{ReportPart, StatusReport};
 use crate::client::StoreFault;
 use crate::enrollment::certificates::MACHINE_REMOVED_MESSAGE;
-use crate::status::invalid_records::invalid_record_problems;
-use crate::status::members::{member_name, unhealthy_members_problem};
 use crate::status::problems::{
-    stopped_patch_problem, stuck_reboot_problems, unavailable_machines_problem, units_not_running_problem,
-    unknown_units_problem,
+    Problem, ProblemKind, ProblemSources, ProblemSubject, StoreHealth, list_problems, sort_problems,
 };
 
-const NO_QUORUM_MESSAGE: &str = "the store responds but cannot serve reads: too few members are running or can reach each other; run `muster member \
- ls` for details";
+const NO_QUORUM_MESSAGE: &str =
+    "the store has no quorum: too few members are running or can reach each other";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -39,51 +36,63 @@ impl OverallHealth {
     }
 }
 
-/// Returns the overall health and one sentence per problem.
-pub fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHealth, Vec<String>) {
-    if report.key_read_error().is_some() {
-        return match report.is_access_denied {
-            _ if report.removed => (OverallHealth::Refused, vec![MACHINE_REMOVED_MESSAGE.into()]),
-            _ if report.fault == Some(StoreFault::NoV2Api) => {
-                let reason = "the store serves no v2 API; set `api = 3` in [client], or MUSTER_CLIENT_API=3";
-                (OverallHealth::Refused, vec![reason.into()])
-            }
-            true => {
-                let reason = "cannot read keys from the store: wrong user or password, or no permission for /muster (root has a \
-                 certificate with this permission only on store members)";
-                (OverallHealth::Refused, vec![reason.into()])
-            }
-            false => (
-                OverallHealth::NoQuorum,
-                [NO_QUORUM_MESSAGE.into()].into_iter().chain(report.store_warnings.iter().cloned()).collect(),
-            ),
-        };
-    }
-    let mut problems = member_problems(report, now);
-    problems.extend(report.store_warnings.iter().cloned());
-    if let ReportPart::Read(cluster) = &report.cluster {
-        problems.extend(invalid_record_problems(&cluster.view.snapshot).into_iter().map(|(_, text)| text));
-        problems.extend(unavailable_machines_problem(&cluster.view));
-        problems.extend(units_not_running_problem(&cluster.view, &cluster.units));
-        problems.extend(unknown_units_problem(&cluster.view));
-    }
-    if let ReportPart::Read(reboot) = &report.reboot {
-        problems.extend(stuck_reboot_problems(reboot).chain(stopped_patch_problem(reboot)));
-    }
-    let missing =
-        [report.cluster.error(), report.reboot.error(), report.heartbeats.error(), report.members.error()];
-    problems.extend(missing.into_iter().flatten().map(Into::into));
-    (if problems.is_empty() { OverallHealth::Well } else { OverallHealth::Degraded }, problems)
+pub fn assess_health(report: &StatusReport, now: Timestamp) -> (OverallHealth, Vec<Problem>) {
+    let problems = report.problems(now);
+    let health = match report.key_read_error() {
+        Some(_) if report.refusal().is_some() => OverallHealth::Refused,
+        Some(_) => OverallHealth::NoQuorum,
+        None if problems.is_empty() => OverallHealth::Well,
+        None => OverallHealth::Degraded,
+    };
+    (health, problems)
 }
 
-fn member_problems(report: &StatusReport, now: Timestamp) -> Vec<String> {
-    let ReportPart::Read(members) = &report.members else { return Vec::new() };
-    let health = members.iter().map(|member| (member_name(&member.name, &member.peer_urls), member.healthy));
-    let mut problems = Vec::from_iter(unhealthy_members_problem(health));
-    let is_expired = |expiry: i64| expiry <= now.as_second();
-    let expired = members.iter().filter(|member| member.certificate_expires_at.is_some_and(is_expired));
-    problems.extend(expired.map(|member| format!("the certificate of {} has expired", member.name)));
-    problems
+impl StatusReport {
+    /// Returns all problems, the worst first. The list is incomplete if it has a `NoQuorum` or `ReadFailed` problem.
+    pub fn problems(&self, now: Timestamp) -> Vec<Problem> {
+        let unread = |part: &str, error: &str| {
+            Problem::new(format!("read/{part}"), ProblemKind::ReadFailed, ProblemSubject::Store, error, "")
+        };
+        if let Some(reason) = self.refusal() {
+            return vec![unread("keys", reason)];
+        }
+        if self.key_read_error().is_some() {
+            let error = self.store_unreachable_error().unwrap_or(NO_QUORUM_MESSAGE);
+            let store = &StoreHealth { quorum_error: Some(error.into()), ..self.store.clone() };
+            return list_problems(&ProblemSources { view: None, store, reboots: &[] }, now);
+        }
+        let view = if let ReportPart::Read(cluster) = &self.cluster { Some(&*cluster.view) } else { None };
+        let mut reboots = self.other_reboot_groups.clone();
+        if let ReportPart::Read(group) = &self.reboot {
+            reboots.push(group.clone());
+        }
+        let mut problems =
+            list_problems(&ProblemSources { view, store: &self.store, reboots: &reboots }, now);
+        let parts = [
+            ("cluster", self.cluster.error()),
+            ("reboot", self.reboot.error()),
+            ("heartbeats", self.heartbeats.error()),
+            ("members", self.members.error()),
+        ];
+        problems.extend(parts.into_iter().filter_map(|(part, error)| Some(unread(part, error?))));
+        sort_problems(&mut problems);
+        problems
+    }
+
+    /// Returns the reason if the store works, but lets this client read no key.
+    fn refusal(&self) -> Option<&'static str> {
+        self.key_read_error()?;
+        if self.removed {
+            return Some(MACHINE_REMOVED_MESSAGE);
+        }
+        if self.fault == Some(StoreFault::NoV2Api) {
+            return Some("the store serves no v2 API; set `api = 3` in [client], or MUSTER_CLIENT_API=3");
+        }
+        self.is_access_denied.then_some(
+            "cannot read keys from the store: wrong user or password, or no permission for /muster (root has a \
+             certificate with this permission only on store members)",
+        )
+    }
 }
 
 #[cfg(test)]
@@ -97,7 +106,8 @@ mod tests {
     fn report(denied: bool) -> StatusReport {
         StatusReport {
             ca_warnings: vec![],
-            store_warnings: vec![],
+            store: StoreHealth::default(),
+            other_reboot_groups: vec![],
             members: ReportPart::Read(vec![]),
             cluster: missing(),
             reboot: missing(),
@@ -112,10 +122,10 @@ mod tests {
     fn denied_access_is_not_reported_as_lost_quorum() {
         let (health, reason) = assess_health(&report(true), Timestamp::UNIX_EPOCH);
         assert_eq!(health.exit_status(), 3);
-        assert!(reason[0].contains("wrong user or password"), "{reason:?}");
+        assert!(reason[0].text.contains("wrong user or password"), "{reason:?}");
         let (health, reason) = assess_health(&report(false), Timestamp::UNIX_EPOCH);
         assert_eq!(health.exit_status(), 2);
-        assert!(reason[0].contains("too few"), "{reason:?}");
+        assert!(reason[0].text.contains("too few"), "{reason:?}");
         let partly = StatusReport { heartbeats: ReportPart::Read(vec![]), ..report(true) };
         assert_eq!(assess_health(&partly, Timestamp::UNIX_EPOCH).0, OverallHealth::Degraded);
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use super::{MachinesAndUnits, StatusReport, fetch};
-use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
+use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, Mirror};
 use crate::cluster::Snapshot;
 use crate::cluster::patch::PatchRecords;
 use crate::enrollment::certificates::ca_warnings;
@@ -16,10 +16,10 @@ use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
 use crate::heartbeat::mirror::HeartbeatMirror;
 use crate::ids::MachineId;
 use crate::model::builtin_roles::STORE_USER_PREFIX;
-use crate::model::records::reboot::RebootGroup;
+use crate::model::records::reboot::{RebootGroup, parse_group_from_key};
+use crate::model::tree::DirectoryTree;
 use crate::model::{CERTIFICATES_DIR, MACHINES_DIR, REBOOT_DIR};
-use crate::reboot::overview::RebootGroupStatus;
-use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
+use crate::reboot::records::RebootRecordsSnapshot;
 use crate::status::{ALL_RECORDS, ClusterView, LiveClusterView};
 
 /// Maximum time to wait for the local copies of the store's directories to load before the first report is printed.
@@ -42,13 +42,11 @@ pub struct StatusWatcher<'a> {
     present_machines: BTreeSet<MachineId>,
     /// Machines whose agents were running when the previous report was built.
     running_agents: BTreeSet<MachineId>,
-    /// Store index at which the reboot lock was last modified, as of the previous report. The lock is polled instead of
-    /// watched, because read-only users may not watch its directory.
-    reboot_lock_index: Option<u64>,
-    /// Store index of the last change to the patch rollout, as of the previous report.
-    patch_index: Option<u64>,
+    /// Store indexes of the reboot locks and the patch rollouts, as of the previous report. These keys are polled,
+    /// because read-only users may not watch the directory of the locks, and that of the rollouts is large.
+    polled_indexes: Vec<Option<u64>>,
     ca_warnings: CachedReportPart<Vec<String>>,
-    reboot: CachedReportPart<RebootGroupStatus>,
+    reboot: CachedReportPart<fetch::RebootGroups>,
 }
 
 impl<'a> StatusWatcher<'a> {
@@ -66,8 +64,7 @@ impl<'a> StatusWatcher<'a> {
             heartbeats,
             present_machines: BTreeSet::new(),
             running_agents: BTreeSet::new(),
-            reboot_lock_index: None,
-            patch_index: None,
+            polled_indexes: Vec::new(),
             ca_warnings: CachedReportPart::new(certificates),
             reboot: CachedReportPart::new(reboots),
         };
@@ -83,18 +80,16 @@ impl<'a> StatusWatcher<'a> {
 
     pub async fn report(&mut self) -> StatusReport {
         let (client, group) = (self.client, self.group);
-        // The local mirrors go stale during a store outage, so use them only if this quorum read succeeds.
-        let semaphore = client.read_tree(&group.semaphore_key()).await;
-        let (Ok(semaphore), Some(view)) = (semaphore, self.cluster.view()) else {
+        let keys =
+            |tree: &DirectoryTree| tree.files.keys().filter_map(|key| parse_group_from_key(key)).collect();
+        let groups: BTreeSet<RebootGroup> = self.reboot.source.read(keys).unwrap_or_default();
+        // The local mirrors go stale during a store outage, so use them only if these quorum reads succeed.
+        let (Ok(indexes), Some(view)) = (poll_indexes(client, group, &groups).await, self.cluster.view())
+        else {
             return fetch::fetch_report(client, group).await;
         };
-        let index = view.snapshot.indexes.get(&PatchRecords::new(client, group).progress_key()).copied();
-        if std::mem::replace(&mut self.patch_index, index) != index {
-            self.reboot.value = None;
-        }
-        let index = semaphore.files.values().next().map(|file| file.modified_index);
-        if std::mem::replace(&mut self.reboot_lock_index, index) != index {
-            self.reboot.value = None;
+        if self.polled_indexes != indexes {
+            (self.polled_indexes, self.reboot.value) = (indexes, None);
         }
         if !view.machines.keys().eq(&self.present_machines) {
             self.present_machines = view.machines.keys().cloned().collect();
@@ -110,8 +105,7 @@ impl<'a> StatusWatcher<'a> {
             let tree = reboots.read(|tree| Arc::new(tree.clone()));
             let snapshot =
                 tree.and_then(|tree| machines.read(|machines| RebootRecordsSnapshot::new(tree, machines)));
-            let records = RebootRecords::new(client.clone(), group.clone()).with_snapshot(snapshot);
-            RebootGroupStatus::read_from(client, &records).await
+            fetch::read_reboot_groups(client, group, &groups, snapshot).await
         });
         let authority = self.ca_warnings.get(ca_warnings(client));
         let heartbeats = current_heartbeats(client, &self.heartbeats, self.needs_ttls);
@@ -133,6 +127,28 @@ impl<'a> StatusWatcher<'a> {
         self.ca_warnings.value.take_if(|(warnings, _)| !warnings.is_empty() || has_member_started);
         self.running_agents = online;
     }
+}
+
+/// Reads the modified indexes of the reboot locks and patch rollouts. `used` has the groups that have any record.
+async fn poll_indexes(
+    client: &Client,
+    shown: &RebootGroup,
+    used: &BTreeSet<RebootGroup>,
+) -> Result<Vec<Option<u64>>, ClientError> {
+    let mut keys = BTreeSet::from([shown.semaphore_key()]);
+    keys.extend(
+        used.iter()
+            .flat_map(|group| [group.semaphore_key(), PatchRecords::new(client, group).progress_key()]),
+    );
+    let mut indexes = Vec::new();
+    for key in keys {
+        match client.read_tree(&key).await {
+            // The roles of version 0.2 allow no rollouts.
+            Err(error) if error.is_denied() && key != shown.semaphore_key() => {}
+            tree => indexes.push(tree?.files.values().next().map(|file| file.modified_index)),
+        }
+    }
+    Ok(indexes)
 }
 
 fn includes_store_member(snapshot: &Snapshot, machines: &BTreeSet<MachineId>) -> bool {

@@ -18,6 +18,7 @@ use crate::model::records::machine::{self, MachineInfo};
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::policy::health::StoreMemberHealth;
 use crate::status::machines::{claimed_amounts, machines_with_duplicate_id};
+use crate::status::problems::StoreHealth;
 use crate::status::{ClusterView, UnitRow, unit_rows};
 
 /// One part of the report, or the error from fetching it.
@@ -39,9 +40,11 @@ pub struct StatusReport {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "authority")]
     pub ca_warnings: Vec<String>,
-    /// Raised v3 alarms, and members whose network round-trip time exceeds the election timeout.
+    /// The other reboot groups, of which only the problems are shown.
     #[serde(skip)]
-    pub store_warnings: Vec<String>,
+    pub other_reboot_groups: Vec<RebootGroupStatus>,
+    #[serde(skip)]
+    pub store: StoreHealth,
     /// The store denied access.
     #[serde(skip)]
     pub is_access_denied: bool,

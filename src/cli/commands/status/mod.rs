@@ -12,6 +12,7 @@ use crate::client::Client;
 use crate::clock::wall_time;
 use crate::config::{RebootdFragment, RebootdSettings};
 use crate::model::records::reboot::RebootGroup;
+use crate::status::problems::summarize;
 use crate::status::report::health::{OverallHealth, assess_health};
 use crate::status::report::{StatusReport, fetch, live};
 use render::RenderOptions;
@@ -19,8 +20,8 @@ use render::RenderOptions;
 /// Show the whole cluster's status on one screen.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Shows the store members, machines, units, reboot lock and heartbeats. Units that are not running are shown with \
-     the reason. Long lists show only the entries that need attention. If a section cannot be read, the error appears \
+    after_help = "Shows each problem with its cause and the next command, then the store members, machines, units, reboot \
+     lock and heartbeats. Long lists show only the entries that need attention. If a section cannot be read, the error appears \
      in its place.\n\n\
      Exit status: 0 healthy, 1 degraded, 2 the store is unreachable or has no quorum, 3 access is denied or the \
      client certificates cannot be read."
@@ -55,7 +56,9 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
                 let health =
                     if report.is_access_denied { OverallHealth::Refused } else { OverallHealth::NoQuorum };
                 if context.output == Format::Json {
-                    jsonln!(json!({ "health": health, "problems": [error] }));
+                    jsonln!(
+                        json!({ "health": health, "problems": [error], "problem_details": report.problems(wall_time()) })
+                    );
                 }
                 return Err(Failure {
                     fault: report.fault,
@@ -97,6 +100,7 @@ fn format_report(report: &StatusReport, format: Format, options: RenderOptions) 
     let (health, problems) = assess_health(report, now);
     let mut document = json!(report);
     document["health"] = json!(health);
-    document["problems"] = json!(problems);
+    document["problems"] = json!(summarize(&problems));
+    document["problem_details"] = json!(problems);
     Ok(format!("{document}\n"))
 }

@@ -12,6 +12,7 @@ use crate::cluster::MachineLookup;
 use crate::config::is_remote_plain_http;
 use crate::reboot::overview::RebootGroupStatus;
 use crate::status::machines::machine_needs_attention;
+use crate::status::problems::{Problem, summarize};
 use crate::status::report::health::{OverallHealth, assess_health};
 use crate::status::report::{MemberReport, ReportPart, StatusReport};
 
@@ -66,7 +67,7 @@ pub(super) fn render_screen(report: &StatusReport, now: Timestamp, options: Rend
         }),
         render_section("Units", &report.cluster, options, |cluster| {
             let line = |row: &crate::status::UnitRow| {
-                let state = row.state.as_ref().map_or("pending", |state| state.active.as_str());
+                let state = row.state_word();
                 let severity = row_severity(row.needs_attention(&cluster.view), !row.note.is_empty());
                 (unit::row_cells(&cluster.view, row), severity, state.to_string())
             };
@@ -120,7 +121,12 @@ fn render_headline(report: &StatusReport, now: Timestamp, options: RenderOptions
         OverallHealth::NoQuorum => ("No quorum", Colour::Red),
         OverallHealth::Refused => ("Access denied", Colour::Red),
     };
-    match problems.as_slice() {
+    let lines = if options.show_all {
+        problems.iter().map(Problem::to_string).collect()
+    } else {
+        summarize(&problems)
+    };
+    match lines.as_slice() {
         [] => options.colours.paint("Healthy\n", colour),
         [only] => options.colours.paint(&format!("{word}: {only}\n"), colour),
         several => options.colours.paint(&format!("{word}\n"), colour) + &indent_lines(&several.join("\n")),
@@ -202,7 +208,11 @@ impl StatusTable<'_> {
 fn render_members(reports: &[MemberReport], now: Timestamp, options: RenderOptions) -> Option<String> {
     let has_tls = reports.iter().any(|member| member.certificate_expires_at.is_some());
     let row = |member: &MemberReport| {
-        let health = if member.healthy { "healthy" } else { "unhealthy" };
+        let health = match (member.healthy, member.index) {
+            (true, _) => "healthy",
+            (false, Some(_)) => "unhealthy",
+            (false, None) => "unreachable",
+        };
         let mut row = vec![
             member.name.clone(),
             member.id.clone(),
@@ -327,7 +337,8 @@ mod tests {
             ca_warnings: vec!["It is being changed".into()],
             is_access_denied: false,
             fault: None,
-            store_warnings: Vec::new(),
+            store: Default::default(),
+            other_reboot_groups: Vec::new(),
             removed: false,
             members: ReportPart::Read(vec![member("m1", "http", None)]),
             cluster: ReportPart::Missing { error: "no endpoint answers".into() },
@@ -398,7 +409,8 @@ mod tests {
             ca_warnings: vec![],
             is_access_denied: false,
             fault: None,
-            store_warnings: Vec::new(),
+            store: Default::default(),
+            other_reboot_groups: Vec::new(),
             removed: false,
             members: ReportPart::Read(vec![member("m1", "https", Some(86_400))]),
             cluster: ReportPart::Read(cluster),
@@ -412,7 +424,7 @@ mod tests {
         let report = report(cluster(299, 1000));
         let text = render_screen(&report, Timestamp::UNIX_EPOCH, PLAIN());
         for part in [
-            "Degraded\n  1 of 300 machines is unavailable or has no agent: gone/9999\n  1 of 1000 units is not running: u1000.service\n",
+            "Degraded\n  gone is unreachable; run `muster why gone`\n  u1000.service has failed on m1: result exit-code; run",
             "Machines: 300\n  299 present, 1 absent\n",
             "Units: 1000\n  999 active, 1 failed\n",
             "result: exit-code",

@@ -1,11 +1,10 @@
 //! Sentences that say what is wrong with the cluster's machines, units and reboots.
 
-use super::machines::machine_needs_attention;
-use super::unit_rows::UnitRow;
-use super::view::ClusterView;
 use crate::client::{MemberStatus, MemberStatuses};
 use crate::model::records::reboot::group_flag;
 use crate::reboot::overview::RebootGroupStatus;
+use crate::status::machines::machine_needs_attention;
+use crate::status::view::ClusterView;
 
 /// Maximum number of machines, units or members named in one problem message. The rest appear as "and N more".
 const MAX_LISTED_NAMES: usize = 3;
@@ -23,12 +22,6 @@ pub fn unavailable_machines_problem(view: &ClusterView) -> Option<String> {
         "is unavailable or has no agent",
         "are unavailable or have no agent",
     )
-}
-
-pub fn units_not_running_problem(view: &ClusterView, rows: &[UnitRow]) -> Option<String> {
-    let not_running = rows.iter().filter(|row| row.needs_attention(view)).map(|row| row.unit.to_string());
-    let total = rows.iter().filter(|row| !row.is_only_stored() || row.needs_attention(view)).count();
-    format_units_not_running(not_running.collect(), total)
 }
 
 pub fn format_units_not_running(names: Vec<String>, total: usize) -> Option<String> {
@@ -99,29 +92,9 @@ fn slow_link_warnings(statuses: &MemberStatuses) -> Vec<String> {
     statuses.members.iter().filter_map(describe).collect()
 }
 
-/// The command line that requests a reboot of `machine`.
-pub fn reboot_request_command_line(group: &str, machine: &str) -> String {
-    let group = group_flag(group);
-    format!("muster reboot request{group} --machine {machine}")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn long_name_lists_are_abbreviated() {
-        let of = |count: usize, total| {
-            format_affected_summary(
-                (1..=count).map(|number| format!("m{number}")).collect(),
-                total,
-                "machine",
-                "is unavailable",
-                "are unavailable",
-            )
-        };
-        assert_eq!(of(0, 3), None);
-        assert_eq!(of(1, 1).as_deref(), Some("1 of 1 machine is unavailable: m1"));
-        assert_eq!(of(5, 300).as_deref(), Some("5 of 300 machines are unavailable: m1, m2, m3 and 2 more"));
-    }
+/// Sums up the unhealthy members, given each member's name and whether it is healthy.
+pub fn unhealthy_members_problem(members: impl ExactSizeIterator<Item = (String, bool)>) -> Option<String> {
+    let total = members.len();
+    let unhealthy = members.filter(|(_, is_healthy)| !is_healthy).map(|(name, _)| name);
+    format_affected_summary(unhealthy.collect(), total, "member", "is unhealthy", "are unhealthy")
 }

@@ -1,0 +1,138 @@
+//! Problems of machines and their certificates.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+
+use super::problem::{Problem, ProblemKind, ProblemSubject};
+use crate::ids::MachineId;
+use crate::model::RecordTime;
+use crate::model::records::reboot::{RebootPhase, RebootRecord};
+use crate::model::records::unit::DesiredUnitState;
+use crate::status::invalid_records::shell_word;
+use crate::status::view::ClusterView;
+
+/// Time from the shutdown during which a reboot excuses its effects.
+const MAX_PLANNED_REBOOT_SECONDS: u64 = 10 * 60;
+/// Remaining validity below which a certificate of the cluster's CA is overdue: a quarter of its 30 days, as in `muster
+/// doctor`. Agents renew at half.
+const MIN_CERTIFICATE_VALIDITY_SECONDS: u64 = 30 * 24 * 60 * 60 / 4;
+
+/// Returns the record of a reboot that has reached its shutdown.
+fn started_reboot<'a>(view: &'a ClusterView, id: &'a MachineId) -> Option<&'a RebootRecord> {
+    view.snapshot
+        .reboots
+        .of_machine(id)
+        .filter_map(|row| row.valid())
+        .find(|it| it.phase >= RebootPhase::Leaving)
+}
+
+pub(super) fn is_reboot_overdue(record: &RebootRecord, now: Timestamp) -> bool {
+    record.shutdown_started_at.unwrap_or(record.since).age_seconds(now) > MAX_PLANNED_REBOOT_SECONDS
+}
+
+/// Returns whether a machine is between the shutdown and the end of a coordinated reboot that goes as planned.
+pub fn is_rebooting(view: &ClusterView, id: &MachineId, now: Timestamp) -> bool {
+    started_reboot(view, id).is_some_and(|record| !record.health_timed_out && !is_reboot_overdue(record, now))
+}
+
+/// Returns the machine's host name, or its short id if the name is unknown.
+pub(super) fn host_name<'a>(view: &'a ClusterView, id: &'a MachineId) -> &'a str {
+    let present = view.machines.get(id).map(|info| info.hostname.as_str());
+    present.or_else(|| view.absent_machines.get(id)?.as_deref()).unwrap_or(id.short())
+}
+
+pub(super) fn machine_problems(view: &ClusterView, now: Timestamp) -> Vec<Problem> {
+    let stopped = view.machines.iter().filter(|(_, info)| info.agent_stopped).map(|(id, _)| id);
+    let mut problems: Vec<_> =
+        view.absent_machines.keys().chain(stopped).map(|id| presence_problem(view, id, now)).collect();
+    if let Some(problem) = no_machines_problem(view) {
+        problems.push(match problems.as_slice() {
+            [only] => problem.caused_by(only),
+            _ => problem,
+        });
+    }
+    for (id, refused) in view.duplicate_machines.iter().filter(|(id, _)| view.machines.contains_key(*id)) {
+        let Some(first) = refused.first() else { continue };
+        let text = format!(
+            "{} was refused because it has the same machine-id as {}",
+            first.hostname,
+            view.machine_name(id)
+        );
+        let (subject, command) =
+            (ProblemSubject::Machine(id.clone()), format!("muster machine status {}", id.short()));
+        let problem =
+            Problem::new(format!("duplicate/{id}"), ProblemKind::DuplicateMachineId, subject, text, command);
+        problems.push(Problem { since: Some(first.since), ..problem });
+    }
+    problems.extend(certificate_problems(view, now));
+    problems
+}
+
+fn presence_problem(view: &ClusterView, id: &MachineId, now: Timestamp) -> Problem {
+    let (name, reboot) = (host_name(view, id), started_reboot(view, id));
+    let why = format!("muster why {}", shell_word(name));
+    let (kind, text, command) = match reboot {
+        _ if is_rebooting(view, id, now) => {
+            (ProblemKind::MachineRebooting, format!("{name} is rebooting"), why)
+        }
+        _ if view.machines.contains_key(id) => (
+            ProblemKind::AgentStopped,
+            format!("the agent of {name} is stopped"),
+            command_on(name, "systemctl restart muster-agent"),
+        ),
+        Some(_) => (ProblemKind::MachineUnreachable, format!("{name} is unreachable after its reboot"), why),
+        None => (ProblemKind::MachineUnreachable, format!("{name} is unreachable"), why),
+    };
+    let problem =
+        Problem::new(format!("machine/{id}"), kind, ProblemSubject::Machine(id.clone()), text, command);
+    Problem { since: reboot.and_then(|record| record.shutdown_started_at), ..problem }
+}
+
+/// Returns the command line that runs `command` on another machine.
+pub(super) fn command_on(host: &str, command: &str) -> String {
+    format!("muster ssh {} {command}", shell_word(host))
+}
+
+fn no_machines_problem(view: &ClusterView) -> Option<Problem> {
+    if !view.machines.is_empty() {
+        return None;
+    }
+    let started = view.units.iter().filter(|(unit, record)| {
+        record.desired == DesiredUnitState::Launched && !unit.is_template() && !view.is_finished(unit)
+    });
+    let text = match started.count() {
+        0 => return None,
+        1 => "1 unit is started, but no machine runs an agent".into(),
+        count => format!("{count} units are started, but no machine runs an agent"),
+    };
+    Some(Problem::new(
+        "no-machines",
+        ProblemKind::NoMachines,
+        ProblemSubject::Cluster,
+        text,
+        "systemctl start muster-agent",
+    ))
+}
+
+fn certificate_problems(view: &ClusterView, now: Timestamp) -> Vec<Problem> {
+    // A machine that has joined again has several admissions, and uses the latest.
+    let mut expiries = BTreeMap::<&MachineId, RecordTime>::new();
+    for (admission, record) in view.snapshot.admissions.all_valid() {
+        if let Some(id) =
+            record.machine.as_ref().filter(|_| view.snapshot.revocations.row(admission).is_none())
+        {
+            let expiry = expiries.entry(id).or_insert(record.expires_at);
+            *expiry = record.expires_at.max(*expiry);
+        }
+    }
+    let now = RecordTime::new(now);
+    expiries.retain(|_, expiry| now.age_seconds((*expiry).into()) < MIN_CERTIFICATE_VALIDITY_SECONDS);
+    let problem = |(id, expiry): (&MachineId, RecordTime)| {
+        let (name, verb) = (host_name(view, id), if expiry <= now { "expired" } else { "expires" });
+        let text = format!("the certificate of {name} is overdue for renewal and {verb} at {expiry}");
+        let (subject, command) = (ProblemSubject::Machine(id.clone()), command_on(name, "muster cert renew"));
+        Problem::new(format!("certificate/{id}"), ProblemKind::CertificateOverdue, subject, text, command)
+    };
+    expiries.into_iter().map(problem).collect()
+}

@@ -1,0 +1,88 @@
+//! Problems of reboots and patch rollouts.
+
+use jiff::Timestamp;
+
+use super::machines::{command_on, host_name, is_reboot_overdue, is_rebooting};
+use super::problem::{Problem, ProblemKind, ProblemSubject};
+use crate::model::records::reboot::{RebootPhase, group_flag};
+use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
+use crate::status::view::ClusterView;
+
+/// The command line that requests a reboot of `machine`.
+pub fn reboot_request_command_line(group: &str, machine: &str) -> String {
+    format!("muster reboot request{} --machine {machine}", group_flag(group))
+}
+
+pub(super) fn reboot_problems(
+    status: &RebootGroupStatus,
+    view: &ClusterView,
+    now: Timestamp,
+) -> Vec<Problem> {
+    let group = &status.group;
+    let mut problems: Vec<_> =
+        status.machines.iter().filter_map(|it| machine_problem(group, it, view, now)).collect();
+    if let Some(patch) = status.patch.as_ref().filter(|patch| patch.stopped) {
+        let (subject, command) =
+            (ProblemSubject::RebootGroup(group.clone()), format!("muster patch status{}", group_flag(group)));
+        let problem =
+            Problem::new(format!("patch/{group}"), ProblemKind::PatchStopped, subject, &patch.text, command);
+        problems.push(match &patch.stopped_by {
+            Some(id) => problem.caused_by_machine(id, false),
+            None => problem,
+        });
+    }
+    problems
+}
+
+fn machine_problem(
+    group: &str,
+    status: &MachineRebootStatus,
+    view: &ClusterView,
+    now: Timestamp,
+) -> Option<Problem> {
+    let id = &status.machine;
+    let name = status.hostname.as_deref().unwrap_or_else(|| host_name(view, id));
+    let problem = |kind, text: String, command: String, since| {
+        let problem = Problem::new(
+            format!("reboot/{group}/{id}"),
+            kind,
+            ProblemSubject::RebootGroup(group.into()),
+            text,
+            command,
+        );
+        Some(Problem { since, ..problem.caused_by_machine(id, false) })
+    };
+    let show_status = format!("muster reboot status{}", group_flag(group));
+    if status.is_request_ignored(now) {
+        let (reason, command) = match view.absent_machines.contains_key(id) {
+            true => ("the machine is unreachable", show_status),
+            false => (
+                "its rebootd is not running, or is in another group",
+                command_on(name, "systemctl status muster-rebootd"),
+            ),
+        };
+        let text = format!("the reboot request for {name} is not picked up: {reason}");
+        return problem(ProblemKind::RebootRequestIgnored, text, command, status.since);
+    }
+    let record =
+        view.snapshot.reboots.of_machine(id).find_map(|row| row.valid()).filter(|_| status.is_pending());
+    let reason = status.wait_reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+    let is_lost = view.absent_machines.contains_key(id) && !is_rebooting(view, id, now);
+    let text = match record {
+        _ if status.stuck => format!("{name} is unhealthy after its reboot and blocks the rollout{reason}"),
+        Some(it) if it.health_timed_out => {
+            format!("{name} is still unhealthy after its reboot, and holds no slot{reason}")
+        }
+        _ if !status.holds_lock => return None,
+        Some(it)
+            if it.phase == RebootPhase::Leaving
+                && it.shutdown_started_at.is_some()
+                && is_reboot_overdue(it, now) =>
+        {
+            format!("{name} has not finished its reboot and blocks the rollout{reason}")
+        }
+        Some(_) if is_lost => format!("{name} is unreachable and blocks the rollout with its slot"),
+        _ => return None,
+    };
+    problem(ProblemKind::RebootStuck, text, show_status, record.and_then(|it| it.shutdown_started_at))
+}

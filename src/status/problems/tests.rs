@@ -1,0 +1,186 @@
+//! The problems that records and members give rise to.
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::cluster::Snapshot;
+use crate::model::records::reboot::RebootGroup;
+use crate::reboot::policy::semaphore::RebootSemaphore;
+use crate::status::unit_rows;
+
+const TIME: &str = "2026-01-31T12:00:00Z";
+
+fn after(seconds: i64) -> Timestamp {
+    TIME.parse::<Timestamp>().unwrap() + jiff::SignedDuration::from_secs(seconds)
+}
+
+/// Builds a cluster in which `a.service` runs on `m1`. Each change sets fields of a record; null removes the record.
+fn view(changes: Value) -> ClusterView {
+    let mut records = json!({
+        "machines/m1/info": {"id": "m1", "hostname": "one", "boot_id": "b"},
+        "units/a.service": {"hash": "h", "options": {}, "desired": "launched", "generation": 1},
+        "schedule/a.service": {"machine": "m1", "generation": 1, "reason": "", "since": TIME},
+        "machines/m1/units/a.service": {"load": "loaded", "active": "active", "sub": "running", "hash": "h", "generation": 1, "request": 1},
+    });
+    for (key, change) in changes.as_object().unwrap() {
+        match change.as_object() {
+            Some(fields) => fields.iter().for_each(|(name, value)| records[key][name] = value.clone()),
+            None => drop(records.as_object_mut().unwrap().remove(key)),
+        }
+    }
+    let records = records.as_object().unwrap().iter();
+    ClusterView::new(Snapshot::from_values(records.map(|(key, value)| (format!("/muster/{key}"), value))))
+}
+
+fn store(reachable: &[bool]) -> StoreHealth {
+    let member = |(name, is_reachable): (&str, &bool)| MemberHealth {
+        id: name.into(),
+        name: name.into(),
+        is_voter: true,
+        is_reachable: *is_reachable,
+        ..MemberHealth::default()
+    };
+    let members = ["one", "two", "three", "four", "five"].into_iter().zip(reachable).map(member).collect();
+    StoreHealth { members, ..StoreHealth::default() }
+}
+
+fn problems(view: &ClusterView, store: &StoreHealth, seconds: i64) -> Vec<Problem> {
+    list_problems(&ProblemSources { view: Some(view), store, reboots: &[] }, after(seconds))
+}
+
+fn texts(view: &ClusterView) -> Vec<String> {
+    problems(view, &store(&[true]), 0).into_iter().map(|problem| problem.text).collect()
+}
+
+#[test]
+fn a_unit_has_one_id_for_every_fault_and_its_row_agrees() {
+    let check = |starting| json!({"error": "http://h/: status 503", "since": TIME, "starting": starting});
+    let crashes = json!({"restarts": 6, "last_exit": "exit status 3", "since": TIME});
+    for (state, word, text) in [
+        (json!({}), "active", None),
+        (json!({"failing_check": check(true)}), "starting", None),
+        (
+            json!({"failing_check": check(false)}),
+            "unhealthy",
+            Some("is unhealthy on one: check http://h/: status 503"),
+        ),
+        (json!({"lost": TIME}), "unhealthy", Some("is unhealthy on one: its heartbeat is lost")),
+        (
+            json!({"crash_loop": crashes}),
+            "restarting",
+            Some("is restarting on one: 6 restarts, last: exit status 3"),
+        ),
+        (
+            json!({"active": "failed", "result": "signal", "exit": 9}),
+            "failed",
+            Some("has failed on one: killed by signal 9"),
+        ),
+        (json!({"active": "inactive"}), "inactive", Some("has failed on one: exited or stopped by hand")),
+    ] {
+        let view = view(json!({"machines/m1/units/a.service": state}));
+        assert_eq!(texts(&view), Vec::from_iter(text.map(|text| format!("a.service {text}"))));
+        assert!(problems(&view, &store(&[]), 0).iter().all(|problem| problem.id == "unit/a.service"));
+        let row = &unit_rows(&view, false)[0];
+        assert_eq!((row.state_word(), row.needs_attention(&view)), (word, text.is_some()));
+    }
+}
+
+#[test]
+fn a_lost_machine_is_the_cause_of_its_effects_and_a_reboot_excuses_them_for_a_while() {
+    let reboot = json!({"since": TIME, "left": TIME, "boot_id": "b", "reason": "", "phase": "leaving"});
+    for (reboot, seconds, is_planned) in
+        [(&Value::Null, 0, false), (&reboot, 600, true), (&reboot, 601, false)]
+    {
+        let mut view = view(json!({
+            "machines/m1/units/a.service": null,
+            "schedule/a.service": {"machine": null, "reason": "no machine has role=db"},
+            "assignments/m2/a.service": {"hash": "h", "desired": "launched", "generation": 1, "request": 1},
+            "reboot/default/holders/m2": reboot,
+        }));
+        view.absent_machines.insert("m2".parse().unwrap(), Some("two".into()));
+        let problems = problems(&view, &store(&[true, false, true]), seconds);
+        let ids: BTreeSet<_> = problems.iter().map(|problem| problem.id.as_str()).collect();
+        assert_eq!(ids, BTreeSet::from(["machine/m2", "member/two", "quorum-risk", "unit/a.service"]));
+        for problem in &problems {
+            assert_eq!(problem.first_cause(), &ProblemSubject::Machine("m2".parse().unwrap()), "{problem}");
+            assert_eq!(problem.is_planned(), is_planned, "{problem}");
+        }
+    }
+}
+
+#[test]
+fn the_quorum_is_at_risk_without_a_spare_voter() {
+    let is_at_risk = |reachable: &[bool]| {
+        problems(&view(json!({})), &store(reachable), 0).iter().any(|it| it.kind == ProblemKind::QuorumAtRisk)
+    };
+    assert!(is_at_risk(&[true, true]) && is_at_risk(&[true, true, true, false]));
+    assert!(!is_at_risk(&[true]) && !is_at_risk(&[true; 3]) && !is_at_risk(&[true, true, true, true, false]));
+}
+
+#[test]
+fn started_units_need_a_machine() {
+    let view = view(
+        json!({"machines/m1/info": null, "machines/m1/units/a.service": null, "schedule/a.service": null}),
+    );
+    assert_eq!(
+        texts(&view),
+        ["1 unit is started, but no machine runs an agent", "a.service is pending: no machine is present"]
+    );
+}
+
+#[test]
+fn a_reverted_update_is_a_problem_until_the_next_one() {
+    for (id, count) in [(5, 1), (6, 0)] {
+        let view = view(json!({
+            "units/w@.service": {"hash": "h", "options": {"replicas": 1}, "desired": "launched", "generation": id, "update": {"id": id}},
+            "schedule/updates/w@.service": {"target": 5, "stable": 1, "phase": "reverted", "failure": "it broke"},
+        }));
+        assert_eq!(
+            texts(&view).iter().filter(|text| text.contains("failed and was reverted")).count(),
+            count
+        );
+    }
+}
+
+#[test]
+fn a_certificate_is_overdue_in_its_last_quarter() {
+    for (days, count) in [(7, 2), (8, 0)] {
+        let until = after(days * 86_400 - 1);
+        let admission = json!({"names": [], "machine": "m1", "since": TIME, "until": until.to_string()});
+        let (view, mut store) =
+            (view(json!({"certificates/admissions/0123456789abcdef": admission})), store(&[true]));
+        store.members[0].certificate_validity = Some((0, until.as_second()));
+        assert_eq!(problems(&view, &store, 0).len(), count);
+    }
+}
+
+#[test]
+fn an_ignored_request_and_a_stuck_machine_without_a_slot_are_problems() {
+    let stuck = json!({"since": TIME, "boot_id": "b", "reason": "", "phase": "checking", "stuck": true, "took_lock": true});
+    let view = view(json!({"reboot/default/holders/m1": stuck}));
+    let reboots = serde_json::from_value(json!({"m1": [stuck, 1]})).unwrap();
+    let requests = serde_json::from_value(json!({"m2": [{"since": TIME, "reason": ""}, 1]})).unwrap();
+    let (handled, present) = Default::default();
+    let group = RebootGroupStatus::new(
+        &RebootGroup::default(),
+        &RebootSemaphore::default(),
+        &reboots,
+        &requests,
+        &handled,
+        &present,
+    );
+    let kinds = |seconds| {
+        Vec::from_iter(reboots::reboot_problems(&group, &view, after(seconds)).into_iter().map(|it| it.kind))
+    };
+    assert_eq!(kinds(9), [ProblemKind::RebootStuck]);
+    assert_eq!(kinds(10), [ProblemKind::RebootStuck, ProblemKind::RebootRequestIgnored]);
+}
+
+#[test]
+fn a_summary_counts_the_excess_of_each_kind() {
+    let problem = |kind| Problem::new("id", kind, ProblemSubject::Cluster, "a\nb", "c");
+    let lines = summarize(
+        &[vec![problem(ProblemKind::UnitFailed); 50], vec![problem(ProblemKind::JobFailed)]].concat(),
+    );
+    assert_eq!(lines[5..], ["… and 45 more like this; run `muster status --all`", "a b; run `c`"]);
+}

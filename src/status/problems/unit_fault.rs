@@ -1,0 +1,171 @@
+//! Decides whether one copy of a unit has a problem.
+
+use jiff::Timestamp;
+
+use super::machines::host_name;
+use super::problem::ProblemKind;
+use crate::ids::{MachineId, UnitName};
+use crate::model::RecordTime;
+use crate::model::records::adoption::AdoptedUnit;
+use crate::model::records::health::MIN_CRASH_LOOP_RESTARTS;
+use crate::model::records::job::{JobState, RunOutcome};
+use crate::model::records::unit::{DesiredUnitState, UnitState, describe_exit};
+use crate::status::conditions::{condition_state, is_wait_a_problem};
+use crate::status::job_status::{job_state, result_text};
+use crate::status::view::ClusterView;
+
+/// Time for which a unit must run before repeated restarts by the scheduler are over.
+const STABLE_RUN_SECONDS: u64 = 60;
+
+/// The part of a unit's problem that does not depend on its cause.
+pub struct UnitFault {
+    pub kind: ProblemKind,
+    pub detail: String,
+    pub since: Option<RecordTime>,
+}
+
+fn fault(kind: ProblemKind, detail: impl Into<String>, since: Option<RecordTime>) -> Option<UnitFault> {
+    Some(UnitFault { kind, detail: detail.into(), since })
+}
+
+fn parse_time(text: &str) -> Option<RecordTime> {
+    text.parse().ok().map(RecordTime::new)
+}
+
+/// Judges the copy of a cluster unit on `machine`, or the unplaced unit for `None`.
+pub fn copy_fault(
+    view: &ClusterView,
+    unit: &UnitName,
+    machine: Option<&MachineId>,
+    now: Timestamp,
+) -> Option<UnitFault> {
+    let record = view.units.get(unit);
+    let state = machine.and_then(|id| view.states.get(unit)?.get(id));
+    let should_run = record.is_some_and(|it| it.desired == DesiredUnitState::Launched)
+        && !unit.is_template()
+        && !view.is_finished(unit);
+    let error = || {
+        state
+            .filter(|it| !it.error.is_empty())
+            .and_then(|it| fault(ProblemKind::UnitFailed, &it.error, parse_time(&it.since)))
+    };
+    if let Some(id) = machine.filter(|id| should_run && view.machines.contains_key(*id))
+        && let Some(is_problem) = is_wait_a_problem(view, unit, id, now)
+    {
+        let wait =
+            condition_state(view, unit, id).filter(|_| is_problem).and_then(|it| match &it.waits_for {
+                Some(wait) => fault(ProblemKind::UnitWaiting, &wait.reason, Some(wait.since)),
+                None => fault(ProblemKind::UnitWaiting, &it.obstacle, None),
+            });
+        return wait.or_else(error);
+    }
+    let job = job_state(view, unit);
+    let failed_run = || job.filter(|_| should_run).and_then(job_fault);
+    let Some((id, state)) = machine.zip(state) else {
+        return should_run.then(|| pending_fault(view, unit, machine)).flatten().or_else(failed_run);
+    };
+    if job.is_some() {
+        return failed_run().or_else(error);
+    }
+    let failed = |detail: String| fault(ProblemKind::UnitFailed, detail, parse_time(&state.since));
+    if state.active.is_failed() {
+        return match &state.crash_loop {
+            Some(crashes) => failed(crashes.to_string()),
+            None => error().or_else(|| failed(last_exit(state))),
+        };
+    }
+    let is_here = record.is_some_and(|record| record.options.global) || view.placed_on(unit) == machine;
+    let is_up_to_date = record.is_some_and(|record| state.unit_generation >= record.generation);
+    let has_ended = should_run && is_here && is_up_to_date && state.active.is_inactive() && !state.finished;
+    health_fault(view, unit, id, now)
+        .or_else(error)
+        .or_else(|| has_ended.then(|| failed("exited or stopped by hand".into()))?)
+}
+
+pub fn adopted_fault(view: &ClusterView, adopted: &AdoptedUnit) -> Option<UnitFault> {
+    let reason = adopted.unhealthy_reason()?;
+    match adopted.report.as_ref().map(|report| &report.state) {
+        Some(state) if state.active.is_stopped() => {
+            fault(ProblemKind::UnitFailed, reason, parse_time(&state.since))
+        }
+        Some(state) => {
+            fault(ProblemKind::UnitUnhealthy, reason, state.failing_check.as_ref().map(|it| it.since))
+        }
+        None if view.machines.contains_key(&adopted.machine) => {
+            fault(ProblemKind::UnitUnhealthy, reason, None)
+        }
+        None => fault(ProblemKind::UnitUnhealthy, "its machine is unreachable", None),
+    }
+}
+
+fn last_exit(state: &UnitState) -> String {
+    let exit = state.exit_status.and_then(|status| describe_exit(&state.result, status.into()));
+    exit.unwrap_or_else(|| {
+        format!("result {}", if state.result.is_empty() { "unknown" } else { &state.result })
+    })
+}
+
+/// Returns the note of `muster unit ls` for a copy that is unhealthy or restarting.
+pub fn health_note(view: &ClusterView, unit: &UnitName, id: &MachineId, now: Timestamp) -> Option<String> {
+    let UnitFault { kind, detail, since } = health_fault(view, unit, id, now)?;
+    let word = if kind == ProblemKind::UnitRestarting { "restarting" } else { "unhealthy" };
+    Some(format!("{word}{}: {detail}", since.map(|since| format!(" since {since}")).unwrap_or_default()))
+}
+
+/// Finds the faults of a copy that systemd reports as running or starting.
+fn health_fault(view: &ClusterView, unit: &UnitName, id: &MachineId, now: Timestamp) -> Option<UnitFault> {
+    let state = view.states.get(unit)?.get(id).filter(|state| !state.active.is_stopped())?;
+    if let Some(crashes) = &state.crash_loop {
+        return fault(ProblemKind::UnitRestarting, crashes.to_string(), Some(crashes.since));
+    }
+    if state.sub == "auto-restart" {
+        return fault(ProblemKind::UnitRestarting, last_exit(state), parse_time(&state.since));
+    }
+    if let Some(check) = state.unhealthy_check() {
+        return fault(ProblemKind::UnitUnhealthy, format!("check {}", check.error), Some(check.since));
+    }
+    if state.heartbeat_lost_at.is_some() {
+        return fault(ProblemKind::UnitUnhealthy, "its heartbeat is lost", state.heartbeat_lost_at);
+    }
+    let placement = view.placements.get(unit).filter(|it| it.failures.count >= MIN_CRASH_LOOP_RESTARTS)?;
+    let is_current = placement.failures.unit_generation == view.units.get(unit)?.generation;
+    // A placement keeps its failures when the unit moves to a machine on which it has never failed.
+    let is_retry = is_current && placement.failures.machines.contains(id);
+    let is_recent = parse_time(&placement.since)?.age_seconds(now) < STABLE_RUN_SECONDS;
+    let detail = format!("{} restarts by the scheduler", placement.failures.count);
+    fault(ProblemKind::UnitRestarting, detail, None).filter(|_| is_retry && is_recent)
+}
+
+fn job_fault(job: &JobState) -> Option<UnitFault> {
+    if let Some(schedule) = job.schedule.as_ref().filter(|it| !it.problem.is_empty()) {
+        return fault(ProblemKind::JobFailed, format!("no next run: {}", schedule.problem), None);
+    }
+    let failed = || job.history.iter().rev().take_while(|run| run.outcome == RunOutcome::Failed);
+    let (last, first) = (failed().next()?, failed().last()?);
+    let detail = format!("run {} on {} {}", last.start.number, last.start.hostname, result_text(last));
+    fault(ProblemKind::JobFailed, detail, Some(first.start.started))
+}
+
+/// Judges a started unit that no machine reports. The moment between a request and its placement is no fault.
+fn pending_fault(view: &ClusterView, unit: &UnitName, machine: Option<&MachineId>) -> Option<UnitFault> {
+    let placement = view.placements.get(unit);
+    let since = placement.and_then(|it| parse_time(&it.since));
+    let is_present = |id: &MachineId| view.machines.contains_key(id);
+    let (reason, since) = match (machine, placement) {
+        (Some(id), _) if !is_present(id) => {
+            (format!("its machine {} is unreachable", host_name(view, id)), None)
+        }
+        (Some(id), _) => {
+            let other = view.machine_blocking_start(unit, id).filter(|other| !is_present(other))?;
+            (format!("it is not known to have stopped on {}", host_name(view, other)), since)
+        }
+        (None, Some(placement)) if !placement.reason.is_empty() => (placement.reason.clone(), since),
+        _ if view.machines.is_empty() => ("no machine is present".into(), None),
+        _ if view.assigned_machines.get(unit).is_some_and(|machines| machines.iter().any(is_present)) => {
+            return None;
+        }
+        _ if view.units.get(unit)?.options.global => ("no eligible machine has it".into(), None),
+        _ => return None,
+    };
+    fault(ProblemKind::UnitPending, reason, since)
+}

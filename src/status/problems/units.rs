@@ -1,0 +1,183 @@
+//! Problems of units, jobs and updates, and their causes.
+
+use jiff::Timestamp;
+
+use super::machines::{host_name, is_rebooting};
+use super::problem::{Problem, ProblemKind, ProblemSubject};
+use super::unit_fault::{UnitFault, adopted_fault, copy_fault};
+use crate::ids::{MachineId, UnitName};
+use crate::model::options::conditions::ConditionSubject;
+use crate::model::records::adoption::AdoptedUnit;
+use crate::model::records::unit::DesiredUnitState;
+use crate::status::conditions::condition_state;
+use crate::status::invalid_records::shell_word;
+use crate::status::job_status::job_state;
+use crate::status::update_status::UpdateStatus;
+use crate::status::view::ClusterView;
+
+/// Number of waiting units that are followed to find a first cause. The limit also ends a cycle.
+const MAX_DEPENDENCY_DEPTH: usize = 8;
+
+/// Returns the problems of a unit or template. Only a global or adopted unit has one for each machine.
+pub fn unit_problems(view: &ClusterView, unit: &UnitName, now: Timestamp) -> Vec<Problem> {
+    own_problems(view, unit, now).map(|problem| trace_wait(view, problem, now)).collect()
+}
+
+fn is_global(view: &ClusterView, unit: &UnitName) -> bool {
+    view.units.get(unit).is_some_and(|record| record.options.global)
+}
+
+fn own_problems<'a>(
+    view: &'a ClusterView,
+    unit: &'a UnitName,
+    now: Timestamp,
+) -> impl Iterator<Item = Problem> + 'a {
+    let (placed, states) = (view.placed_on(unit), view.states.get(unit));
+    let current = (placed.is_some() || states.is_none()).then_some(placed);
+    let others = states.into_iter().flat_map(|it| it.keys()).map(Some).filter(move |id| *id != placed);
+    let copies = current.into_iter().chain(others).filter_map(move |machine| {
+        let problem =
+            describe_fault(view, unit, machine, copy_fault(view, unit, machine, now)?, is_global(view, unit));
+        Some(add_cause(view, unit, problem, now))
+    });
+    let adopted = view.adoptions_of(unit).filter_map(move |adopted| adopted_problem(view, adopted, now));
+    copies
+        .take(if is_global(view, unit) { usize::MAX } else { 1 })
+        .chain(adopted)
+        .chain(update_problem(view, unit))
+}
+
+fn describe_fault(
+    view: &ClusterView,
+    unit: &UnitName,
+    machine: Option<&MachineId>,
+    fault: UnitFault,
+    is_per_machine: bool,
+) -> Problem {
+    let UnitFault { kind, detail, since } = fault;
+    let place = machine.map(|id| format!(" on {}", host_name(view, id))).unwrap_or_default();
+    let (text, verb) = match kind {
+        ProblemKind::UnitPending => (format!("{unit} is pending: {detail}"), "status"),
+        ProblemKind::UnitWaiting => (format!("{unit} is waiting{place}: {detail}"), "status"),
+        ProblemKind::UnitUnhealthy => (format!("{unit} is unhealthy{place}: {detail}"), "logs"),
+        ProblemKind::UnitRestarting => (format!("{unit} is restarting{place}: {detail}"), "logs"),
+        ProblemKind::JobFailed => (format!("job {unit}: {detail}"), "runs"),
+        _ => (format!("{unit} has failed{place}: {detail}"), "logs"),
+    };
+    let id = match machine.filter(|_| is_per_machine) {
+        Some(id) => format!("unit/{unit}/{id}"),
+        None => format!("unit/{unit}"),
+    };
+    let command = format!("muster unit {verb} {}", shell_word(unit.as_str()));
+    Problem {
+        since,
+        machine: machine.cloned(),
+        ..Problem::new(id, kind, ProblemSubject::Unit(unit.clone()), text, command)
+    }
+}
+
+fn add_cause(view: &ClusterView, unit: &UnitName, problem: Problem, now: Timestamp) -> Problem {
+    if problem.kind == ProblemKind::UnitPending {
+        return match former_machine(view, unit, now) {
+            Some(id) => problem.caused_by_machine(id, is_in_maintenance(view, id, now)),
+            None => Problem { cause: view.machines.is_empty().then_some(ProblemSubject::Cluster), ..problem },
+        };
+    }
+    // A shutdown stops units. Any other fault is real, even on a machine that reboots.
+    let is_stopped = |id: &MachineId| {
+        view.states.get(unit).and_then(|it| it.get(id)).is_some_and(|it| it.active.is_inactive())
+    };
+    if let Some(id) = problem
+        .machine
+        .clone()
+        .filter(|id| problem.kind == ProblemKind::UnitFailed && is_stopped(id) && is_rebooting(view, id, now))
+    {
+        return problem.caused_by_machine(&id, true);
+    }
+    Problem {
+        cause: unit.template().filter(|it| has_failed_update(view, it)).map(ProblemSubject::Unit),
+        ..problem
+    }
+}
+
+fn is_in_maintenance(view: &ClusterView, id: &MachineId, now: Timestamp) -> bool {
+    let is_draining = view.settings.get(id).is_some_and(|it| it.drain)
+        || view.snapshot.reboots.of_machine(id).filter_map(|row| row.valid()).any(|it| it.evicts_units());
+    is_rebooting(view, id, now) || is_draining && view.machines.contains_key(id)
+}
+
+/// Returns the machine whose loss, reboot or drain has left a unit pending.
+fn former_machine<'a>(view: &'a ClusterView, unit: &'a UnitName, now: Timestamp) -> Option<&'a MachineId> {
+    let is_gone = |id: &&MachineId| !view.machines.contains_key(*id) || is_in_maintenance(view, id, now);
+    if let Some(placed) = view.placed_on(unit) {
+        return Some(placed).filter(is_gone).or_else(|| view.machine_blocking_start(unit, placed));
+    }
+    // A machine that was lost earlier keeps the assignment that moved the unit away.
+    let mut assignments = view.snapshot.assignments.of_unit(unit).filter(|(id, _)| is_gone(id));
+    let last = assignments.find(|(_, row)| {
+        row.valid().is_some_and(|it| it.desired > DesiredUnitState::Inactive && it.moved_to.is_none())
+    });
+    last.map(|(id, _)| id).or_else(|| {
+        // A job loses its assignment as soon as it has to move.
+        let last_run = job_state(view, unit)?.history.last().map(|run| &run.start.machine);
+        let mut rebooting = view.snapshot.reboots.names().map(|(id, _)| id);
+        let last = last_run.filter(is_gone).or_else(|| view.absent_assigned_machine(unit));
+        last.or_else(|| rebooting.find(|id| is_in_maintenance(view, id, now)))
+    })
+}
+
+/// Gives a waiting unit the cause of the unit that it waits for.
+fn trace_wait(view: &ClusterView, problem: Problem, now: Timestamp) -> Problem {
+    let awaited = |waiting: &Problem| {
+        let unit = waiting.unit().filter(|_| waiting.kind == ProblemKind::UnitWaiting)?;
+        let condition =
+            condition_state(view, unit, waiting.machine.as_ref()?)?.waits_for.as_ref()?.parse_condition()?;
+        let (ConditionSubject::Unit(name) | ConditionSubject::Heartbeat { name, .. }) = condition.subject
+        else {
+            return None;
+        };
+        let service = name.trim_end_matches(".service").trim_end_matches('@');
+        let names = [format!("{service}.service"), format!("{service}@1.service"), name.clone()];
+        names
+            .into_iter()
+            .filter_map(|name| name.parse::<UnitName>().ok())
+            .find_map(|unit| own_problems(view, &unit, now).next())
+    };
+    match std::iter::successors(awaited(&problem), awaited).take(MAX_DEPENDENCY_DEPTH).last() {
+        Some(cause) => problem.caused_by(&cause),
+        None => problem,
+    }
+}
+
+fn adopted_problem(view: &ClusterView, adopted: &AdoptedUnit, now: Timestamp) -> Option<Problem> {
+    let (id, fault) = (&adopted.machine, adopted_fault(view, adopted)?);
+    let is_lost = !view.machines.contains_key(id);
+    let (problem, is_planned) =
+        (describe_fault(view, &adopted.unit, Some(id), fault, true), is_rebooting(view, id, now));
+    Some(if is_lost || is_planned { problem.caused_by_machine(id, is_planned) } else { problem })
+}
+
+fn has_failed_update(view: &ClusterView, template: &UnitName) -> bool {
+    let failed = view.updates.get(template).filter(|progress| progress.phase.has_failed());
+    failed.is_some_and(|progress| {
+        view.units.get(template).and_then(|it| it.version_id()) == Some(progress.target)
+    })
+}
+
+fn update_problem(view: &ClusterView, template: &UnitName) -> Option<Problem> {
+    let status =
+        has_failed_update(view, template).then(|| UpdateStatus::latest_for_template(view, template))??;
+    let text = format!("{template}: {}", status.failure_summary());
+    let command = format!("muster unit rollback {}", shell_word(template.as_str()));
+    let problem = Problem::new(
+        format!("update/{template}"),
+        ProblemKind::UpdateFailed,
+        ProblemSubject::Unit(template.clone()),
+        text,
+        command,
+    );
+    Some(Problem {
+        since: view.units.get(template)?.history.last().and_then(|revision| revision.since),
+        ..problem
+    })
+}
