@@ -380,4 +380,4 @@ the_store_is_away() {
     check "every unit has kept its main process" still_there "$before"
 }
 
-three_machines() { [ "$(on 1 muster machine ls | grep -v absent | grep -cE '^[0-9a-f]{8} +m[123] ')" = 3 ]; }
+three_machines() { [ "$(on 1 muster machine ls | grep -v unreachable | grep -cE '^[0-9a-f]{8} +m[123] ')" = 3 ]; }

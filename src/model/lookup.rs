@@ -95,7 +95,7 @@ fn format_known_machines(known: &[String]) -> String {
 
 fn absent_machine_hint(nameless: bool) -> &'static str {
     if nameless {
-        " (specify an absent machine by its ID; find the ID in its journal or with `muster reboot status -o json`)"
+        " (specify an unreachable machine by its ID; find the ID in its journal or with `muster reboot status -o json`)"
     } else {
         ""
     }
@@ -170,7 +170,7 @@ mod tests {
         let lone = known(&[(ONE, Some("m10")), (TWO, Some("m2"))]);
         assert!(
             matches!(find(&lone, "m1"), Err(MachineLookupError::Unknown { .. })),
-            "m1 is absent, m10 is another"
+            "m1 is unreachable, m10 is another"
         );
         let long = known(&[(ONE, Some("m1.a.example.org")), (TWO, Some("m10.a.example.org"))]);
         for text in ["m1", "m1.a", "M1.A.example"] {
@@ -192,6 +192,6 @@ mod tests {
             .map(|n| KnownMachine { id: format!("id{n:02}").parse().unwrap(), hostname: None })
             .collect();
         let error = find(&known, "x").unwrap_err().to_string();
-        assert!(error.contains("id08, id09 and 2 more (specify an absent machine by its ID"), "{error}");
+        assert!(error.contains("id08, id09 and 2 more (specify an unreachable machine by its ID"), "{error}");
     }
 }

@@ -195,7 +195,7 @@ mod tests {
         assert!(
             find(r#","agent_stopped":true"#, "one").unwrap_err().to_string().contains("agent is stopped")
         );
-        assert!(find("", "two").unwrap_err().to_string().contains("is absent"));
+        assert!(find("", "two").unwrap_err().to_string().contains("is unreachable"));
         let units = vec!["a.service".parse().unwrap(); MAX_ADOPTED_UNITS_PER_MACHINE + 1];
         let view = view(r#","can_adopt":true"#);
         assert!(resolve_machine_for_adoption(&view, "one", &units[1..]).is_ok());

@@ -89,8 +89,8 @@ impl RebootGroupSnapshot<'_> {
             && !record.is_some_and(|record| self.is_within_expected_downtime(record, candidate.duration))
         {
             return Some(match candidate.holds_slot {
-                true => format!("absent; if it will not return: muster reboot unlock {id}").into(),
-                false => "absent: the machine or its agent is down".into(),
+                true => format!("unreachable; if it will not return: muster reboot unlock {id}").into(),
+                false => "unreachable: the machine or its agent is down".into(),
             });
         }
         let status = pending?;
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(blockers([record(RebootPhase::Leaving, None), queued()], true, 90), ["", ""]);
         for (phase, seconds) in [(RebootPhase::Leaving, 91), (RebootPhase::Draining, 1)] {
             let [a, b] = blockers([record(phase, None), queued()], true, seconds);
-            assert_eq!(a, "absent; if it will not return: muster reboot unlock a");
+            assert_eq!(a, "unreachable; if it will not return: muster reboot unlock a");
             assert_eq!(b, format!("the lock is held by a ({a})"));
         }
     }

@@ -33,7 +33,7 @@ pub async fn release_slot(
     if let Some((record, index)) = record {
         if is_absent && records.remove_record_if_unchanged(id, index).await? {
             records.remove_request(id, None).await?;
-            warnings.push(format!("{name} is absent; removed its pending reboot"));
+            warnings.push(format!("{name} is unreachable; removed its pending reboot"));
             if record.store_member_id.is_some() {
                 warnings.push(format!(
                     "{name} is still a member of the store, so the quorum check may block other members' reboots; {}",

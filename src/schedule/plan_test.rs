@@ -164,7 +164,7 @@ fn units_of_a_dead_machine_move_or_become_pending() {
     assert_eq!(
         pending_reasons(&actions),
         [
-            "web@3.service: m1 conflicts with web@1.service; m2 conflicts with web@2.service (machine m3 is absent)"
+            "web@3.service: m1 conflicts with web@1.service; m2 conflicts with web@2.service (machine m3 is unreachable)"
         ]
     );
     apply(&mut cluster, &actions, 10);
@@ -434,7 +434,7 @@ fn a_finished_job_moves_with_its_timer_and_stays_finished() {
             cluster.machines.clear();
             assert_eq!(
                 pending_reasons(&plan(&cluster)),
-                ["cron.timer: no machine is present (machine m2 is absent)"]
+                ["cron.timer: no machine is present (machine m2 is unreachable)"]
             );
         }
     }

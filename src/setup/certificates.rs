@@ -174,7 +174,7 @@ fn stalled_rotation_hint(change: &RotationProgress) -> String {
     let mut lines: Vec<String> = Vec::new();
     if change.pending.iter().any(|holder| holder.machine.is_some()) {
         lines.push(
-            "start any unavailable machines; on the other listed machines, run `journalctl -u muster-agent` to find \
+            "start any unreachable machines; on the other listed machines, run `journalctl -u muster-agent` to find \
              the cause"
                 .into(),
         );

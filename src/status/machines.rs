@@ -29,7 +29,7 @@ pub enum MachineNote<'a> {
 impl fmt::Display for MachineNote<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Absent => f.write_str("absent"),
+            Self::Absent => f.write_str("unreachable"),
             Self::Cordoned => f.write_str("cordoned"),
             Self::InvalidInfo => f.write_str("invalid info record"),
             Self::InvalidSettings => f.write_str("invalid settings"),

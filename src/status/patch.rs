@@ -127,7 +127,7 @@ fn describe_exclusion(cause: &PatchExclusion) -> (String, String) {
         PatchExclusion::Held { package, version, expected } => {
             return ("held".into(), format!("would get {package} {version} instead of {expected}"));
         }
-        PatchExclusion::Absent => "absent",
+        PatchExclusion::Absent => "unreachable",
         PatchExclusion::NoDriver => "no patch driver, or an older Muster",
         PatchExclusion::Unresponsive => "no response; see the log of its muster-rebootd",
         PatchExclusion::Operator => "by an operator",

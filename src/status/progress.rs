@@ -262,7 +262,7 @@ fn unit_state_at_generation<'a>(
     };
     let name = view.machine_name(id);
     if !view.machines.contains_key(id) {
-        return Err(Pending(format!("placed on {name}, which is absent")));
+        return Err(Pending(format!("placed on {name}, which is unreachable")));
     }
     let Some(state) = view.states.get(unit).and_then(|states| states.get(id)) else {
         if let Some(other) = view.machine_blocking_start(unit, id) {
@@ -302,7 +302,7 @@ fn error_suffix(state: &UnitState) -> String {
 fn pending_removal_message(view: &ClusterView, unit: &UnitName, id: &MachineId) -> String {
     match view.absent_assigned_machine(unit) {
         Some(absent) => {
-            format!("{} is absent and will stop the unit when it returns", view.machine_name(absent))
+            format!("{} is unreachable and will stop the unit when it returns", view.machine_name(absent))
         }
         None => format!("being removed from {}", view.machine_name(id)),
     }

@@ -233,7 +233,7 @@ fn row_without_unit_state(view: &ClusterView, unit: &UnitName, record: &UnitReco
             format!("{count} {}", if count == 1 { "replica" } else { "replicas" })
         }
         _ if view.is_finished(unit) => "finished".into(),
-        Some(id) if !view.machines.contains_key(id) => "its machine is absent".into(),
+        Some(id) if !view.machines.contains_key(id) => "its machine is unreachable".into(),
         Some(id) => match view.machine_blocking_start(unit, id) {
             Some(other) => {
                 format!("pending until it is known to have stopped on {}", view.machine_name(other))
@@ -270,7 +270,7 @@ fn pending_reason(view: &ClusterView, unit: &UnitName) -> String {
 pub fn adoption_note(view: &ClusterView, adopted: &AdoptedUnit) -> String {
     match (view.machines.get(&adopted.machine), adopted.unhealthy_reason()) {
         (_, None) => "adopted".into(),
-        (None, _) => "adopted; its machine is absent".into(),
+        (None, _) => "adopted; its machine is unreachable".into(),
         (Some(info), _) if !info.can_adopt => "adopted; the agent is from a release without adoption".into(),
         (_, Some(problem)) => format!("adopted; {problem}"),
     }

@@ -174,7 +174,7 @@ impl ClusterView {
             .iter()
             .map(|(id, name)| KnownMachine { id: id.clone(), hostname: name.clone() });
         match lookup::find(&absent.collect::<Vec<_>>(), text) {
-            Ok(id) => Err(format!("{} is absent", self.machine_name(id))),
+            Ok(id) => Err(format!("{} is unreachable", self.machine_name(id))),
             Err(_) => Err(lookup_error),
         }
     }

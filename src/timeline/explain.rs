@@ -374,7 +374,7 @@ impl<'a> EventHistory<'a> {
         let from = event.from_machine.as_deref();
         let of_source = |kinds: &[EventKind]| self.last_machine_event(at, from, kinds);
         let evicted = match () {
-            () if says(&["is absent"]) => of_source(&[MachineLost]),
+            () if says(&["is absent", "is unreachable"]) => of_source(&[MachineLost]),
             () if says(&["heartbeat lost on"]) => self.last_unit_event(at, &[HeartbeatLost]),
             () if says(&["failed on", "refused by"]) => self.last_unit_event(at, &[UnitFailed]),
             () if says(&["about to reboot"]) => of_source(&[RebootProgress, RebootStarted]),

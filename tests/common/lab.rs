@@ -101,7 +101,7 @@ impl Lab {
         wait_for("all agents to register", Duration::from_secs(90), || {
             let listed = text(&self.machine(1).run(&["muster", "machine", "ls"]).stdout);
             let is_ready = |line: &&str| {
-                ["absent", "agent starting", "agent stopped"].iter().all(|note| !line.contains(note))
+                ["unreachable", "agent starting", "agent stopped"].iter().all(|note| !line.contains(note))
             };
             listed.lines().skip(1).filter(is_ready).count() == self.count
         });
@@ -262,7 +262,9 @@ impl Machine<'_> {
     /// Whether `muster machine ls` on this machine lists `name` as present.
     pub fn sees(&self, name: &str) -> bool {
         let listed = String::from_utf8_lossy(&self.run(&["muster", "machine", "ls"]).stdout).into_owned();
-        listed.lines().any(|line| line.split_whitespace().nth(1) == Some(name) && !line.contains("absent"))
+        listed
+            .lines()
+            .any(|line| line.split_whitespace().nth(1) == Some(name) && !line.contains("unreachable"))
     }
 
     /// Starts a command on the machine with its output piped; it ends when the child is killed.

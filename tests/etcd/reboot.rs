@@ -727,7 +727,7 @@ async fn stuck_machine_stops_rollout() {
     assert_eq!(fixture.machine.boots(), 1);
     // If the machine never returns, `unlock` also removes its pending reboot.
     let (code, output) = run_reboot_cli(&fixture, &["unlock", "sick"]);
-    assert!(code == Some(0) && output.contains("is absent; removed its pending reboot"), "{output}");
+    assert!(code == Some(0) && output.contains("is unreachable; removed its pending reboot"), "{output}");
     fixture.until_done(2).await;
 }
 
@@ -1015,7 +1015,7 @@ async fn record_rewrite_during_slow_shutdown_keeps_priority() {
         overview
             .machines
             .iter()
-            .any(|line| line.wait_reason.as_ref().is_some_and(|reason| reason.contains("(n1 unavailable)")))
+            .any(|line| line.wait_reason.as_ref().is_some_and(|reason| reason.contains("(n1 unreachable)")))
     })
     .await;
 
@@ -1195,7 +1195,7 @@ async fn status_plan_and_watch_name_an_external_lock_holder() {
     fixture.request_reboot().await;
     fixture.until("waiting", has_blocked_reboot).await;
     let (_, status) = run_reboot_cli(&fixture, &["status"]);
-    assert!(status.contains("FleetLock") && !status.contains("absent"), "{status}");
+    assert!(status.contains("FleetLock") && !status.contains("unreachable"), "{status}");
     let blocker = "m1 is blocked: the lock is held by zincati (a FleetLock or locksmith client)";
     let (_, plan) = run_reboot_cli(&fixture, &["plan"]);
     assert!(plan.contains(blocker), "{plan}");
@@ -1341,7 +1341,11 @@ async fn the_plan_calls_a_draining_machine_absent_only_if_it_had_an_agent() {
         let info = serde_json::json!({ "hostname": "m1", "strategy": "lock", "has_agent": has_agent });
         put_value(&fixture, &RebootGroup::default().rebootd_info_key(&m1), &info.to_string()).await;
         let (_, plan) = run_reboot_cli(&fixture, &["plan"]);
-        assert_eq!((plan.contains("absent"), plan.contains("no agent")), (has_agent, !has_agent), "{plan}");
+        assert_eq!(
+            (plan.contains("unreachable"), plan.contains("no agent")),
+            (has_agent, !has_agent),
+            "{plan}"
+        );
     }
 }
 

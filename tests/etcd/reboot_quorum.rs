@@ -70,7 +70,7 @@ async fn read_replicas_neither_replace_a_voter_nor_block_one() {
     let (mut cluster, client) = start_store(3, 2, 0).await;
     cluster.nodes[1].terminate();
     let (machine, _tasks) = start_reboot(&client, true).await;
-    until_blocked(&client, &machine, "1 of 3 members would remain, 2 are needed (n1 unavailable)").await;
+    until_blocked(&client, &machine, "1 of 3 members would remain, 2 are needed (n1 unreachable)").await;
     cluster.nodes[3..].iter_mut().for_each(Node::kill);
     cluster.nodes[1].launch();
     until_rebooted(&client, &machine).await;
@@ -116,7 +116,7 @@ async fn the_member_of_an_unlocked_machine_counts_while_it_is_healthy() {
     let records = RebootRecords::new(client.clone(), RebootGroup::default());
     records.put_reboot_record(&other, &record).await.expect("a record");
     let (machine, _tasks) = start_reboot(&client, true).await;
-    until_blocked(&client, &machine, "(n1 unavailable)").await;
+    until_blocked(&client, &machine, "(n1 unreachable)").await;
     cluster.nodes[1].terminate();
     // A check that probed the member before it stopped must end before the slot is released.
     let checks = || machine.state_queries.load(Ordering::SeqCst);

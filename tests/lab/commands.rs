@@ -478,11 +478,11 @@ fn cordon_drain_rebalance_and_machine_selection_work() {
     // A unit on an unreachable machine is not reported as stopped.
     start(one, 0, "there.service", &format!("{sleep}[X-Fleet]\nMachineID=m2"));
     two.cut();
-    wait_for("the machine to be absent", TIMEOUT, || !one.sees("m2"));
-    assert!(one.ok(&["muster", "machine", "ls"]).contains("  absent"));
-    assert!(one.ok(&["muster", "machine", "status", "m2"]).contains("absent"), "it keeps its name");
+    wait_for("the machine to be unreachable", TIMEOUT, || !one.sees("m2"));
+    assert!(one.ok(&["muster", "machine", "ls"]).contains("  unreachable"));
+    assert!(one.ok(&["muster", "machine", "status", "m2"]).contains("unreachable"), "it keeps its name");
     let output = expect_exit(one, 1, &["muster", "unit", "destroy", "--wait", "8s", "there"]);
-    assert!(output.contains("m2") || output.contains("absent"), "{output}");
+    assert!(output.contains("m2") || output.contains("unreachable"), "{output}");
     two.heal();
     wait_for("the unit to stop", TIMEOUT, || state(two, "there") == "inactive");
 

@@ -129,7 +129,7 @@ fn partitioned_machine_keeps_slot_until_done(lab: &Lab) {
     let first = begun().expect("it has begun");
     let (first, other) = (lab.machine(first), lab.machine(5 - first));
     first.cut();
-    wait_for("the machine to be absent", TIMEOUT, || !one.sees(&first.name()));
+    wait_for("the machine to be unreachable", TIMEOUT, || !one.sees(&first.name()));
     first.heal();
     sample_until("the command to finish", TIMEOUT, || {
         let is_early = has(other, "/root/cut") && !has(first, "/root/cut-done");
@@ -166,8 +166,8 @@ fn machine_crash_reports_unknown_result(lab: &Lab) {
         125,
         &["result unknown: lost contact with the machine"],
     );
-    assert_exit(&one.run(&["muster", "run", "-m", "m3", "--", "true"]), 1, &["m3/", "is absent"]);
-    assert_exit(&one.run(&["muster", "run", "--", "true"]), 125, &["done", "the machine was absent"]);
+    assert_exit(&one.run(&["muster", "run", "-m", "m3", "--", "true"]), 1, &["m3/", "is unreachable"]);
+    assert_exit(&one.run(&["muster", "run", "--", "true"]), 125, &["done", "the machine was unreachable"]);
     let without = last_run_name(one);
     three.start();
     three.wait_until_booted(before.as_deref());

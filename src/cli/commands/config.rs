@@ -73,7 +73,7 @@ async fn fetch_listing(client: &Client, context: &Context, name: &str) -> Result
     let info = client
         .read_value(&model::machine_info_key(&id))
         .await?
-        .ok_or_else(|| failed("it is absent".into()))?;
+        .ok_or_else(|| failed("it is unreachable".into()))?;
     let info: MachineInfo = serde_json::from_str(&info.value)?;
     let agents = AgentClient::new(
         &context.client_settings()?,

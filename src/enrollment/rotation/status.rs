@@ -167,7 +167,7 @@ impl fmt::Display for RotationProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {} of {}", self.title(), self.total - self.pending.len(), self.total)?;
         let name = |holder: &CertificateHolder| match (&holder.machine, holder.is_present) {
-            (Some(_), false) => format!("{} (unavailable)", holder.display_name),
+            (Some(_), false) => format!("{} (unreachable)", holder.display_name),
             _ => holder.display_name.clone(),
         };
         let mut names: Vec<String> = self.pending.iter().take(MAX_LISTED_CERT_HOLDERS).map(name).collect();
@@ -286,7 +286,7 @@ mod tests {
         assert_eq!(pending_names(&status), ["host-3/33560194", "host-8/8cd4acaf"]);
         let text = RotationProgress::from_status(&status).unwrap().to_string();
         assert!(
-            text.ends_with("0 of 2; waiting for host-3/33560194 (unavailable), host-8/8cd4acaf"),
+            text.ends_with("0 of 2; waiting for host-3/33560194 (unreachable), host-8/8cd4acaf"),
             "{text}"
         );
         status.holders[0].ca_state.trusted_cas = ca_names(&["old", "new"]);

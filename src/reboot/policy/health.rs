@@ -55,7 +55,7 @@ pub fn check_quorum(members: &[StoreMemberHealth], rebooting: &BTreeSet<String>)
     let detail = match members.len() {
         1 | 2 => "; set [rebootd] keep_quorum = false to reboot anyway".to_string(),
         _ if missing.is_empty() => String::new(),
-        _ => format!(" ({} unavailable)", missing.join(", ")),
+        _ => format!(" ({} unreachable)", missing.join(", ")),
     };
     let unresolved = members.iter().find(|m| m.is_host_unresolved);
     let down = members
@@ -155,7 +155,7 @@ mod tests {
         let error = check_quorum(&members(&["a+", "b+", "c-"]), &away(&[])).unwrap_err();
         assert_eq!(
             error,
-            "the store would lose its quorum: 1 of 3 members would remain, 2 are needed (c unavailable); \
+            "the store would lose its quorum: 1 of 3 members would remain, 2 are needed (c unreachable); \
              if c will not return, run `muster machine remove c` and join a new member with \
              `muster token create --store`"
         );

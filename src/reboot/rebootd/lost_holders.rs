@@ -58,7 +58,7 @@ impl<H: RebootHost> LostHolderReaper<H> {
             if absence.since.elapsed() >= offline_timeout && self.is_confirmed_offline(&id).await? {
                 tracing::warn!(
                     machine = %id, timeout = ?offline_timeout,
-                    "releasing the reboot lock of a machine that has been offline too long"
+                    "releasing the reboot lock of a machine that has been unreachable too long"
                 );
                 self.context.lock.release(&id).await?;
                 absent.remove(&id);

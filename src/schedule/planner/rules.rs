@@ -103,7 +103,7 @@ impl<'a> Planner<'a> {
     fn eviction_cause(&self, unit: usize, id: &MachineId) -> Option<String> {
         let (cluster, planned) = (self.cluster, &self.units[unit]);
         let Some(number) = planned.machines.first() else {
-            return self.cluster.may_declare_dead.then(|| format!("machine {} is absent", id.short()));
+            return self.cluster.may_declare_dead.then(|| format!("machine {} is unreachable", id.short()));
         };
         let machine = self.machines.states[number];
         let outcome = self.apply_rules(unit, &planned.machines, PlacementKind::Existing);

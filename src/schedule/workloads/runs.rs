@@ -204,7 +204,7 @@ pub fn plan_steps(
                 if cluster.rebooting.contains(machine) {
                     blocker.get_or_insert_with(|| format!("{machine} is rebooting"));
                 } else if cluster.may_declare_dead {
-                    steps.push(refuse("the machine is absent".into()));
+                    steps.push(refuse("the machine is unreachable".into()));
                 }
                 continue;
             };

@@ -61,11 +61,11 @@ async fn machines_with_invalid_records_are_shown_as_the_scheduler_treats_them() 
     for user in ["vic", "nora"] {
         for (command, expected) in [
             ("machine ls", "cordoned, invalid settings"),
-            ("machine ls", "absent, invalid info record"),
+            ("machine ls", "unreachable, invalid info record"),
             ("machine ls -o json", r#""cordon": true"#),
             ("machine status one", "no new units"),
             ("machine status one", "expected a boolean"),
-            ("machine status m2", "the machine counts as absent"),
+            ("machine status m2", "the machine counts as unreachable"),
             ("status", "`muster kv rm /muster/settings/m1`"),
         ] {
             let (_, text) = run_as(&url, user, command);

@@ -32,7 +32,7 @@ pub struct Args {
 
 #[derive(Subcommand, Debug)]
 enum MachineSubcommand {
-    /// List the cluster's machines, including absent ones
+    /// List the cluster's machines, including unreachable ones
     ///
     /// `-o wide` adds the CPUs and memory that units may claim (CAPACITY), that they have claimed, and that the whole
     /// machine uses now.
@@ -278,7 +278,7 @@ mod tests {
         for extended in [false, true] {
             assert_eq!(
                 machine_rows(&view, extended)[0].1.join(" ").split_whitespace().collect::<Vec<_>>(),
-                ["abcd", "m3", "absent"]
+                ["abcd", "m3", "unreachable"]
             );
         }
         assert_eq!(

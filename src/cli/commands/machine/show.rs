@@ -72,7 +72,7 @@ fn format_status(
     add_line("Machine-id:", format!(" {id}"));
     let settings = view.settings.get(id).cloned().unwrap_or_default();
     match view.machines.get(id) {
-        None => add_line("State:", " absent".into()),
+        None => add_line("State:", " unreachable".into()),
         Some(info) => {
             let state = match (info.leaving, info.agent_stopped, info.registering) {
                 (true, ..) => "leaving the cluster, present",

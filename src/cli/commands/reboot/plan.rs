@@ -95,7 +95,7 @@ pub(super) async fn print_plan(
         if rebootd_infos.get(id).is_some_and(|(info, _)| !info.has_agent) {
             outln!("{} has no agent; the forecast assumes that the machine is up", name(id));
         } else {
-            outln!("{} is absent; the forecast assumes that it returns from its reboot", name(id));
+            outln!("{} is unreachable; the forecast assumes that it returns from its reboot", name(id));
         }
     }
     Ok(())

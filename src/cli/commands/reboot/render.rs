@@ -100,7 +100,7 @@ fn note_cell(status: &MachineRebootStatus, is_external: bool) -> &'static str {
     match (status.stuck, status.holds_lock && !status.present) {
         (true, _) => "blocks the rollout",
         (false, true) if is_external => "FleetLock or locksmith client; releases its slot after its reboot",
-        (false, true) => "absent; if it will not return, run `muster reboot unlock` to free its slot",
+        (false, true) => "unreachable; if it will not return, run `muster reboot unlock` to free its slot",
         (false, false) => "",
     }
 }

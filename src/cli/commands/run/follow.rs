@@ -221,7 +221,7 @@ impl RunPrinter {
             let absent = |machine: &MachineId| {
                 vec![
                     self.view.machine_name(machine),
-                    "not started: the machine was absent".into(),
+                    "not started: the machine was unreachable".into(),
                     String::new(),
                 ]
             };

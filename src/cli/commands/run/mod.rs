@@ -96,7 +96,7 @@ enum RunSubcommand {
     Attach {
         /// Run id or a prefix of it [default: the latest run]
         run: Option<String>,
-        /// Retry on machines that failed, have an unknown result or were absent
+        /// Retry on machines that failed, have an unknown result or were unreachable
         #[arg(long)]
         again: bool,
         /// Pass standard input again, for a run that was started with --stdin

@@ -239,7 +239,7 @@ fn render_members(reports: &[MemberReport], now: Timestamp, options: RenderOptio
         .render(options)?;
     if reports.len() == 2 {
         text.push_str(
-            "  A store with two members may lose its quorum if one is unavailable; add a third member\n",
+            "  A store with two members may lose its quorum if one is unreachable; add a third member\n",
         );
     }
     let urls = reports.iter().flat_map(|member| member.client_urls.iter().chain(&member.peer_urls));
@@ -425,7 +425,7 @@ mod tests {
         let text = render_screen(&report, Timestamp::UNIX_EPOCH, PLAIN());
         for part in [
             "Degraded\n  gone is unreachable; run `muster why gone`\n  u1000.service has failed on m1: result exit-code; run",
-            "Machines: 300\n  299 present, 1 absent\n",
+            "Machines: 300\n  299 present, 1 unreachable\n",
             "Units: 1000\n  999 active, 1 failed\n",
             "result: exit-code",
         ] {

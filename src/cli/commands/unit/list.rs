@@ -187,7 +187,7 @@ mod tests {
         assert_eq!(rows[0].note_with_exit_status(), "exit status 3; drift: masked");
         assert_eq!(notes("m1", "inactive", "h"), ["exited or stopped by hand"]);
         assert_eq!(notes("m1", "active", "other"), ["outdated unit file"]);
-        assert_eq!(notes("m2", "active", "h"), ["placed on m2 now", "its machine is absent"]);
+        assert_eq!(notes("m2", "active", "h"), ["placed on m2 now", "its machine is unreachable"]);
     }
 
     #[test]

@@ -121,7 +121,7 @@ pub(super) async fn print_logs(
             let more = if view.absent_machines.len() > absent.len() { " and others" } else { "" };
             let absent = match absent.as_slice() {
                 [] => String::new(),
-                names => format!("; absent machines were not queried: {}{more}", names.join(", ")),
+                names => format!("; unreachable machines were not queried: {}{more}", names.join(", ")),
             };
             errln!("muster: no log entries found{absent}");
         }
@@ -271,7 +271,7 @@ fn report_missing_journals(
     let absent: BTreeSet<&MachineId> =
         units.iter().filter_map(|unit| view.absent_assigned_machine(unit)).collect();
     for machine in absent {
-        errln!("muster: {} is absent; its log entries are missing", view.machine_name(machine));
+        errln!("muster: {} is unreachable; its log entries are missing", view.machine_name(machine));
         missing = Some(());
     }
     for (machine, reason) in errors {

@@ -27,7 +27,7 @@ async fn machine_of_unit(fleet: &FleetClient, name: &UnitName) -> Result<ListedM
     machines
         .into_iter()
         .find(|machine| machine.id == id)
-        .ok_or_else(|| Failure::new(format!("Unit {name} is on machine {id}, which is absent")))
+        .ok_or_else(|| Failure::new(format!("Unit {name} is on machine {id}, which is unreachable")))
 }
 
 /// Sends a GET request to a machine's agent. Returns `None` if the agent has no address or the request fails.
