@@ -4,6 +4,7 @@
 //! - [`Plan`] changes units, and [`folder`] derives such changes from a folder of unit files.
 //! - [`MachineChange`] changes a machine's settings, and [`removal`] deletes what a lost machine has left.
 //! - [`adoption`], [`budget`] and [`run`] change adopted units, disruption budgets and `muster run` commands.
+//! - [`UpdateChange`] pauses and resumes rolling updates, and [`reboot`] requests and cancels reboots.
 //! - [`preview`] runs the scheduler's planner on a changed copy of the cluster state.
 
 pub mod adoption;
@@ -15,6 +16,7 @@ pub mod folder;
 pub mod machine;
 pub mod patch;
 pub mod preview;
+pub mod reboot;
 pub mod reboot_policy;
 pub mod removal;
 pub mod run;
@@ -27,7 +29,10 @@ pub use unit::admission::{ChangeOrigin, require_allowed_names};
 pub use unit::change::{ChangeRequest, Replaces, UnitCommand, UnitEffect};
 pub use unit::files::{ParsedUnit, parse_unit, read_stored_unit_file};
 pub use unit::history::{current_revision, current_user_at_host, read_revision, revisions};
+pub use unit::job::{require_job, run_now_change};
 pub use unit::plan::Plan;
 pub use unit::records::{UnitRecords, is_cluster_unit, read_record, require_record};
 pub use unit::rollback::rollback_change;
-pub use unit::update::{pause_update, read_update_status, resume_update, retire_replaced_versions};
+pub use unit::update::{
+    UpdateChange, UpdateCommand, read_update_status, require_template, retire_replaced_versions,
+};

@@ -9,6 +9,7 @@ pub(super) mod admission;
 pub(super) mod change;
 pub(super) mod files;
 pub(super) mod history;
+pub(super) mod job;
 pub(super) mod plan;
 mod preview;
 pub(super) mod records;

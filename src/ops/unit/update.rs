@@ -103,12 +103,6 @@ async fn retry_rolling_update(
     template: &UnitName,
     failed: &UnitRecord,
 ) -> Result<(), OpsError> {
-    if failed.desired != DesiredUnitState::Launched {
-        return Err(OpsError::refused(
-            template,
-            "the replicas are not started; run `muster unit start` first",
-        ));
-    }
     let in_use = VersionsInUse::read(client, template).await?;
     let retry = |record: &mut UnitRecord| {
         if let Some(request) =
@@ -138,28 +132,80 @@ pub async fn read_update_status(
     Ok(UpdateStatus::latest_for_template(&ClusterView::load(client).await?, template))
 }
 
-pub async fn pause_update(client: &Client, template: &UnitName) -> Result<(), OpsError> {
-    let status = read_update_status(client, template).await?;
-    let status = status
-        .filter(|it| matches!(it.state, UpdateState::Running | UpdateState::Paused | UpdateState::Canary));
-    let status = status.ok_or_else(|| OpsError::Refused(format!("{template} has no update in progress")))?;
-    modify_update_request(client, template, status.id, |it| it.paused = true).await
+/// Returns the record of `template`, or explains why the unit cannot be updated in steps.
+pub async fn require_template(client: &Client, template: &UnitName) -> Result<UnitRecord, OpsError> {
+    if !template.is_template() {
+        let example = format!("{}@.{}", template.prefix(), template.suffix());
+        return Err(OpsError::Usage(format!(
+            "only templates with Replicas=, such as {example}, are updated in steps; run `muster unit start --replace` \
+             to replace the file of {template}"
+        )));
+    }
+    read_record(client, template).await?.map(|stored| stored.record).ok_or_else(|| {
+        OpsError::Refused(format!("unit {template} not found; run `muster unit start` for its first version"))
+    })
 }
 
-/// Continues a paused update, promotes a canary, or retries a failed update. `record` is the template's.
-pub async fn resume_update(
-    client: &Client,
-    template: &UnitName,
-    record: &UnitRecord,
-) -> Result<(), OpsError> {
-    let status = read_update_status(client, template).await?.filter(|it| it.state != UpdateState::Done);
-    let status = status.ok_or_else(|| OpsError::Refused(format!("{template} has no update to resume")))?;
-    if !status.failure.is_empty() {
-        return retry_rolling_update(client, template, record).await;
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UpdateCommand {
+    Pause,
+    Resume,
+    Promote,
+    Retry,
+}
+
+/// A checked change of a template's latest rolling update.
+#[derive(Debug)]
+pub struct UpdateChange {
+    pub command: UpdateCommand,
+    /// Status of the update before the change.
+    pub status: UpdateStatus,
+    record: UnitRecord,
+}
+
+impl UpdateChange {
+    pub async fn pause(client: &Client, template: &UnitName) -> Result<Self, OpsError> {
+        let record = require_template(client, template).await?;
+        let status = read_update_status(client, template).await?;
+        let status = status.filter(|it| {
+            matches!(it.state, UpdateState::Running | UpdateState::Paused | UpdateState::Canary)
+        });
+        let status =
+            status.ok_or_else(|| OpsError::Refused(format!("{template} has no update in progress")))?;
+        Ok(Self { command: UpdateCommand::Pause, status, record })
     }
-    let promotes = status.state == UpdateState::Canary;
-    let resume = |it: &mut UpdateRequest| (it.paused, it.promoted) = (false, it.promoted || promotes);
-    modify_update_request(client, template, status.id, resume).await
+
+    /// Plans to continue a paused update, promote a canary, or retry a failed update.
+    pub async fn resume(client: &Client, template: &UnitName) -> Result<Self, OpsError> {
+        let record = require_template(client, template).await?;
+        let status = read_update_status(client, template).await?.filter(|it| it.state != UpdateState::Done);
+        let status =
+            status.ok_or_else(|| OpsError::Refused(format!("{template} has no update to resume")))?;
+        let command = match status.state {
+            _ if !status.failure.is_empty() => UpdateCommand::Retry,
+            UpdateState::Canary => UpdateCommand::Promote,
+            _ => UpdateCommand::Resume,
+        };
+        if command == UpdateCommand::Retry && record.desired != DesiredUnitState::Launched {
+            return Err(OpsError::refused(
+                template,
+                "the replicas are not started; run `muster unit start` first",
+            ));
+        }
+        Ok(Self { command, status, record })
+    }
+
+    pub async fn apply(self, client: &Client) -> Result<(), OpsError> {
+        let Self { command, status, record } = self;
+        if command == UpdateCommand::Retry {
+            return retry_rolling_update(client, &status.unit, &record).await;
+        }
+        let change = |request: &mut UpdateRequest| {
+            request.paused = command == UpdateCommand::Pause;
+            request.promoted |= command == UpdateCommand::Promote;
+        };
+        modify_update_request(client, &status.unit, status.id, change).await
+    }
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ mod retry;
 
 pub(in crate::cli) use render::{format_machine_table as table, format_reboot_notices};
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use clap::Subcommand;
@@ -26,10 +26,10 @@ use crate::cluster::MachineLookup;
 use crate::cluster::id_claim;
 use crate::config::{RebootdFragment, RebootdSettings};
 use crate::ids::MachineId;
-use crate::model::REBOOT_DIR;
 use crate::model::duplicate_id::MachineIdOwner;
 use crate::model::records::budget::MaxUnavailable;
-use crate::model::records::reboot::{RebootGroup, parse_group_from_key, parse_rebootd_info_key};
+use crate::model::records::reboot::RebootGroup;
+use crate::ops::reboot::machines_in_other_groups;
 use crate::reboot::lock::RebootLock;
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::policy::semaphore::{RebootSemaphore, SemaphoreChange};
@@ -188,23 +188,6 @@ impl SelectedMachines {
         let id = self.machines.first().ok_or_else(|| Failure::new("no machine specified"))?;
         Ok((id, self.lookup.display_name(id)))
     }
-}
-
-/// Returns the machines outside `group`, each with its own reboot group. A machine is inside `group` if it is
-/// registered there or holds that group's reboot lock.
-async fn machines_in_other_groups(
-    client: &Client,
-    group: &RebootGroup,
-) -> Result<BTreeMap<MachineId, RebootGroup>, Failure> {
-    let all = client.read_tree(REBOOT_DIR).await?;
-    let parse_key = |key: &String| Some((parse_rebootd_info_key(key)?, parse_group_from_key(key)?));
-    let (in_group, elsewhere): (Vec<_>, Vec<_>) =
-        all.files.keys().filter_map(parse_key).partition(|(_, machine_group)| machine_group == group);
-    let mut elsewhere: BTreeMap<MachineId, RebootGroup> = elsewhere.into_iter().collect();
-    in_group.iter().for_each(|(id, _)| drop(elsewhere.remove(id)));
-    let semaphore = RebootLock::new(client.clone(), group).read().await?.semaphore;
-    elsewhere.retain(|id, _| !semaphore.is_held_by(id));
-    Ok(elsewhere)
 }
 
 /// Checks that the local machine may take the reboot lock under its machine ID `id`.

@@ -7,9 +7,10 @@ use super::follow::GroupRebootWatcher;
 use super::retry::{MAX_ACCESS_DENIED_ERRORS, with_retries};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
-use crate::clock::wall_time;
-use crate::model::RecordTime;
-use crate::model::records::reboot::{RebootGroup, RebootPhase, RebootRequest};
+use crate::model::records::reboot::RebootGroup;
+use crate::ops::reboot::{
+    RebootCancellation, cancel_request, manual_request, patch_rollout_refusal, plan_cancellation,
+};
 use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 use crate::reboot::records::RebootRecords;
 
@@ -65,13 +66,7 @@ pub(super) async fn request_reboots(
         SelectedMachines::from_names(&client, &group, &args.whom.machines).await?
     };
     let records = RebootRecords::new(client.clone(), group.clone());
-    let request = RebootRequest {
-        since: Some(RecordTime::new(wall_time())),
-        reason: args.reason,
-        ignore_windows: args.now,
-        via_fleetlock: false,
-        patch: false,
-    };
+    let request = manual_request(args.reason, args.now);
     let reboot_watch =
         if args.wait { Some(GroupRebootWatcher::start(&client, &group, output).await?) } else { None };
     let mut request_indexes = BTreeMap::new();
@@ -128,55 +123,20 @@ pub(super) async fn cancel_reboots(
     let (mut not_requested, mut patching) = (Vec::new(), Vec::new());
     for id in &selected.machines {
         let name = selected.lookup.display_name(id);
-        let Some((request, _)) = records.read_request(id).await?.0 else {
-            not_requested.push(name);
-            continue;
-        };
-        if request.patch {
-            patching.push(name);
-            continue;
+        match plan_cancellation(&records, id).await? {
+            RebootCancellation::NotRequested => not_requested.push(name),
+            RebootCancellation::OwnedByPatchRollout => patching.push(name),
+            RebootCancellation::Allowed => {
+                let warning = cancel_request(&records, id).await?;
+                outln!("cancelled the reboot request for {name}{warning}");
+            }
         }
-        records.remove_request(id, None).await?;
-        let record = records.read_reboot_record(id).await?.map(|(record, _)| record);
-        let phase =
-            record.filter(|it| it.phase != RebootPhase::Releasing || it.has_rebooted()).map(|it| it.phase);
-        outln!("cancelled the reboot request for {name}{}", late_cancellation_warning(phase));
     }
     if !patching.is_empty() {
-        let names = patching.join(", ");
-        return Err(Failure::new(format!(
-            "a patch rollout has made the request for {names}; use `muster patch pause` or `cancel`"
-        )));
+        return Err(patch_rollout_refusal(&patching.join(", ")).into());
     }
     if args.all || not_requested.is_empty() {
         return Ok(());
     }
     Err(Failure::new(format!("no reboot request found for {}", not_requested.join(", "))))
-}
-
-/// Returns a warning to append to the cancellation message if the reboot may be too far along to stop. Returns an empty
-/// string otherwise.
-fn late_cancellation_warning(phase: Option<RebootPhase>) -> &'static str {
-    match phase {
-        Some(RebootPhase::Leaving) => {
-            ", but the machine is in the leaving phase and will still reboot if its shutdown has begun"
-        }
-        Some(RebootPhase::Back | RebootPhase::Checking | RebootPhase::Releasing) => {
-            ", but the machine has already rebooted"
-        }
-        _ => "",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn late_cancellation_gives_a_warning() {
-        assert_eq!(late_cancellation_warning(None), "");
-        assert_eq!(late_cancellation_warning(Some(RebootPhase::WaitingForLock)), "");
-        assert!(late_cancellation_warning(Some(RebootPhase::Leaving)).contains("is in the leaving phase"));
-        assert!(late_cancellation_warning(Some(RebootPhase::Checking)).contains("has already rebooted"));
-    }
 }

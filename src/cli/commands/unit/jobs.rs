@@ -6,7 +6,6 @@ use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
 use super::change::apply_change;
-use super::source;
 use super::wait::{DEFAULT_TIMEOUT, INTERRUPTED_EXIT_STATUS, no_scheduler_hint};
 use crate::cli::arguments::unit_name;
 use crate::cli::terminal::status_lines::StatusLines;
@@ -16,8 +15,7 @@ use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::UnitName;
 use crate::model::records::job::{FinishedRun, JobState, RunOutcome, RunStartInfo};
-use crate::model::records::unit::UnitRecord;
-use crate::ops::{ChangeRequest, UnitCommand};
+use crate::ops::{require_job, run_now_change};
 use crate::status::job_status::{job_state, next_run_text, result_text, run_cause_text, run_machine_name};
 use crate::status::run_now::{RunNowProgress, run_now_progress};
 use crate::status::{ClusterView, LiveClusterView};
@@ -48,28 +46,6 @@ pub(super) struct RunNowArgs {
     /// How long to wait for the result, such as 5m [default: 90s for the start, 24h for the result]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", conflicts_with = "no_block")]
     wait: Option<Duration>,
-}
-
-/// Returns the record of the scheduled job `unit`, or an error that says what the unit is instead.
-fn require_job<'a>(view: &'a ClusterView, unit: &UnitName) -> Result<&'a UnitRecord, Failure> {
-    if let Some(error) = view.parse_errors.get(unit) {
-        return Err(Failure::new(format!("{unit}: {error}")));
-    }
-    let record = view.units.get(unit).ok_or_else(|| source::unknown_unit_error(unit))?;
-    if record.options.job.is_scheduled() && unit.is_template() {
-        return Err(Failure::usage(format!("{unit} is a template: specify an instance")));
-    }
-    if record.options.job.is_scheduled() {
-        return Ok(record);
-    }
-    let service = record.options.job.service.as_ref().or(view.timers_by_service.get(unit).map(|_| unit));
-    let hint = service.map(|service| {
-        format!("; `muster unit start {service}` runs a timer's service, and `muster unit logs {service}` shows its runs")
-    });
-    Err(Failure::new(format!(
-        "{unit} is not a scheduled job: it has no Schedule= in [X-Muster]{}",
-        hint.unwrap_or_default()
-    )))
 }
 
 pub(super) async fn list_runs(
@@ -133,19 +109,8 @@ fn runs_table(job: &JobState, format: Format) -> String {
 }
 
 pub(super) async fn run_now(client: &Client, args: &RunNowArgs, format: Format) -> Result<(), Failure> {
-    let (unit, view) = (unit_name(&args.unit)?, ClusterView::load(client).await?);
-    require_job(&view, &unit)?;
-    if let Some(run) = job_state(&view, &unit).and_then(|job| job.current.as_ref()) {
-        let RunStartInfo { number, started, .. } = &run.start;
-        return Err(Failure::new(format!(
-            "{unit} is already running: run {number} started on {} {} ago; follow it with `muster unit logs -f {unit}`",
-            run_machine_name(&run.start),
-            format_duration(started.age_seconds(wall_time()))
-        )));
-    }
-    let request = apply_change(client, ChangeRequest::new(unit.clone(), UnitCommand::RunNow), false)
-        .await?
-        .generation();
+    let unit = unit_name(&args.unit)?;
+    let request = apply_change(client, run_now_change(client, &unit).await?, false).await?.generation();
     if args.no_block {
         errln!("{unit}: run requested; `muster unit runs {unit}` shows the result");
         return Ok(());

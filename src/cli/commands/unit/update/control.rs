@@ -11,7 +11,7 @@ use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::ops::{self, ChangeRequest, ParsedUnit};
+use crate::ops::{self, ChangeRequest, ParsedUnit, UpdateChange};
 
 /// Submits the local file of a template if it has changed, and shows the template's latest update.
 pub(super) async fn update(
@@ -20,7 +20,8 @@ pub(super) async fn update(
     watch: bool,
     format: Format,
 ) -> Result<(), Failure> {
-    let (template, record) = read_template(client, argument).await?;
+    let template = unit_name(argument)?;
+    let record = ops::require_template(client, &template).await?;
     if let Some(text) = changed_local_file(argument, &template, &record)? {
         if text.record.options.update.is_none() {
             return Err(Failure::new(format!(
@@ -70,8 +71,8 @@ fn changed_local_file(
 }
 
 pub(super) async fn pause(client: &Client, argument: &str, format: Format) -> Result<(), Failure> {
-    let (template, _) = read_template(client, argument).await?;
-    ops::pause_update(client, &template).await?;
+    let template = unit_name(argument)?;
+    UpdateChange::pause(client, &template).await?.apply(client).await?;
     show_latest_update(client, &template, false, format).await
 }
 
@@ -81,27 +82,9 @@ pub(super) async fn resume(
     watch: bool,
     format: Format,
 ) -> Result<(), Failure> {
-    let (template, record) = read_template(client, argument).await?;
-    ops::resume_update(client, &template, &record).await?;
-    show_latest_update(client, &template, watch, format).await
-}
-
-async fn read_template(client: &Client, argument: &str) -> Result<(UnitName, UnitRecord), Failure> {
     let template = unit_name(argument)?;
-    if !template.is_template() {
-        let example = format!("{}@.{}", template.prefix(), template.suffix());
-        return Err(Failure::usage(format!(
-            "only templates with Replicas=, such as {example}, are updated in steps; run `muster unit start --replace` \
-             to replace the file of {template}"
-        )));
-    }
-    let stored = ops::read_record(client, &template).await?;
-    let record = stored
-        .ok_or_else(|| {
-            Failure::new(format!("unit {template} not found; run `muster unit start` for its first version"))
-        })?
-        .record;
-    Ok((template, record))
+    UpdateChange::resume(client, &template).await?.apply(client).await?;
+    show_latest_update(client, &template, watch, format).await
 }
 
 async fn show_latest_update(

@@ -1,0 +1,108 @@
+//! Requests and cancels reboots. Each machine's rebootd carries out the requests in its own group.
+
+use std::collections::BTreeMap;
+
+use super::OpsError;
+use crate::client::Client;
+use crate::clock::wall_time;
+use crate::ids::MachineId;
+use crate::model::records::reboot::{
+    RebootGroup, RebootPhase, RebootRequest, parse_group_from_key, parse_rebootd_info_key,
+};
+use crate::model::{REBOOT_DIR, RecordTime};
+use crate::reboot::RebootError;
+use crate::reboot::lock::RebootLock;
+use crate::reboot::records::RebootRecords;
+
+/// Returns the machines outside `group`, each with its own reboot group. A machine is inside `group` if it is
+/// registered there or holds that group's reboot lock.
+pub async fn machines_in_other_groups(
+    client: &Client,
+    group: &RebootGroup,
+) -> Result<BTreeMap<MachineId, RebootGroup>, RebootError> {
+    let all = client.read_tree(REBOOT_DIR).await.map_err(RebootError::store("read the reboot groups"))?;
+    let parse_key = |key: &String| Some((parse_rebootd_info_key(key)?, parse_group_from_key(key)?));
+    let (in_group, elsewhere): (Vec<_>, Vec<_>) =
+        all.files.keys().filter_map(parse_key).partition(|(_, machine_group)| machine_group == group);
+    let mut elsewhere: BTreeMap<MachineId, RebootGroup> = elsewhere.into_iter().collect();
+    in_group.iter().for_each(|(id, _)| drop(elsewhere.remove(id)));
+    let semaphore = RebootLock::new(client.clone(), group).read().await?.semaphore;
+    elsewhere.retain(|id, _| !semaphore.is_held_by(id));
+    Ok(elsewhere)
+}
+
+/// Returns the group in which the machine's rebootd has registered, or else the default group.
+pub async fn group_of_machine(client: &Client, id: &MachineId) -> Result<RebootGroup, RebootError> {
+    Ok(machines_in_other_groups(client, &RebootGroup::default()).await?.remove(id).unwrap_or_default())
+}
+
+/// Builds the request that a user makes, in contrast to FleetLock or a patch rollout.
+pub fn manual_request(reason: String, ignore_windows: bool) -> RebootRequest {
+    RebootRequest {
+        since: Some(RecordTime::new(wall_time())),
+        reason,
+        ignore_windows,
+        via_fleetlock: false,
+        patch: false,
+    }
+}
+
+/// Whether a user may cancel a machine's reboot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RebootCancellation {
+    Allowed,
+    NotRequested,
+    OwnedByPatchRollout,
+}
+
+pub async fn plan_cancellation(
+    records: &RebootRecords,
+    id: &MachineId,
+) -> Result<RebootCancellation, RebootError> {
+    Ok(match records.read_request(id).await?.0 {
+        None => RebootCancellation::NotRequested,
+        Some((request, _)) if request.patch => RebootCancellation::OwnedByPatchRollout,
+        Some(_) => RebootCancellation::Allowed,
+    })
+}
+
+pub fn patch_rollout_refusal(machine_names: &str) -> OpsError {
+    OpsError::Refused(format!(
+        "a patch rollout has made the request for {machine_names}; use `muster patch pause` or `cancel`"
+    ))
+}
+
+/// Removes a request that [`plan_cancellation`] has allowed to cancel. Returns a clause that begins with ", but" if the
+/// cancellation may come too late, and else an empty string.
+pub async fn cancel_request(records: &RebootRecords, id: &MachineId) -> Result<&'static str, RebootError> {
+    records.remove_request(id, None).await?;
+    let record = records.read_reboot_record(id).await?.map(|(record, _)| record);
+    let phase =
+        record.filter(|it| it.phase != RebootPhase::Releasing || it.has_rebooted()).map(|it| it.phase);
+    Ok(late_cancellation_warning(phase))
+}
+
+fn late_cancellation_warning(phase: Option<RebootPhase>) -> &'static str {
+    match phase {
+        Some(RebootPhase::Leaving) => {
+            ", but the machine is in the leaving phase and will still reboot if its shutdown has begun"
+        }
+        Some(RebootPhase::Back | RebootPhase::Checking | RebootPhase::Releasing) => {
+            ", but the machine has already rebooted"
+        }
+        _ => "",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_cancellation_gives_a_warning() {
+        assert_eq!(late_cancellation_warning(None), "");
+        assert_eq!(late_cancellation_warning(Some(RebootPhase::WaitingForLock)), "");
+        assert!(late_cancellation_warning(Some(RebootPhase::Leaving)).contains("is in the leaving phase"));
+        assert!(late_cancellation_warning(Some(RebootPhase::Checking)).contains("has already rebooted"));
+    }
+}
