@@ -94,7 +94,7 @@ impl Client {
                     .into(),
             ),
         };
-        let text = format!("Insufficient credentials: {user} may not {operation}{advice}").into();
-        ClientError::AccessDenied { text, refusal: Box::new(refusal) }
+        let text = format!("Insufficient credentials: {user} may not {operation}").into();
+        ClientError::AccessDenied { text, advice: advice.into(), refusal: Box::new(refusal) }
     }
 }

@@ -101,10 +101,12 @@ pub enum ClientError {
     },
 
     /// Authentication failed, or the user lacks permission.
-    #[error("{text}")]
+    #[error("{text}{advice}")]
     AccessDenied {
-        /// Error message that names the user and the denied operation, and suggests a fix.
+        /// Error message that names the user and the denied operation.
         text: Box<str>,
+        /// Continuation of `text` that suggests a fix to the user of a command. May be empty.
+        advice: Box<str>,
         /// The original error from the server. It is `ClientError::Api` for key requests and `ClientError::Http` for
         /// other requests.
         refusal: Box<ClientError>,

@@ -95,7 +95,7 @@ async fn connect_to_local_store(
 impl DashboardBackend {
     pub fn is_plain_http_on_loopback(&self) -> bool {
         match self {
-            Self::Node(caller) => !caller.uses_tls() && caller.address().ip().to_canonical().is_loopback(),
+            Self::Node(caller) => caller.is_plain_http_on_loopback(),
             Self::Remote(_) => true,
         }
     }
@@ -154,6 +154,15 @@ impl Account {
                     _ => UnitPermissions { read: true, write: true },
                 }
             }
+        }
+    }
+
+    /// Returns the key patterns that a user without access to all keys may read. `muster ui` cannot ask for them, and
+    /// assumes those of a viewer.
+    pub fn read_patterns(&self) -> Vec<String> {
+        match self {
+            Self::Delegated(user, _) => user.read_patterns(),
+            Self::Configured { .. } => EVENT_STREAM_DIRS.iter().map(|dir| format!("{dir}*")).collect(),
         }
     }
 

@@ -7,23 +7,26 @@ use serde_json::{Value, json};
 use super::account::Account;
 use super::error::ApiError;
 use super::{ApiCall, ApiResult, json_response};
-use crate::client::{Client, GetOptions};
+use crate::client::{Client, GetOptions, KeyNode};
 use crate::clock::wall_time;
+use crate::cluster::patch::{PatchRecordError, PatchRecords};
 use crate::heartbeat::list::list_heartbeats;
 use crate::ids::{MachineId, UnitName};
-use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::certificate::{
     ADMISSIONS_DIR, AdmissionRecord, REVOCATIONS_DIR, admission_to_revocation_key,
 };
+use crate::model::records::job::RunStartInfo;
 use crate::model::records::machine::MachineInfo;
 use crate::model::records::reboot::RebootGroup;
 use crate::model::records::unit::{UnitRecord, UnitState};
-use crate::model::{self, RecordTime, replicas};
+use crate::model::{self, CLUSTER_NAME_KEY, RecordTime, replicas};
 use crate::ops;
 use crate::reboot::records::RebootRecords;
 use crate::reboot::rollout::{RebootForecast, simulate_drain};
 use crate::schedule::budget;
 use crate::status::ClusterView;
+use crate::status::job_status::{is_job, job_state, next_run_text, result_text, run_cause_text};
+use crate::status::patch::PatchStatus;
 use crate::status::update_status::UpdateStatus;
 
 /// How far the reboot plan looks ahead, as in `muster reboot plan`.
@@ -31,8 +34,7 @@ const REBOOT_PLAN_LOOKAHEAD: Duration = Duration::from_secs(7 * 86_400);
 /// Number of upcoming reboots for which the dashboard shows the units that would move. Each such reboot needs a
 /// simulated scheduling round over the whole cluster.
 const MAX_SIMULATED_DRAINS: usize = 10;
-/// Time that an agent has to report its machine's usage.
-const USAGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_CLUSTER_NAME_CHARS: usize = 64;
 
 fn state_json(machine: &MachineId, state: &UnitState) -> Value {
     json!({
@@ -81,11 +83,25 @@ pub async fn show_unit(call: &ApiCall, client: &Client, account: &Account) -> Ap
         "placement": view.placements.get(&name).map(|it| json!({ "machine": it.machine, "since": it.since, "reason": it.reason })),
         "states": states,
         "revisions": source_record.map(revisions_json).unwrap_or_default(),
-        "update": UpdateStatus::latest_for_template(&view, &source).map(|it| {
-            json!({ "state": it.state, "summary": it.summary(), "replicas": it.replicas, "updated": it.updated })
-        }),
+        "update": UpdateStatus::latest_for_template(&view, &source),
+        "job": record.filter(|_| is_job(&view, &name)).map(|record| job_json(&view, &name, record)),
         "writable": writable && record.is_some(),
     }))
+}
+
+fn job_json(view: &ClusterView, unit: &UnitName, record: &UnitRecord) -> Value {
+    let job = job_state(view, unit).cloned().unwrap_or_default();
+    let run_json = |start: &RunStartInfo, end: Value| {
+        let RunStartInfo { number, machine, started, .. } = start;
+        json!({ "number": number, "machine": machine, "started": started, "cause": run_cause_text(start), "end": end })
+    };
+    let finished = job.history.iter().rev().map(|run| {
+        let end = json!({ "seconds": run.seconds, "outcome": run.outcome, "result": result_text(run), "log": run.log });
+        run_json(&run.start, end)
+    });
+    let runs: Vec<_> =
+        job.current.iter().map(|run| run_json(&run.start, Value::Null)).chain(finished).collect();
+    json!({ "schedule": record.options.job.schedule, "next": next_run_text(view, unit, wall_time()), "runs": runs })
 }
 
 fn revisions_json(record: &UnitRecord) -> Vec<Value> {
@@ -101,7 +117,7 @@ pub async fn show_unit_text(call: &ApiCall, client: &Client) -> ApiResult {
     json_response(json!({ "text": ops::read_revision(client, &name, &record, number).await? }))
 }
 
-async fn read_machine(client: &Client, id: &MachineId) -> Result<Option<MachineInfo>, ApiError> {
+pub async fn read_machine(client: &Client, id: &MachineId) -> Result<Option<MachineInfo>, ApiError> {
     match client.get(&model::machine_info_key(id), &GetOptions::linearizable()).await {
         Ok(response) => match serde_json::from_str(&response.node.value.unwrap_or_default()) {
             Ok(info) => Ok(Some(MachineInfo { id: id.clone(), ..info })),
@@ -146,19 +162,26 @@ pub async fn show_machine(call: &ApiCall, client: &Client) -> ApiResult {
     }))
 }
 
-pub async fn show_machine_usage(call: &ApiCall, client: &Client) -> ApiResult {
-    let machine = require_present_machine(client, &call.required_param("id")?).await?;
-    let agents = call.dashboard.agent_client(&machine)?;
-    let request = async {
-        let line = agents.get(&machine.id, "usage", &[]).await?.next().await?.unwrap_or_default();
-        serde_json::from_slice::<ResourceAmounts>(&line).map_err(|error| error.to_string())
+/// Responds with the cluster's name, which every signed-in user may know. Works without a quorum.
+pub async fn show_cluster_name(call: &ApiCall) -> ApiResult {
+    let connection = call.backend.open_shared_connection().await?;
+    let options = GetOptions { quorum: Some(false), ..GetOptions::default() };
+    let node = match connection.client().get(CLUSTER_NAME_KEY, &options).await {
+        Err(error) if error.is_not_found() => KeyNode::default(),
+        response => response?.node,
     };
-    let usage = tokio::time::timeout(USAGE_REQUEST_TIMEOUT, request).await;
-    let usage = usage.unwrap_or_else(|_| Err("its agent did not respond in time".into()));
-    json_response(
-        usage
-            .map_err(|reason| ApiError::unavailable(format!("cannot ask {}: {reason}", machine.hostname)))?,
-    )
+    let name: String = node.value.unwrap_or_default().trim().chars().take(MAX_CLUSTER_NAME_CHARS).collect();
+    json_response(json!({ "name": name, "key": CLUSTER_NAME_KEY, "modified_index": node.modified_index }))
+}
+
+pub async fn show_patch_rollout(call: &ApiCall, client: &Client) -> ApiResult {
+    let records =
+        PatchRecords::new(client, &call.optional_param::<RebootGroup>("group")?.unwrap_or_default());
+    let status = PatchStatus::read(&records).await.map_err(|error| match error {
+        PatchRecordError::Store(cause) => ApiError::from(*cause),
+        error => ApiError::conflict(error),
+    })?;
+    json_response(json!({ "machines": status.machines }))
 }
 
 pub async fn show_reboot_plan(call: &ApiCall, client: &Client) -> ApiResult {

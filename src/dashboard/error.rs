@@ -60,10 +60,7 @@ impl ApiError {
 impl From<ClientError> for ApiError {
     fn from(error: ClientError) -> Self {
         match &error {
-            // Keep only the first clause: the rest is advice for command-line users.
-            ClientError::AccessDenied { text, .. } => {
-                Self::forbidden(text.split(", or the password").next().unwrap_or_default())
-            }
+            ClientError::AccessDenied { text, .. } => Self::forbidden(text),
             ClientError::Api(refusal) if error.is_not_found() => {
                 Self::not_found(format!("key {} not found", refusal.cause))
             }

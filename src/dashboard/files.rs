@@ -55,7 +55,8 @@ pub fn serve(request: &Request<Bytes>) -> Result<Response<HttpBody>, ApiError> {
     let header = |name| request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let response = match FILES.iter().find(|file| file.path == path) {
         None if matches!(path, "/" | "/ui") => {
-            response.status(StatusCode::FOUND).header(LOCATION, "/ui/").body(HttpBody::Full(None))
+            // A relative address keeps a proxy's path prefix.
+            response.status(StatusCode::FOUND).header(LOCATION, "ui/").body(HttpBody::Full(None))
         }
         None => return Err(ApiError::not_found("page not found; the dashboard is at /ui/")),
         Some(file) => {

@@ -5,7 +5,8 @@
 //! - `request_check` refuses cross-site requests; `sign_in` and `sessions` find the user's `account`.
 //! - `live` mirrors the cluster once for all open pages. `rows` turns that state into rows, and `tables` computes the
 //!   deltas that `stream` sends. The mirror runs only while a page is open.
-//! - `details`, `keys`, `history`, `logs` and `actions` answer single requests.
+//! - `polling` serves a stream in short requests to a browser that has no connection to spare.
+//! - `details`, `usage`, `keys`, `history`, `logs` and `actions` answer single requests.
 
 mod account;
 mod actions;
@@ -17,17 +18,20 @@ mod history;
 mod keys;
 mod live;
 mod logs;
+mod polling;
 mod request_check;
 mod rows;
 mod sessions;
 mod sign_in;
 mod stream;
 mod tables;
+mod usage;
 
 pub use sessions::SIGN_IN_LINK_LIFETIME;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
@@ -48,6 +52,7 @@ use crate::store::http::dashboard::{DashboardCaller, DashboardHandler};
 use account::{Account, DashboardBackend};
 use error::ApiError;
 use live::LiveClusterState;
+use polling::PolledStreams;
 use sessions::{FailedSignIns, Sessions};
 
 /// Limit on requests that use the store at once. Further ones wait.
@@ -60,6 +65,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct DashboardOptions {
     /// Name of the member or machine that serves the page.
     pub node_name: String,
+    /// Reverse proxies whose `X-Forwarded-For` names the browser.
+    pub trusted_proxies: Vec<IpAddr>,
     /// Client settings for requests to agents. The dashboard authenticates with the client certificate in these
     /// settings.
     pub agent_settings: ClientSettings,
@@ -75,6 +82,7 @@ pub struct Dashboard {
     /// Mirrored cluster state that all open event streams share. The reference is weak, so that mirroring stops when
     /// the last stream closes.
     live: tokio::sync::Mutex<Weak<LiveClusterState>>,
+    polled_streams: PolledStreams,
     request_permits: Semaphore,
     compute_permit: Arc<Semaphore>,
     event_stream_permits: Arc<Semaphore>,
@@ -98,6 +106,7 @@ impl Dashboard {
             sessions: Mutex::new(Sessions::default()),
             failed_sign_ins: Default::default(),
             live: Default::default(),
+            polled_streams: PolledStreams::default(),
             request_permits: Semaphore::new(MAX_CONCURRENT_REQUESTS),
             compute_permit: Arc::new(Semaphore::new(1)),
             event_stream_permits: Arc::new(Semaphore::new(MAX_EVENT_STREAMS)),
@@ -160,9 +169,9 @@ impl Dashboard {
         tokio::task::spawn_blocking(work).await.map_err(ApiError::unavailable)
     }
 
-    fn agent_client(&self, machine: &MachineInfo) -> Result<AgentClient, ApiError> {
+    fn agent_client(&self, machines: &BTreeMap<MachineId, MachineInfo>) -> Result<AgentClient, ApiError> {
         let DashboardOptions { agent_settings, local_machine, .. } = &self.options;
-        Ok(AgentClient::new(agent_settings, [(&machine.id, machine)], local_machine.clone())?)
+        Ok(AgentClient::new(agent_settings, machines, local_machine.clone())?)
     }
 }
 
@@ -172,7 +181,9 @@ impl DashboardHandler for Dashboard {
         request: Request<Bytes>,
         caller: DashboardCaller,
     ) -> BoxFuture<'static, Response<HttpBody>> {
-        Box::pin(self.respond(request, DashboardBackend::Node(caller)))
+        let browser =
+            request_check::forwarded_address(&request, caller.address().ip(), &self.options.trusted_proxies);
+        Box::pin(self.respond(request, DashboardBackend::Node(caller.with_forwarded_address(browser))))
     }
 }
 
@@ -186,8 +197,16 @@ async fn route(call: &ApiCall) -> ApiResult {
         _ => {}
     }
     let session = sign_in::require_session(call)?;
-    if route == ("GET", "stream") {
-        return stream::open_cluster_stream(call, session).await;
+    match route {
+        ("GET", "poll") => return polling::poll(call, &session).await,
+        ("GET", "stream") => {
+            return polling::keep_if_polled(
+                call,
+                &session,
+                stream::open_cluster_stream(call, session.clone()).await?,
+            );
+        }
+        _ => {}
     }
     let _permit = call.dashboard.request_permits.acquire().await;
     let connection = call.backend.connect(&session.account).await?;
@@ -196,13 +215,22 @@ async fn route(call: &ApiCall) -> ApiResult {
         ("GET", "unit") => Box::pin(details::show_unit(call, client, account)).await,
         ("GET", "unit-text") => details::show_unit_text(call, client).await,
         ("GET", "machine") => Box::pin(details::show_machine(call, client)).await,
-        ("GET", "machine-usage") => Box::pin(details::show_machine_usage(call, client)).await,
+        ("GET", "machine-usage") => Box::pin(usage::show_machine_usage(call, client)).await,
+        ("GET", "unit-usage") => Box::pin(usage::show_unit_usage(call, client, &session)).await,
+        ("GET", "cluster") => Box::pin(details::show_cluster_name(call)).await,
+        ("GET", "patch") => Box::pin(details::show_patch_rollout(call, client)).await,
         ("GET", "reboot-plan") => Box::pin(details::show_reboot_plan(call, client)).await,
         ("GET", "store") => keys::show_store_status(client).await,
         ("GET", "keys") => keys::list_keys(call, client, account).await,
+        ("GET", "key-search") => Box::pin(keys::search_keys(call, client, account)).await,
+        ("GET", "key-history") => Box::pin(keys::show_key_history(call, client)).await,
         ("GET", "timeline") => Box::pin(history::show_timeline(call, client)).await,
         ("GET", "why") => Box::pin(history::explain_unit_or_machine(call, client)).await,
-        ("GET", "logs") => Box::pin(logs::open_log_stream(call, client, session.clone())).await,
+        ("GET", "logs") => {
+            let response = Box::pin(logs::open_log_stream(call, client, session.clone())).await?;
+            polling::keep_if_polled(call, &session, response)
+        }
+        ("GET", "log-file") => Box::pin(logs::download_log(call, client, session.clone())).await,
         ("POST", "action") => Box::pin(actions::handle_action(call, client, account)).await,
         (method, _) => {
             Err(ApiError::not_found(format!("the dashboard has no route {method} /ui/api/{path}")))

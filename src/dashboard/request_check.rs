@@ -1,4 +1,6 @@
-//! Rejects cross-site requests (CSRF and DNS rebinding).
+//! Rejects cross-site requests (CSRF and DNS rebinding), and finds the browser behind a proxy.
+
+use std::net::{IpAddr, SocketAddr};
 
 use hyper::{Method, Request};
 use url::{Host, Url};
@@ -20,7 +22,13 @@ pub fn reject_cross_site<B>(request: &Request<B>, is_plain_http_on_loopback: boo
         header(request, "host").or(request.uri().authority().map(|it| it.as_str())).unwrap_or_default();
     // Another site can point its own name at 127.0.0.1 (DNS rebinding), and then counts as the same origin.
     let is_fixed_name = |url: Url| !matches!(url.host(), Some(Host::Domain(name)) if name != "localhost");
-    if is_plain_http_on_loopback && !Url::parse(&format!("http://{host}")).is_ok_and(is_fixed_name) {
+    // Browsers send `Sec-Fetch-Site` only over HTTPS or to loopback names, and scripts cannot set it. With another name,
+    // the header therefore shows that a proxy has terminated TLS.
+    let site = header(request, "sec-fetch-site");
+    if is_plain_http_on_loopback
+        && site.is_none()
+        && !Url::parse(&format!("http://{host}")).is_ok_and(is_fixed_name)
+    {
         return Err(ApiError::forbidden(
             "without TLS, open the dashboard on this machine as localhost or by IP address",
         ));
@@ -29,15 +37,18 @@ pub fn reject_cross_site<B>(request: &Request<B>, is_plain_http_on_loopback: boo
     if is_read && !request.uri().path().starts_with("/ui/api/") {
         return Ok(());
     }
-    let is_same_origin = match (header(request, "sec-fetch-site"), header(request, "origin")) {
-        (Some(site), _) if !matches!(site, "same-origin" | "none") => false,
+    let is_same_origin = match (site, header(request, "origin")) {
+        // The browser's verdict also holds if a proxy has replaced `Host`.
+        (Some(site), _) => matches!(site, "same-origin" | "none"),
         (_, Some(origin)) => {
             origin.split_once("://").is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(host))
         }
         (_, None) => true,
     };
     if !is_same_origin {
-        return Err(ApiError::forbidden("the request comes from another site"));
+        return Err(ApiError::forbidden(
+            "the request comes from another site, or a proxy without TLS has changed its Host header",
+        ));
     }
     if !is_read && header(request, CSRF_HEADER) != Some("1") {
         return Err(ApiError::forbidden("a change needs the header Muster-Dashboard: 1"));
@@ -54,6 +65,21 @@ pub fn is_insecure_origin<B>(request: &Request<B>) -> bool {
         Some(Host::Ipv6(address)) => !address.is_loopback(),
         name => name != Some(Host::Domain("localhost")),
     })
+}
+
+/// Returns the browser's address if `peer` is a trusted proxy. Each proxy appends its own peer to `X-Forwarded-For`, so
+/// the entries before the last untrusted address are the browser's own claims.
+pub fn forwarded_address<B>(request: &Request<B>, peer: IpAddr, proxies: &[IpAddr]) -> Option<IpAddr> {
+    let peer = Some(peer.to_canonical()).filter(|peer| proxies.contains(peer))?;
+    let values = request.headers().get_all("x-forwarded-for").iter().rev();
+    // Split the bytes, so that an entry that is not text cannot hide the proxy's own.
+    let entries = values.flat_map(|value| value.as_bytes().rsplit(|byte| *byte == b','));
+    let mut addresses = entries.map_while(|entry| {
+        let text = str::from_utf8(entry).ok()?.trim();
+        let address = text.parse().or_else(|_| text.parse().map(|it: SocketAddr| it.ip()));
+        address.ok().map(|address: IpAddr| address.to_canonical())
+    });
+    addresses.find(|address| !proxies.contains(address)).or(Some(peer))
 }
 
 /// Returns the name of the session cookie. It includes the port, because browsers share cookies among a host's ports.
@@ -106,6 +132,36 @@ mod tests {
         let is_allowed = |host| reject_cross_site(&request("GET", "/ui/", &[("host", host)]), true).is_ok();
         assert!(["localhost:2379", "127.0.0.1:2379", "[::1]:2379"].into_iter().all(is_allowed));
         assert!(!["example.org:2379", "localhost.example.org", ""].into_iter().any(is_allowed));
+    }
+
+    #[test]
+    fn a_proxy_with_tls_may_keep_or_replace_the_host() {
+        for host in ["ops.example.org", "127.0.0.1:2379"] {
+            let is_allowed = |site| {
+                let headers = [
+                    ("host", host),
+                    ("origin", "https://ops.example.org"),
+                    ("sec-fetch-site", site),
+                    (CSRF_HEADER, "1"),
+                ];
+                reject_cross_site(&request("POST", "/ui/api/action", &headers), true).is_ok()
+            };
+            assert!(is_allowed("same-origin") && !is_allowed("cross-site"), "{host}");
+        }
+    }
+
+    #[test]
+    fn only_trusted_proxies_name_the_browser() {
+        let address = |text: &str| text.parse::<IpAddr>().unwrap();
+        let find = |peer, value| {
+            let proxies = ["10.0.0.1", "10.0.0.2"].map(address);
+            forwarded_address(&request("GET", "/", &[("x-forwarded-for", value)]), address(peer), &proxies)
+        };
+        assert_eq!(find("10.0.0.9", "192.0.2.7"), None);
+        for value in ["192.0.2.7", "192.0.2.1, 192.0.2.7", "\u{e4}, 192.0.2.7:80 ,10.0.0.2"] {
+            assert_eq!(find("::ffff:10.0.0.1", value), Some(address("192.0.2.7")), "{value}");
+        }
+        assert_eq!(find("10.0.0.1", "192.0.2.1, unknown"), Some(address("10.0.0.1")));
     }
 
     #[test]

@@ -12,8 +12,10 @@ pub const SIGN_IN_LINK_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_SESSIONS: usize = 4096;
 /// Limit on one user's sessions. A sign-in beyond it ends that user's oldest session.
 const MAX_SESSIONS_PER_USER: usize = 256;
-/// Number of failed sign-ins within [`FAILED_SIGN_IN_WINDOW`] after which an address is temporarily blocked.
-const MAX_FAILED_SIGN_INS: u32 = 10;
+/// Number of failed sign-ins within [`FAILED_SIGN_IN_WINDOW`] after which an address may no longer try that user.
+const MAX_FAILED_SIGN_INS: usize = 10;
+/// Number of failed sign-ins with any names after which an address may try no user.
+const MAX_FAILED_SIGN_INS_PER_ADDRESS: usize = 100;
 const FAILED_SIGN_IN_WINDOW: Duration = Duration::from_secs(60);
 const MAX_TRACKED_CLIENT_ADDRESSES: usize = 4096;
 
@@ -80,9 +82,10 @@ impl<A> Sessions<A> {
     }
 }
 
-/// Failed sign-ins, counted by address and not by user, so that an attacker cannot lock a user out.
+/// The hashed user names of each address's failed sign-ins. Counting by address keeps an attacker from locking a user
+/// out elsewhere, and counting by user keeps one user's mistakes from locking out all who share a proxy.
 #[derive(Default)]
-pub struct FailedSignIns(BTreeMap<IpAddr, (u32, Instant)>);
+pub struct FailedSignIns(BTreeMap<IpAddr, (Vec<TokenHash>, Instant)>);
 
 /// Returns the key for counting failed sign-ins: an IPv4 address, or the /64 prefix of an IPv6 address, because one
 /// host may use a whole /64.
@@ -95,16 +98,25 @@ fn rate_limit_key(address: IpAddr) -> IpAddr {
 
 impl FailedSignIns {
     /// Returns how long `address` must wait before its next sign-in attempt, or `None` if it may try now.
-    pub fn remaining_lockout(&mut self, address: IpAddr, now: Instant) -> Option<Duration> {
+    pub fn remaining_lockout(&mut self, address: IpAddr, user: &str, now: Instant) -> Option<Duration> {
         self.0.retain(|_, (_, window_end)| *window_end > now);
         match self.0.get(&rate_limit_key(address)) {
-            Some((count, window_end)) => (*count >= MAX_FAILED_SIGN_INS).then(|| *window_end - now),
+            Some((users, window_end)) => {
+                let user = hash_token(user);
+                let own = users.iter().filter(|other| **other == user).count();
+                (own >= MAX_FAILED_SIGN_INS || users.len() >= MAX_FAILED_SIGN_INS_PER_ADDRESS)
+                    .then(|| *window_end - now)
+            }
             None => (self.0.len() >= MAX_TRACKED_CLIENT_ADDRESSES).then_some(FAILED_SIGN_IN_WINDOW),
         }
     }
 
-    pub fn record(&mut self, address: IpAddr, now: Instant) {
-        self.0.entry(rate_limit_key(address)).or_insert((0, now + FAILED_SIGN_IN_WINDOW)).0 += 1;
+    pub fn record(&mut self, address: IpAddr, user: &str, now: Instant) {
+        self.0
+            .entry(rate_limit_key(address))
+            .or_insert((Vec::new(), now + FAILED_SIGN_IN_WINDOW))
+            .0
+            .push(hash_token(user));
     }
 }
 
@@ -166,11 +178,25 @@ mod tests {
         let (mut failures, now) = (FailedSignIns::default(), Instant::now());
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         for number in 0..MAX_FAILED_SIGN_INS {
-            assert_eq!(failures.remaining_lockout(address("fd00::1"), now), None);
-            failures.record(address(&format!("fd00::{number}")), now);
+            assert_eq!(failures.remaining_lockout(address("fd00::1"), "ann", now), None);
+            failures.record(address(&format!("fd00::{number}")), "ann", now);
         }
-        assert_eq!(failures.remaining_lockout(address("fd00::ff"), now + SECOND * 20), Some(SECOND * 40));
-        assert_eq!(failures.remaining_lockout(address("fd00:1::1"), now), None);
-        assert_eq!(failures.remaining_lockout(address("fd00::1"), now + FAILED_SIGN_IN_WINDOW), None);
+        assert_eq!(
+            failures.remaining_lockout(address("fd00::ff"), "ann", now + SECOND * 20),
+            Some(SECOND * 40)
+        );
+        assert_eq!(failures.remaining_lockout(address("fd00:1::1"), "ann", now), None);
+        assert_eq!(failures.remaining_lockout(address("fd00::1"), "ann", now + FAILED_SIGN_IN_WINDOW), None);
+    }
+
+    #[test]
+    fn other_users_of_an_address_are_blocked_only_at_the_higher_limit() {
+        let (mut failures, now, proxy) =
+            (FailedSignIns::default(), Instant::now(), IpAddr::from([10, 0, 0, 1]));
+        for number in 0..MAX_FAILED_SIGN_INS_PER_ADDRESS {
+            assert_eq!(failures.remaining_lockout(proxy, "bob", now), None);
+            failures.record(proxy, &(number / MAX_FAILED_SIGN_INS).to_string(), now);
+        }
+        assert!(failures.remaining_lockout(proxy, "bob", now).is_some());
     }
 }

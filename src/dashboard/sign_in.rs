@@ -32,7 +32,7 @@ pub struct Session {
     pub account: Account,
     dashboard: Arc<Dashboard>,
     /// Hash of the session cookie's token; `None` while access control is off.
-    token: Option<TokenHash>,
+    pub token: Option<TokenHash>,
 }
 
 impl Session {
@@ -156,7 +156,7 @@ async fn check_password(
     password: &str,
 ) -> Result<Account, ApiError> {
     let (mut failures, peer) = (dashboard.failed_sign_ins.lock().await, caller.address());
-    if let Some(delay) = failures.remaining_lockout(peer.ip(), Instant::now()) {
+    if let Some(delay) = failures.remaining_lockout(peer.ip(), name, Instant::now()) {
         return Err(ApiError::too_many_requests(format!(
             "too many failed sign-ins; try again in {} s",
             delay.as_secs() + 1
@@ -165,7 +165,7 @@ async fn check_password(
     if let Some(user) = caller.sign_in_with_password(name, password).await {
         return Ok(Account::Delegated(user, SignInMethod::Password));
     }
-    failures.record(peer.ip(), Instant::now());
+    failures.record(peer.ip(), name, Instant::now());
     let user: String = name.chars().take(MAX_LOGGED_NAME_CHARS).collect();
     tracing::warn!(?user, %peer, "dashboard sign-in failed: wrong user or password");
     Err(ApiError::unauthorized("wrong user or password"))
@@ -183,11 +183,10 @@ fn end_session(call: &ApiCall) {
 }
 
 /// Adds the session cookie to `response`. The cookie is always `Secure`; Chromium and Firefox accept that even over
-/// plain HTTP on loopback.
+/// plain HTTP on loopback. Without `Path`, the cookie applies to the API's directory under any prefix of a proxy.
 fn with_session_cookie(call: &ApiCall, response: ApiResult, token: &str, max_age_seconds: u64) -> ApiResult {
     let name = cookie_name(&call.request);
-    let cookie =
-        format!("{name}={token}; Path=/ui/; Max-Age={max_age_seconds}; HttpOnly; Secure; SameSite=Strict");
+    let cookie = format!("{name}={token}; Max-Age={max_age_seconds}; HttpOnly; Secure; SameSite=Strict");
     let mut response = response?;
     response.headers_mut().insert(SET_COOKIE, HeaderValue::try_from(cookie).map_err(ApiError::unavailable)?);
     Ok(response)

@@ -21,7 +21,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which an open stream checks that the user is still signed in and still has permission to read it.
 pub const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for sending the final `end` event, which tells the page why its stream is closing.
-const END_EVENT_SEND_TIMEOUT: Duration = Duration::from_secs(5);
+pub const END_EVENT_SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a response that streams the server-sent events from `produce`. The stream ends when the browser disconnects
 /// or when `produce` returns. The error that `produce` returns is sent as the final event.
@@ -47,9 +47,15 @@ where
         }
         drop(permit);
     });
-    let mut response = Response::new(HttpBody::Stream(receiver));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-    Ok(response)
+    Ok(streamed_response(receiver, "text/event-stream"))
+}
+
+pub fn streamed_response(chunks: mpsc::Receiver<Bytes>, content_type: &'static str) -> Response<HttpBody> {
+    let mut response = Response::new(HttpBody::Stream(chunks));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    // nginx holds a response back until its buffer is full, unless the response has this header.
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+    response
 }
 
 fn cluster_read_denied_error(session: &Session) -> ApiError {

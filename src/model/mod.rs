@@ -70,6 +70,9 @@ pub const SCHEDULER_LEASE_KEY: &str = "/muster/lease/engine";
 /// Directory of the settings that users apply to machines at run time.
 pub const MACHINE_SETTINGS_DIR: &str = "/muster/settings";
 
+/// Optional name of the cluster, as plain text.
+pub const CLUSTER_NAME_KEY: &str = "/muster/settings/cluster/name";
+
 /// Directory of machines that were refused because of a duplicate id.
 pub const REFUSED_MACHINES_DIR: &str = "/muster/refused";
 

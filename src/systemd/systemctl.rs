@@ -16,6 +16,7 @@ use tokio::process::Command;
 
 use crate::ids::UnitName;
 use crate::model::ActiveState;
+use crate::model::options::resources::UnitUsage;
 
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -61,6 +62,38 @@ pub async fn read_properties(unit: &str, names: &[&str]) -> Option<BTreeMap<Stri
             .await?;
     let pairs = output.lines().filter_map(|line| line.split_once('='));
     Some(pairs.map(|(name, value)| (name.into(), value.into())).collect())
+}
+
+/// Returns systemd's accounting for a unit. If accounting is off, as in many containers, adds up the unit's processes.
+/// Returns `None` if systemctl fails.
+pub async fn unit_usage(unit: &UnitName) -> Option<UnitUsage> {
+    let properties =
+        read_properties(unit.as_str(), &["CPUUsageNSec", "MemoryCurrent", "ControlGroup"]).await?;
+    // systemd reports a missing counter as "[not set]" or as the largest number.
+    let counter = |name: &str| properties.get(name)?.parse().ok().filter(|value: &u64| *value != u64::MAX);
+    let sum_of_processes = |read: fn(Pid) -> Option<u64>| -> u64 {
+        let cgroup = properties.get("ControlGroup").filter(|path| !path.is_empty());
+        cgroup.into_iter().flat_map(|path| cgroup_processes(path)).filter_map(read).sum()
+    };
+    Some(UnitUsage {
+        cpu_us: counter("CPUUsageNSec").map_or_else(|| sum_of_processes(process_cpu_us), |ns| ns / 1000),
+        memory_bytes: counter("MemoryCurrent").unwrap_or_else(|| sum_of_processes(process_resident_bytes)),
+        measured_at_us: monotonic_us(),
+    })
+}
+
+/// Returns the CPU time of a process and of the children that it has waited for: fields 14 to 17 of proc_pid_stat(5).
+fn process_cpu_us(process: Pid) -> Option<u64> {
+    const MICROSECONDS_PER_TICK: u64 = 10_000;
+    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+    let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4);
+    times.map(|ticks| Some(ticks.parse::<u64>().ok()? * MICROSECONDS_PER_TICK)).sum()
+}
+
+fn process_resident_bytes(process: Pid) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+    let kibibytes = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.split_whitespace().next()?;
+    Some(kibibytes.parse::<u64>().ok()? << 10)
 }
 
 /// Returns the major version of the running systemd, if it can be determined.

@@ -48,11 +48,12 @@ const REAUTHORIZE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) async fn handle_request(api: &AgentApi, request: &Request<Bytes>) -> Option<Response<HttpBody>> {
     let page = request.uri().path().strip_prefix("/muster/v1/")?;
     let response = match (page, request.method()) {
-        ("journal" | "status", method) if method != Method::GET => {
+        ("journal" | "status" | "unit-usage", method) if method != Method::GET => {
             Err(AgentApiError::new(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported here"))
         }
         ("journal", _) => journal_response(api, request).await,
         ("status", _) => status_response(api, request).await,
+        ("unit-usage", _) => unit_usage_response(api, request).await,
         _ => Err(AgentApiError::not_found("page not found")),
     };
     Some(response.unwrap_or_else(|api_error| api_error.response().map(Into::into)))
@@ -279,6 +280,21 @@ async fn status_response(
         text.push_str(&String::from_utf8_lossy(&line));
     }
     Ok(http::json_response(StatusCode::OK, &json!({ "code": code, "text": text })).map(Into::into))
+}
+
+/// Handles `GET /muster/v1/unit-usage?unit=web.service`, which returns the unit's CPU time and memory.
+async fn unit_usage_response(
+    api: &AgentApi,
+    request: &Request<Bytes>,
+) -> Result<Response<HttpBody>, AgentApiError> {
+    let (query, _) = parse_query(request.uri().query().unwrap_or_default())?;
+    api.clients.authorize_logs(request, &query.units).await?;
+    let [unit] = query.units.as_slice() else {
+        return Err(AgentApiError::bad_request("expected exactly one unit parameter"));
+    };
+    let usage = systemctl::unit_usage(unit).await;
+    let usage = usage.ok_or_else(|| AgentApiError::internal(format!("systemctl cannot show {unit}")))?;
+    Ok(http::json_response(StatusCode::OK, &json!(usage)).map(Into::into))
 }
 
 fn internal_error(error: JournalError) -> AgentApiError {

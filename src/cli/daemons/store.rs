@@ -115,6 +115,7 @@ fn create_dashboard(settings: &StoreSettings) -> Result<Option<Arc<dyn Dashboard
     let defaults = ClientSettings::try_from(ClientFragment::default())?;
     Ok(Some(Dashboard::new(DashboardOptions {
         node_name: settings.name.clone(),
+        trusted_proxies: settings.dashboard_proxies.clone(),
         agent_settings: ClientSettings { tls: settings.join_tls.clone(), ..defaults },
         local_machine: this_machine::machine_id_or_local(None).ok(),
     })))

@@ -36,6 +36,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
     let (client, user) = (Client::new(&settings)?, user_name(&settings));
     let dashboard = Dashboard::new(DashboardOptions {
         node_name: nix::unistd::gethostname()?.to_string_lossy().into(),
+        trusted_proxies: Vec::new(),
         agent_settings: settings,
         local_machine: this_machine::machine_id_or_local(None).ok(),
     });

@@ -111,6 +111,10 @@ declare_store_settings! {
         #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true, value_name = "BOOL")]
         dashboard: bool = "true", "Serve the dashboard at /ui/ on the client URLs";
 
+        #[arg(value_name = "ADDRESSES", value_delimiter = ',')]
+        #[serde(default, deserialize_with = "deserialize_string_list")]
+        dashboard_proxies: Vec<String>, "IP addresses of reverse proxies whose X-Forwarded-For the dashboard trusts";
+
         #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true, value_name = "BOOL")]
         force_new_cluster: bool,
             "Disaster recovery: start a single-node cluster from this node's data. Use only if a majority of \

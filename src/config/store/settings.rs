@@ -1,6 +1,7 @@
 //! Validation and defaults of the `[store]` section.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -65,6 +66,7 @@ pub struct StoreSettings {
     pub audit: AuditScope,
     /// Serve the dashboard below `/ui/`.
     pub dashboard: bool,
+    pub dashboard_proxies: Vec<IpAddr>,
     pub auth_token: AuthTokenSettings,
     pub v3: V3Settings,
     pub client_api: ClientApiSettings,
@@ -143,6 +145,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
             force_new_cluster: f.force_new_cluster.unwrap_or_default(),
             audit: f.audit.unwrap_or_default(),
             dashboard: f.dashboard.unwrap_or(true),
+            dashboard_proxies: parse_proxy_addresses(&f.dashboard_proxies.unwrap_or_default())?,
             auth_token: AuthTokenSettings::parse(f.auth_token.as_deref(), f.auth_token_ttl)?,
             v3,
             client_api,
@@ -152,6 +155,19 @@ impl TryFrom<StoreFragment> for StoreSettings {
             authority: f.authority.unwrap_or_default().into(),
         })
     }
+}
+
+fn parse_proxy_addresses(texts: &[String]) -> Result<Vec<IpAddr>, ConfigError> {
+    let parse = |text: &str| {
+        let invalid = |_| {
+            setting_error(
+                "dashboard_proxies",
+                format!("expected an IP address, such as 10.0.0.5, not \"{text}\""),
+            )
+        };
+        text.parse().map(|address: IpAddr| address.to_canonical()).map_err(invalid)
+    };
+    texts.iter().map(|text| text.trim()).filter(|text| !text.is_empty()).map(parse).collect()
 }
 
 fn validate_read_replica(given: Option<bool>, joins_a_cluster: bool) -> Result<bool, ConfigError> {

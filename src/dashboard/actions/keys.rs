@@ -3,13 +3,14 @@
 use super::{ActionContext, PreparedChange};
 use crate::client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
 use crate::dashboard::error::ApiError;
+use crate::model::CLUSTER_NAME_KEY;
 use crate::ops::OpsError;
 
 const MUSTER_KEY_WARNING: &str =
     "Muster's services read this key. A wrong value can stop units or block reboots.";
 
 fn is_muster_key(key: &str) -> bool {
-    key.starts_with("/muster/") || key.starts_with("/coreos.com/updateengine/")
+    key.starts_with("/muster/") && key != CLUSTER_NAME_KEY || key.starts_with("/coreos.com/updateengine/")
 }
 
 /// Checks that the user may write `key` and that it is as the page showed it, and returns its current state.

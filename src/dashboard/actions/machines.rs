@@ -2,12 +2,14 @@
 
 use super::{ActionContext, PreparedChange};
 use crate::clock::wall_time;
+use crate::cluster::MachineLookup;
 use crate::dashboard::error::ApiError;
 use crate::ids::MachineId;
 use crate::model::records::reboot::{RebootGroup, RebootPause};
 use crate::model::{RecordTime, machine_settings_key};
 use crate::ops::MachineChange;
 use crate::ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
+use crate::ops::reboot::{self, RebootCancellation};
 use crate::reboot::lock::RebootLock;
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::RebootRecords;
@@ -57,17 +59,78 @@ fn parse_group(name: &str) -> Result<RebootGroup, ApiError> {
     if name.is_empty() { Ok(RebootGroup::default()) } else { name.parse().map_err(ApiError::bad_request) }
 }
 
+fn require_reason(subject: &str, reason: &str) -> Result<(), ApiError> {
+    match reason.trim().is_empty() || reason.len() > MAX_REASON_BYTES {
+        true => Err(ApiError::bad_request(format!(
+            "{subject} needs a reason of at most {MAX_REASON_BYTES} bytes"
+        ))),
+        false => Ok(()),
+    }
+}
+
+pub async fn prepare_reboot(
+    context: ActionContext<'_>,
+    id: MachineId,
+    reason: String,
+    ignore_windows: bool,
+) -> Result<PreparedChange<'_>, ApiError> {
+    require_reason("a reboot", &reason)?;
+    let client = context.client;
+    let group = reboot::group_of_machine(client, &id).await?;
+    context.account.require_write_access(&group.request_key(&id)).await?;
+    let lookup = MachineLookup::load(client, Vec::new()).await?;
+    if !lookup.contains(&id) {
+        return Err(ApiError::not_found(format!("machine {} not found", id.short())));
+    }
+    let status = RebootGroupStatus::read(client, &group).await?;
+    let is_paused = status.pause_reason.is_some() || status.machine_pause_reasons.contains_key(&id);
+    let is_pending = status.machines.iter().any(|it| it.machine == id && it.is_pending());
+    let is_present = lookup.present_machine_ids().any(|present| *present == id);
+    let line = format!("request a reboot of {} in group {group}: {reason}", lookup.display_name(&id));
+    let mut change = PreparedChange::new(line, async move {
+        let request = reboot::manual_request(reason, ignore_windows);
+        RebootRecords::new(client.clone(), group).put_request(&id, &request).await?;
+        Ok(Vec::new())
+    });
+    let windows = if ignore_windows { "regardless of" } else { "subject to" };
+    change.lines.push(format!("it reboots once it holds the lock, {windows} its windows and blackout dates"));
+    Ok(change
+        .with_warning(is_paused, "Reboots are paused. The request waits until they are resumed.")
+        .with_warning(is_pending, "A reboot of this machine is already pending.")
+        .with_warning(!is_present, "The machine is unreachable. The request waits for its rebootd."))
+}
+
+pub async fn prepare_reboot_cancellation(
+    context: ActionContext<'_>,
+    group: String,
+    id: MachineId,
+) -> Result<PreparedChange<'_>, ApiError> {
+    let group = parse_group(&group)?;
+    context.account.require_write_access(&group.request_key(&id)).await?;
+    let name = MachineLookup::load(context.client, Vec::new()).await?.display_name(&id);
+    let records = RebootRecords::new(context.client.clone(), group);
+    match reboot::plan_cancellation(&records, &id).await? {
+        RebootCancellation::Allowed => {}
+        RebootCancellation::OwnedByPatchRollout => return Err(reboot::patch_rollout_refusal(&name).into()),
+        RebootCancellation::NotRequested => {
+            return Err(ApiError::conflict(format!(
+                "no reboot request found for {name}; to hold back an automatic reboot, pause the reboots"
+            )));
+        }
+    }
+    Ok(PreparedChange::new(format!("cancel the reboot request for {name}"), async move {
+        let warning = reboot::cancel_request(&records, &id).await?;
+        Ok(Vec::from_iter((!warning.is_empty()).then(|| format!("The request is cancelled{warning}."))))
+    }))
+}
+
 pub async fn pause_reboots(
     context: ActionContext<'_>,
     group: String,
     reason: String,
 ) -> Result<PreparedChange<'_>, ApiError> {
     let group = parse_group(&group)?;
-    if reason.trim().is_empty() || reason.len() > MAX_REASON_BYTES {
-        return Err(ApiError::bad_request(format!(
-            "a pause needs a reason of at most {MAX_REASON_BYTES} bytes"
-        )));
-    }
+    require_reason("a pause", &reason)?;
     context.account.require_write_access(&group.pause_key()).await?;
     let status = RebootGroupStatus::read(context.client, &group).await?;
     let change = PreparedChange::new(format!("pause the reboots of group {group}: {reason}"), async move {

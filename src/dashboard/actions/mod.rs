@@ -32,6 +32,11 @@ enum Action {
     Scale { unit: UnitName, replicas: u32 },
     Update { unit: UnitName, text: String, seen_hash: Option<String> },
     Rollback { unit: UnitName, revision: Option<u64>, seen_hash: Option<String> },
+    RunNow { unit: UnitName },
+    PauseUpdate { unit: UnitName },
+    ResumeUpdate { unit: UnitName },
+    RequestReboot { machine: MachineId, reason: String, now: Option<bool> },
+    CancelReboot { group: String, machine: MachineId },
     Drain { machine: MachineId },
     Undrain { machine: MachineId },
     Cordon { machine: MachineId },
@@ -98,6 +103,15 @@ fn prepare_change(
         }
         Action::Rollback { unit, revision, seen_hash } => {
             Box::pin(units::prepare_rollback(context, unit, revision, seen_hash))
+        }
+        Action::RunNow { unit } => Box::pin(units::prepare_run(context, unit)),
+        Action::PauseUpdate { unit } => Box::pin(units::prepare_update_change(context, unit, true)),
+        Action::ResumeUpdate { unit } => Box::pin(units::prepare_update_change(context, unit, false)),
+        Action::RequestReboot { machine, reason, now } => {
+            Box::pin(machines::prepare_reboot(context, machine, reason, now.unwrap_or_default()))
+        }
+        Action::CancelReboot { group, machine } => {
+            Box::pin(machines::prepare_reboot_cancellation(context, group, machine))
         }
         Action::Drain { machine } => on_machine(machine, MachineChange::Drain(true)),
         Action::Undrain { machine } => on_machine(machine, MachineChange::Drain(false)),

@@ -5,7 +5,9 @@ use crate::dashboard::error::ApiError;
 use crate::ids::UnitName;
 use crate::model::unit_record_key;
 use crate::ops::preview::load_cluster;
-use crate::ops::{self, ChangeOrigin, ChangeRequest, Plan, Replaces, UnitCommand, UnitEffect};
+use crate::ops::{
+    self, ChangeOrigin, ChangeRequest, Plan, Replaces, UnitCommand, UnitEffect, UpdateChange, UpdateCommand,
+};
 use crate::status::ClusterView;
 
 pub async fn prepare_request(
@@ -41,6 +43,33 @@ pub async fn prepare_rollback(
         change.replaces = Replaces::Seen(seen_hash);
     }
     prepare(context, change, &format!("that of revision {number}")).await
+}
+
+pub async fn prepare_run(context: ActionContext<'_>, unit: UnitName) -> Result<PreparedChange<'_>, ApiError> {
+    context.account.require_write_access(&unit_record_key(&unit)).await?;
+    prepare(context, ops::run_now_change(context.client, &unit).await?, "").await
+}
+
+pub async fn prepare_update_change(
+    context: ActionContext<'_>,
+    unit: UnitName,
+    pauses: bool,
+) -> Result<PreparedChange<'_>, ApiError> {
+    context.account.require_write_access(&unit_record_key(&unit)).await?;
+    let change = match pauses {
+        true => UpdateChange::pause(context.client, &unit).await?,
+        false => UpdateChange::resume(context.client, &unit).await?,
+    };
+    let target = change.status.revision.map(|number| format!(" to revision {number}")).unwrap_or_default();
+    let line = match change.command {
+        UpdateCommand::Pause => {
+            format!("pause the update of {unit}{target}; updated replicas keep the new file")
+        }
+        UpdateCommand::Resume => format!("resume the update of {unit}{target}"),
+        UpdateCommand::Promote => format!("promote the canary of {unit}: update the other replicas{target}"),
+        UpdateCommand::Retry => format!("retry the failed update of {unit}{target}"),
+    };
+    Ok(PreparedChange::new(line, async move { Ok(change.apply(context.client).await.map(|()| Vec::new())?) }))
 }
 
 /// Plans and describes `change`. `source` says where its unit file comes from, if it has one.

@@ -42,6 +42,13 @@ impl AuthState {
         self.user(name.as_bytes()).is_some_and(|(name, user)| user.roles(name).any(|role| role == ROOT))
     }
 
+    /// Returns the key patterns that the stored roles of a user may read.
+    pub fn read_patterns(&self, name: &str) -> Vec<String> {
+        let Some((name, user)) = self.user(name.as_bytes()) else { return Vec::new() };
+        let roles = user.roles(name).filter_map(|role| self.roles.get(role));
+        roles.flat_map(|role| role.permissions.read.iter().flatten().cloned()).collect()
+    }
+
     pub fn role_allows(&self, name: &str, access: KeyAccess, lookups: &mut OperationCount) -> bool {
         if name == ROOT {
             return true;

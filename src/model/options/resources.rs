@@ -86,6 +86,16 @@ pub struct ResourceAmounts {
     pub memory_bytes: u64,
 }
 
+/// Response of an agent's route `unit-usage`. Two responses give the unit's CPU load.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitUsage {
+    /// CPU time since the unit's start.
+    pub cpu_us: u64,
+    pub memory_bytes: u64,
+    /// Time of the measurement on the machine's monotonic clock.
+    pub measured_at_us: u64,
+}
+
 impl ResourceAmounts {
     pub fn from_fn(amount: impl Fn(Resource) -> u64) -> Self {
         Self { cpu_millis: amount(Resource::Cpu), memory_bytes: amount(Resource::Memory) }

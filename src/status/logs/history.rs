@@ -32,32 +32,58 @@ pub struct JournalHistoryOutcome {
 pub async fn read_history<E>(
     agents: &AgentClient,
     machines: &[MachineId],
-    question: &LogQuery,
-    take: impl FnMut(JournalEntry) -> Result<(), E>,
+    query: &LogQuery,
+    mut on_entry: impl FnMut(JournalEntry) -> Result<(), E>,
 ) -> Result<JournalHistoryOutcome, E> {
-    let (calls, mut asking, mut sources) =
-        (Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)), JoinSet::new(), Vec::new());
-    for machine in machines {
-        let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
-        sources.push(receiver);
-        let (agents, machine, question, calls) =
-            (agents.clone(), machine.clone(), question.clone(), calls.clone());
-        asking.spawn(async move {
-            let told = read_machine_journal(&agents, machine.clone(), &question, &calls, &sender).await;
-            (machine, told)
-        });
+    let mut history =
+        JournalHistory::open(agents, machines.iter().map(|id| (id.clone(), query.clone())).collect());
+    while let Some(entry) = history.next().await {
+        on_entry(entry)?;
     }
-    merge_sorted(sources, take).await?;
-    let mut past = JournalHistoryOutcome::default();
-    while let Some(Ok((machine, told))) = asking.join_next().await {
-        match told {
-            Ok(position) => drop(past.cursors.insert(machine, position)),
-            Err(JournalReadError::Refused(why) | JournalReadError::Unreachable(why)) => {
-                drop(past.errors.insert(machine, why))
+    Ok(history.finish().await)
+}
+
+/// The existing journal entries of several machines, each with its own query.
+pub struct JournalHistory {
+    entries: SortedMerge<JournalEntry>,
+    readers: JoinSet<(MachineId, Result<Option<String>, JournalReadError>)>,
+}
+
+impl JournalHistory {
+    pub fn open(agents: &AgentClient, queries: BTreeMap<MachineId, LogQuery>) -> Self {
+        let (permits, mut readers, mut sources) =
+            (Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)), JoinSet::new(), Vec::new());
+        for (machine, query) in queries {
+            let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
+            sources.push(receiver);
+            let (agents, permits) = (agents.clone(), permits.clone());
+            readers.spawn(async move {
+                let result = read_machine_journal(&agents, machine.clone(), &query, &permits, &sender).await;
+                (machine, result)
+            });
+        }
+        Self { entries: SortedMerge::new(sources), readers }
+    }
+
+    /// Returns the oldest remaining entry.
+    pub async fn next(&mut self) -> Option<JournalEntry> {
+        self.entries.next().await
+    }
+
+    /// Returns each machine's outcome, and drops the entries that were not taken.
+    pub async fn finish(mut self) -> JournalHistoryOutcome {
+        drop(self.entries);
+        let mut outcome = JournalHistoryOutcome::default();
+        while let Some(Ok((machine, result))) = self.readers.join_next().await {
+            match result {
+                Ok(cursor) => drop(outcome.cursors.insert(machine, cursor)),
+                Err(JournalReadError::Refused(reason) | JournalReadError::Unreachable(reason)) => {
+                    drop(outcome.errors.insert(machine, reason))
+                }
             }
         }
+        outcome
     }
-    Ok(past)
 }
 
 /// Sends one machine's entries to `entries`. Returns the cursor to resume from.
@@ -81,20 +107,28 @@ async fn read_machine_journal(
     Ok(response.cursor)
 }
 
-/// Merges sorted sources and passes the items to `on_entry` in order.
-async fn merge_sorted<T: Ord, E>(
-    mut sources: Vec<mpsc::Receiver<T>>,
-    mut on_entry: impl FnMut(T) -> Result<(), E>,
-) -> Result<(), E> {
-    let mut heads = BinaryHeap::new();
-    for (index, source) in sources.iter_mut().enumerate() {
-        heads.extend(source.recv().await.map(|head| Reverse((head, index))));
+/// Merges sorted sources into one sorted sequence.
+struct SortedMerge<T> {
+    sources: Vec<mpsc::Receiver<T>>,
+    heads: BinaryHeap<Reverse<(T, usize)>>,
+    /// Indexes of the sources whose next item is not in `heads` yet.
+    unread: Vec<usize>,
+}
+
+impl<T: Ord> SortedMerge<T> {
+    fn new(sources: Vec<mpsc::Receiver<T>>) -> Self {
+        Self { unread: (0..sources.len()).collect(), sources, heads: BinaryHeap::new() }
     }
-    while let Some(Reverse((first, index))) = heads.pop() {
-        on_entry(first)?;
-        heads.extend(sources[index].recv().await.map(|head| Reverse((head, index))));
+
+    async fn next(&mut self) -> Option<T> {
+        while let Some(index) = self.unread.pop() {
+            let head = self.sources[index].recv().await;
+            self.heads.extend(head.map(|head| Reverse((head, index))));
+        }
+        let Reverse((first, index)) = self.heads.pop()?;
+        self.unread.push(index);
+        Some(first)
     }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -112,13 +146,10 @@ mod tests {
             });
             receiver
         });
-        let mut merged = Vec::new();
-        merge_sorted(sources.into(), |one| {
-            merged.push(one);
-            Ok::<_, ()>(())
-        })
-        .await
-        .unwrap();
+        let (mut merge, mut merged) = (SortedMerge::new(sources.into()), Vec::new());
+        while let Some(item) = merge.next().await {
+            merged.push(item);
+        }
         assert_eq!(merged, [1, 2, 3, 4, 9, 10, 11]);
     }
 }

@@ -8,7 +8,7 @@ mod time;
 pub use crate::status::log_entry::JournalEntry;
 pub use entry::{TimestampStyle, format_entry};
 pub use follow::{FollowEvent, JournalFollowers};
-pub use history::read_history;
+pub use history::{JournalHistory, read_history};
 pub use time::parse_time;
 
 use crate::client::{AgentClient, ResponseLineReader};

@@ -81,7 +81,7 @@ async fn the_page_has_strict_headers_and_can_be_switched_off() {
         assert_eq!(response.header("access-control-allow-origin"), None);
     }
     assert_eq!(node.request("OPTIONS", "/ui/api/action", None).header("access-control-allow-origin"), None);
-    assert_eq!(node.request("GET", "/ui", None).header("location"), Some("/ui/"));
+    assert_eq!(node.request("GET", "/ui", None).header("location"), Some("ui/"));
     let compressed =
         Browser::new(&node.url()).request(Method::GET, "app.js").header("accept-encoding", "gzip, br");
     assert!(

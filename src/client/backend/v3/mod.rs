@@ -161,7 +161,11 @@ impl V3Backend {
             index: 0,
         };
         let text = format!("Insufficient credentials: {text}").into();
-        ClientError::AccessDenied { text, refusal: Box::new(ClientError::Api(refusal)) }
+        ClientError::AccessDenied {
+            text,
+            advice: Box::default(),
+            refusal: Box::new(ClientError::Api(refusal)),
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Users on whose behalf the dashboard acts.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crate::clock::wall_time;
@@ -16,6 +16,8 @@ use crate::trust::Certificate;
 pub struct DashboardCaller {
     pub(super) store: Arc<Store>,
     connection: Arc<ClientConnectionInfo>,
+    /// Address of the browser if the connection comes from a trusted proxy.
+    forwarded_for: Option<IpAddr>,
 }
 
 /// A user whose identity the store has verified. It holds no password.
@@ -44,15 +46,20 @@ fn auth_state(store: &Store) -> Arc<AuthState> {
 
 impl DashboardCaller {
     pub(super) fn new(store: Arc<Store>, connection: Arc<ClientConnectionInfo>) -> Self {
-        Self { store, connection }
+        Self { store, connection, forwarded_for: None }
     }
 
+    pub fn with_forwarded_address(self, forwarded_for: Option<IpAddr>) -> Self {
+        Self { forwarded_for, ..self }
+    }
+
+    /// Returns the browser's address. Behind a trusted proxy, the port is 0.
     pub fn address(&self) -> SocketAddr {
-        self.connection.address
+        self.forwarded_for.map_or(self.connection.address, |address| (address, 0).into())
     }
 
-    pub fn uses_tls(&self) -> bool {
-        self.connection.uses_tls
+    pub fn is_plain_http_on_loopback(&self) -> bool {
+        !self.connection.uses_tls && self.connection.address.ip().to_canonical().is_loopback()
     }
 
     /// Returns whether the node has caught up since its start, so that it knows the current users and roles.
@@ -75,7 +82,8 @@ impl DashboardCaller {
 
     /// Returns the user that the caller's client certificate names, if that user exists.
     pub fn sign_in_with_certificate(&self) -> Option<DelegatedUser> {
-        let certificate = self.connection.certificate.clone()?;
+        // A proxy's certificate says nothing about the browser behind it.
+        let certificate = self.connection.certificate.clone().filter(|_| self.forwarded_for.is_none())?;
         self.validated_user(Some(certificate.common_name.clone()?), IdentityProof::Certificate(certificate))
     }
 
@@ -121,6 +129,11 @@ impl DelegatedUser {
             IdentityProof::AccessControlOff => !auth.is_enabled(),
             IdentityProof::Node => true,
         }
+    }
+
+    /// Returns the key patterns that the user's roles may read, apart from the role root.
+    pub fn read_patterns(&self) -> Vec<String> {
+        self.name().map(|name| auth_state(&self.store).read_patterns(name)).unwrap_or_default()
     }
 
     /// Returns whether the user may read `key`, or write it if `write` is set. Uses this node's local auth state.
