@@ -39,6 +39,7 @@ targets! {
     backup: keyspace::fuzz_test::backup, "backups";
     certificate: trust::fuzz_test::certificate, "what a caller's certificate says, and whether it is let in";
     command: keyspace::fuzz_test::command, "commands in the log, and what they do to the keys";
+    command_line: model::fuzz_test::command_line, "commands of health checks and recovery actions";
     condition: model::fuzz_test::condition, "conditions in unit files and of `muster wait`";
     config: config::fuzz_test::config, "configuration files and variables";
     dns_answer: client::srv::fuzz_test::dns_answer, "SRV records";

@@ -372,6 +372,7 @@ impl RunExecution {
         let environment = [("MUSTER_RUN", self.run.as_str()), ("MUSTER_MACHINE", self.me.as_str())];
         let command = TransientCommand {
             purpose: "run",
+            options: Default::default(),
             argv,
             environment: environment.map(|(name, value)| (name.into(), value.into())).into(),
             // With an explicit user, systemd sets `HOME` and `SHELL`.

@@ -42,7 +42,7 @@ use crate::process;
 use crate::schedule::{Scheduler, StoreReachability};
 use crate::systemd::{Systemd, notify};
 
-use driver::{DriverContext, LostHeartbeats, UnitDriver};
+use driver::{DriverContext, HealthReports, UnitDriver};
 use executions::RunExecutor;
 use heartbeats::{AdoptedUnitObserver, UnitHeartbeatSender};
 pub use metrics::AgentMetrics;
@@ -97,7 +97,7 @@ async fn run_services(
     let (registered, registrations) = watch::channel(None);
     let mut id_claim = MachineIdClaim::new(registrations);
     let (saved, saved_sender, _saver) = open_saved_units(settings, &info);
-    let (losses, lost) = watch::channel(LostHeartbeats::new());
+    let (losses, lost) = watch::channel(HealthReports::default());
     let files = AgentFiles::open(&settings.run_directory, &settings.systemd_directory)?;
     let context = DriverContext {
         client: client.clone(),
@@ -110,7 +110,7 @@ async fn run_services(
         saved_units: saved_sender,
         states,
         id_claim: id_claim.clone(),
-        lost_heartbeats: lost,
+        health_reports: lost,
         metrics: metrics.clone(),
     };
     let executor = RunExecutor::new(&context, &info.boot_id);

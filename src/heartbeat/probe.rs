@@ -10,12 +10,17 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::probe;
+use crate::clock::wall_time;
 use crate::ids::UnitName;
-use crate::model::options::heartbeat::HealthCheck;
+use crate::model::RecordTime;
+use crate::model::options::heartbeat::{CheckAccount, CheckOptions, HealthCheck};
+use crate::model::records::health::FailingCheck;
 use crate::process;
-use crate::systemd::transient::{self, TransientUnitOutcome};
+use crate::systemd::transient::{self, TransientOptions, TransientUnitOutcome};
 use crate::systemd::{Systemd, systemctl};
 
+/// Limit on a check and on its result in the description of a failure, which the agent publishes.
+const MAX_DESCRIPTION_CHARS: usize = 200;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial interval between health checks of a service that has not passed one yet. It grows to the regular interval.
 const INITIAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,12 +74,14 @@ pub struct HealthChecker {
     pub uses_transient_units: bool,
     /// The checks, all of which must pass.
     pub checks: Vec<HealthCheck>,
+    pub options: CheckOptions,
     pub interval: Duration,
     pub thresholds: HealthThresholds,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct HealthCheckState {
+    failure: Option<FailingCheck>,
     is_healthy: bool,
     /// Start time of the last successful check.
     last_success: Option<Instant>,
@@ -91,20 +98,28 @@ impl HealthMonitor {
         let (sender, state) = watch::channel(HealthCheckState::default());
         let task = process::spawn(async move {
             let mut history = HealthHysteresis::default();
-            let (mut is_first, spawned) = (true, Instant::now());
+            let (mut has_newly_failed, spawned) = (false, Instant::now());
             let mut ticks = tokio::time::interval(checker.interval);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 let began = ticks.tick().await;
-                let outcome = checker.check_all().await;
+                // Only the run after a new failure writes to the journal, to show what the command prints.
+                let outcome = checker.check_all(!has_newly_failed).await;
                 let is_healthy = history.observe(outcome.is_ok(), checker.thresholds);
-                let changed = sender.send_if_modified(|state| {
+                has_newly_failed = !is_healthy && sender.borrow().failure.is_none();
+                sender.send_if_modified(|state| {
                     if outcome.is_ok() {
                         state.last_success = Some(began);
                     }
+                    let before = state.failure.take();
+                    let since = before.as_ref().map_or_else(|| RecordTime::new(wall_time()), |it| it.since);
+                    let failure =
+                        outcome.clone().err().map(|error| FailingCheck { error, since, starting: false });
+                    state.failure = failure.or_else(|| before.clone()).filter(|_| !is_healthy);
                     std::mem::replace(&mut state.is_healthy, is_healthy) != is_healthy
+                        || state.failure != before
                 });
-                if let (true, Err(why)) = (std::mem::take(&mut is_first) || changed, outcome) {
+                if let (true, Err(why)) = (has_newly_failed, outcome) {
                     tracing::warn!(reason = %why, "health check failed; the service is unhealthy");
                 }
                 // A service that is still starting should not have to wait a whole interval.
@@ -123,12 +138,17 @@ impl HealthMonitor {
         self.state.borrow().is_healthy
     }
 
+    /// Returns why the service is unhealthy. Also returns `None` until the first checks have ended.
+    pub fn failure(&self) -> Option<FailingCheck> {
+        self.state.borrow().failure.clone()
+    }
+
     /// Returns the time since the last successful check, or zero if there was none.
     pub fn unhealthy_for(&self) -> Duration {
         self.state.borrow().last_success.map_or(Duration::ZERO, |seen| seen.elapsed())
     }
 
-    /// Waits for a change of health. Cancel-safe.
+    /// Waits for a change of health or of the failure. Cancel-safe.
     pub async fn changed(&mut self) {
         if self.state.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -137,34 +157,44 @@ impl HealthMonitor {
 }
 
 impl HealthChecker {
+    /// The default is at most one interval (a third of the TTL), so that a hang is detected before the heartbeat expires.
+    fn time_limit(&self) -> Duration {
+        self.options.timeout.unwrap_or(self.interval.min(CHECK_TIMEOUT))
+    }
+
     /// Runs all checks concurrently.
     ///
     /// # Errors
     /// A description of the first failed check.
-    pub async fn check_all(&self) -> Result<(), String> {
-        // Limit a check to one interval (a third of the TTL), so that a hang is detected before the heartbeat expires.
-        let time_limit = self.interval.min(CHECK_TIMEOUT);
+    async fn check_all(&self, is_quiet: bool) -> Result<(), String> {
+        let time_limit = self.time_limit();
         let attempts = self.checks.iter().map(|check| async move {
             // An uncaught panic would end the probing task and freeze its last result.
-            let attempt = AssertUnwindSafe(self.run_check(check)).catch_unwind();
+            let attempt = AssertUnwindSafe(self.run_check(check, is_quiet)).catch_unwind();
             let attempt = attempt.map(|result| result.unwrap_or_else(|_| Err("the check panicked".into())));
             let attempt = timeout(time_limit, attempt).await;
-            attempt
-                .unwrap_or_else(|_| Err(format!("timed out after {time_limit:?}")))
-                .map_err(|reason| format!("{check}: {reason}"))
+            attempt.unwrap_or_else(|_| Err(format!("timed out after {time_limit:?}"))).map_err(|reason| {
+                format!("{:.MAX_DESCRIPTION_CHARS$}: {reason:.MAX_DESCRIPTION_CHARS$}", check.to_string())
+            })
         });
         join_all(attempts).await.into_iter().collect()
     }
 
-    async fn run_check(&self, check: &HealthCheck) -> Result<(), String> {
+    async fn run_check(&self, check: &HealthCheck, is_quiet: bool) -> Result<(), String> {
         match check {
             HealthCheck::Watchdog => self.check_watchdog().await,
             HealthCheck::Tcp(host, port) => {
                 let stream = tokio::net::TcpStream::connect((host.as_str(), *port)).await;
                 stream.map(drop).map_err(|error| error.to_string())
             }
-            HealthCheck::Http(url) => probe::check_http_health(url.clone()).await,
-            HealthCheck::Command(argv) => self.check_command(argv).await,
+            HealthCheck::Http(url) => {
+                probe::check_http_health(
+                    url.clone(),
+                    self.options.ca_file.clone().filter(|_| check.is_https()),
+                )
+                .await
+            }
+            HealthCheck::Command(argv) => self.check_command(argv, is_quiet).await,
         }
     }
 
@@ -180,10 +210,10 @@ impl HealthChecker {
         if report.watchdog_us > 0 && since_ping_us <= report.watchdog_limit_us {
             return Ok(());
         }
-        Err(format!("no watchdog ping for {} ms", since_ping_us / 1000))
+        Err(format!("no watchdog ping within {} ms", report.watchdog_limit_us / 1000))
     }
 
-    async fn check_command(&self, argv: &[String]) -> Result<(), String> {
+    async fn check_command(&self, argv: &[String], is_quiet: bool) -> Result<(), String> {
         let Some((program, arguments)) = argv.split_first() else {
             return Err("the command is empty".into());
         };
@@ -193,16 +223,20 @@ impl HealthChecker {
             let status = status.map_err(|error| error.to_string())?;
             return if status.success() { Ok(()) } else { Err(format!("command failed with {status}")) };
         };
+        let CheckAccount { user, group, supplementary_groups, is_dynamic } = self.options.account.clone();
         let command = transient::TransientCommand {
             purpose: "check",
             argv: argv.to_vec(),
             environment: Default::default(),
-            user: None,
+            user,
             working_dir: None,
-            timeout: self.interval.min(CHECK_TIMEOUT),
+            timeout: self.time_limit(),
+            options: TransientOptions { group, supplementary_groups, is_dynamic_user: is_dynamic, is_quiet },
         };
         match systemd.run_command(&command).await {
             Ok(TransientUnitOutcome::Exited(0)) => Ok(()),
+            Ok(TransientUnitOutcome::Exited(203)) => Err("the program cannot be run (status 203)".into()),
+            Ok(TransientUnitOutcome::Exited(217)) => Err("the user does not exist (status 217)".into()),
             Ok(ended) => Err(format!("command {ended}")),
             Err(error) => Err(error.to_string()),
         }
@@ -230,9 +264,10 @@ mod tests {
             systemd: Some((Systemd::new(fake), "a.service".parse().unwrap())),
             uses_transient_units: false,
             checks: vec![HealthCheck::Watchdog],
+            options: CheckOptions::default(),
             interval: CHECK_TIMEOUT,
             thresholds: HealthThresholds::default(),
         };
-        assert!(checker.check_all().await.unwrap_err().contains("panicked"));
+        assert!(checker.check_all(true).await.unwrap_err().contains("panicked"));
     }
 }

@@ -64,11 +64,6 @@ impl LoggingHeartbeatSender {
         }
     }
 
-    /// Returns whether any beat has reached the store.
-    pub fn has_started(&self) -> bool {
-        self.has_started
-    }
-
     /// Sends one beat. Failures are logged once per outage.
     pub async fn beat(&mut self) {
         self.is_ttl_shortened = false;
@@ -94,6 +89,16 @@ impl LoggingHeartbeatSender {
                 Ok(()) => self.is_ttl_shortened = true,
                 Err(error) => self.log_failure(&error.to_string()),
             }
+        }
+    }
+
+    /// Lets the heartbeat expire within a second. With `should_create`, watchers see it expire even if it was never sent.
+    pub async fn expire(&mut self, should_create: bool) {
+        if should_create && !self.has_started {
+            self.beat().await;
+        }
+        if let Err(error) = self.sender.shorten_ttl(Duration::MAX).await {
+            self.log_failure(&error.to_string());
         }
     }
 

@@ -3,6 +3,7 @@
 use super::options::conditions::{Condition, CopySpecifiers};
 use super::options::credentials::{CredentialOptions, attach_files};
 use super::options::{UnitOptions, UnitPatterns};
+use super::unitfile::command_line::{join, split};
 use super::unitfile::{UnitFileEntry, parse};
 use crate::ids::UnitName;
 
@@ -30,6 +31,7 @@ pub fn unit_file(bytes: &[u8]) {
         }
     }
     attached_file(bytes);
+    let _ = super::options::heartbeat::parse_options(&unit, text);
     if let Ok(options) = UnitOptions::parse(&unit, text) {
         let record = serde_json::to_string(&options).expect("options can be written");
         assert_eq!(serde_json::from_str::<UnitOptions>(&record).expect("decode the encoded value"), options);
@@ -57,6 +59,12 @@ pub fn condition(input: &[u8]) {
     if let Ok(condition) = String::from_utf8_lossy(input).parse::<Condition>() {
         assert_eq!(condition.to_string().parse().as_ref(), Ok(&condition));
         condition.expand(&CopySpecifiers::without_machine(&web())).has_specifier("Hm");
+    }
+}
+
+pub fn command_line(input: &[u8]) {
+    if let Ok(words) = split(&String::from_utf8_lossy(input)) {
+        assert_eq!(split(&join(&words)), Ok(words));
     }
 }
 

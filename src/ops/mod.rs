@@ -13,6 +13,7 @@ mod conditions;
 pub mod erasure;
 mod error;
 pub mod folder;
+pub mod heartbeat;
 pub mod machine;
 pub mod patch;
 pub mod preview;

@@ -19,6 +19,17 @@ pub struct TransientCommand {
     pub working_dir: Option<PathBuf>,
     /// Time after which the command and its children are killed.
     pub timeout: Duration,
+    pub options: TransientOptions,
+}
+
+/// Settings that few commands need.
+#[derive(Clone, Debug, Default)]
+pub struct TransientOptions {
+    pub group: Option<String>,
+    pub supplementary_groups: Vec<String>,
+    pub is_dynamic_user: bool,
+    /// Keeps the command's output, and systemd's messages about it, out of the journal.
+    pub is_quiet: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

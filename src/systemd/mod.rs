@@ -106,8 +106,12 @@ pub struct UnitStatus {
     /// Whether the unit is a `oneshot` service for which systemd cannot tell if it has already run. Without
     /// `RemainAfterExit=`, systemd unloads such a service after it exits and forgets the run.
     pub is_unloaded_oneshot: bool,
-    /// Exit status or signal of the main process, if the service has failed.
+    /// Exit status or signal of the main process, if the service has failed or waits for its restart.
     pub exit_status: Option<i32>,
+    /// Number of automatic restarts since the last requested start (`NRestarts`).
+    pub restarts: u32,
+    /// How the last process of a restarted service ended, such as `exit status 3`.
+    pub last_exit: Option<String>,
     /// The `Condition…=` or `ExecCondition=` that prevented the last start; empty if none did.
     pub failed_condition: String,
     /// Path of the unit file; empty if there is none.
@@ -128,6 +132,8 @@ impl UnitStatus {
             finished: false,
             is_unloaded_oneshot: false,
             exit_status: None,
+            restarts: 0,
+            last_exit: None,
             failed_condition: String::new(),
             fragment_path: String::new(),
             drop_ins: Vec::new(),

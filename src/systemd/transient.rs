@@ -16,7 +16,7 @@ use super::{Bus, BusError, JobResult, UNIT_CHANGE_CHANNEL_CAPACITY};
 
 use crate::model::ActiveState;
 
-pub use super::command::{TransientCommand, TransientUnitOutcome};
+pub use super::command::{TransientCommand, TransientOptions, TransientUnitOutcome};
 
 /// Runs `command` and waits for it to exit. Dropping the future does not stop the command.
 ///
@@ -124,6 +124,17 @@ pub(super) fn unit_properties(command: &TransientCommand) -> Vec<(&'static str, 
     settings.extend(command.user.clone().map(|user| ("User", Variant::from(user))));
     let directory = command.working_dir.as_ref().map(|directory| directory.display().to_string());
     settings.extend(directory.map(|directory| ("WorkingDirectory", Variant::from(directory))));
+    let TransientOptions { group, supplementary_groups: groups, is_dynamic_user, is_quiet } =
+        command.options.clone();
+    settings.extend(group.map(|group| ("Group", Variant::from(group))));
+    settings.extend((!groups.is_empty()).then(|| ("SupplementaryGroups", Variant::from(groups))));
+    settings.extend(is_dynamic_user.then(|| ("DynamicUser", Variant::from(true))));
+    if is_quiet {
+        // systemd logs a failed start one level below `LOG_CRIT`.
+        const LOG_CRIT: i32 = 2;
+        settings.push(("LogLevelMax", Variant::from(LOG_CRIT)));
+        settings.extend(["StandardOutput", "StandardError"].map(|name| (name, Variant::from("null"))));
+    }
     settings
 }
 

@@ -356,8 +356,15 @@ impl<M: Machine> Contract<M> {
     async fn a_command_keeps_its_result_until_unloaded(&mut self) {
         let (unit, argv) = (name("command"), ["/root/work", "hold"].map(String::from).into());
         let (environment, user, working_dir) = Default::default();
-        let command =
-            TransientCommand { purpose: "run", argv, environment, user, working_dir, timeout: TIMEOUT };
+        let command = TransientCommand {
+            purpose: "run",
+            options: Default::default(),
+            argv,
+            environment,
+            user,
+            working_dir,
+            timeout: TIMEOUT,
+        };
         for status in [0, 3] {
             self.systemd.start_command(&unit, &command, None).await.expect("start a command");
             assert!(self.systemd.start_command(&unit, &command, None).await.is_err_and(|it| it.is_refusal()));

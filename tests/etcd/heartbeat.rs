@@ -176,11 +176,13 @@ async fn heartbeat_is_removed_on_success_and_left_to_expire_on_failure() {
     assert_eq!(run("0"), Some(0));
     assert_eq!(beats().await, []);
     assert_eq!(run("3"), Some(3));
-    let left = beats().await;
+    let is_expiring = async || beats().await.iter().all(|beat| beat.remaining_ttl <= Some(1));
+    assert!(is_expiring().await);
     assert_eq!(
-        (left.len(), left[0].record.as_ref().map(|beat| beat.source)),
-        (1, Some(HeartbeatSource::Command))
+        muster(&etcd, &["--ttl", "25h", "--machine", "m1", "--", "/bin/false"]).status.code(),
+        Some(1)
     );
+    assert!(is_expiring().await);
     assert_eq!(run("0"), Some(0));
     assert_eq!(muster(&etcd, &["--machine", "m1", "--", "/no/such/program"]).status.code(), Some(127));
 }
@@ -194,6 +196,21 @@ async fn beat_command_creates_heartbeat() {
     let ls = muster(&etcd, &["ls"]);
     let text = String::from_utf8(ls.stdout).expect("text");
     assert!(text.lines().any(|line| line.starts_with("worker  m1") && line.contains("alive")), "{text}");
+    for (command, status) in [
+        ("beat worker --ttl 1h --machine m2", 0),
+        ("rm worker --machine m1", 0),
+        ("ls worker", 0),
+        ("rm worker", 0),
+        ("ls worker", 1),
+        ("ls worker -o env", 0),
+        ("rm worker", 1),
+    ] {
+        assert_eq!(
+            muster(&etcd, &Vec::from_iter(command.split(' '))).status.code(),
+            Some(status),
+            "{command}"
+        );
+    }
     let wrong = muster(&etcd, &["beat", "worker", "--ttl", "1500ms"]);
     assert_eq!(wrong.status.code(), Some(64));
 }

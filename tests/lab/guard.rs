@@ -91,6 +91,7 @@ fn partitioned_unit_stops_before_it_starts_elsewhere() {
     assert!(last < first, "it has run twice from {first} to {last}, cut off at {cut}");
     second.heal();
     wait_for("the machine", TIMEOUT, || one.sees(&second.name()));
+    wait_for("the host not to be degraded", TIMEOUT, || second.state() == "running");
 
     // A drain stops the old copy before it starts the new one.
     let moved = now();

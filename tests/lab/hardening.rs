@@ -138,6 +138,7 @@ async fn user_command_runs_as_transient_unit() {
     let bus = Bus::at_address(&format!("unix:path={root}/run/dbus/system_bus_socket"));
     let command = |script: &str| TransientCommand {
         purpose: "test",
+        options: Default::default(),
         argv: ["/bin/sh", "-c", script].map(String::from).into(),
         environment: [("MUSTER_EVENT".to_string(), "lost; or $HOME".to_string())].into(),
         user: None,

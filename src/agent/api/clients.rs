@@ -37,7 +37,7 @@ pub(super) struct StoreClients {
     /// Store client with this machine's identity. It cannot change units if access control is enabled.
     machine_client: Client,
     /// Store client with the credentials that the `muster` CLI uses on this machine.
-    cli_client: Client,
+    pub(super) cli_client: Client,
     settings: ClientSettings,
     /// Cached store clients for API callers that sent a password or a client certificate, newest first.
     caller_clients: Mutex<VecDeque<(CallerIdentity, Client)>>,

@@ -5,6 +5,7 @@ mod clients;
 mod config;
 pub mod fleet;
 mod journal;
+mod problem_metrics;
 mod server;
 
 pub use server::AgentApiServer;
@@ -25,6 +26,7 @@ use crate::model::records::run::{MAX_RUN_INPUT_BYTES, RUN_INPUT_ROUTE};
 
 use clients::StoreClients;
 use fleet::ListCache;
+use problem_metrics::ProblemMetrics;
 
 /// State shared by the request handlers.
 pub struct AgentApi {
@@ -32,6 +34,9 @@ pub struct AgentApi {
     list_cache: ListCache,
     journal_permits: Arc<Semaphore>,
     metrics: Option<Arc<AgentMetrics>>,
+    problem_metrics: ProblemMetrics,
+    /// Whether commands on this machine use a user's certificate, as on the store members of `muster init`.
+    has_user_certificate: bool,
 }
 
 impl AgentApi {
@@ -51,12 +56,14 @@ impl AgentApi {
             list_cache: ListCache::default(),
             journal_permits: readers,
             metrics: None,
+            problem_metrics: ProblemMetrics::default(),
+            has_user_certificate: false,
         })
     }
 
     /// Enables the `/metrics` route.
-    pub fn with_metrics(self, metrics: Arc<AgentMetrics>) -> Self {
-        Self { metrics: Some(metrics), ..self }
+    pub fn with_metrics(self, metrics: Arc<AgentMetrics>, has_user_certificate: bool) -> Self {
+        Self { metrics: Some(metrics), has_user_certificate, ..self }
     }
 
     /// Handles one request to fleet's API.
@@ -133,7 +140,12 @@ impl AgentApi {
         if let Some(rejection) = self.reject_invalid_certificate(request).await {
             return rejection;
         }
-        match metrics.encode_text() {
+        // Only a few agents export the problems, because each reads the whole cluster for them.
+        let problems = match self.has_user_certificate || metrics.scheduler.is_active() {
+            true => self.problem_metrics.text(&self.clients.cli_client).await,
+            false => Ok(String::new()),
+        };
+        match problems.and_then(|problems| Ok(metrics.encode_text()? + &problems)) {
             Ok(text) => http::text_response(StatusCode::OK, text),
             Err(error) => http::text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
         }

@@ -49,7 +49,10 @@ impl AgentApiServer {
         let open =
             async || AgentApi::new(Client::new(&machine_settings)?, cli_settings.clone(), ca_file.clone());
         let Ok(api) = START_BACKOFF.retry(open, start_error_logger::<ClientError>()).await;
-        let api = Arc::new(api.with_metrics(metrics));
+        let identity = &cli_settings.tls.identity;
+        let api = Arc::new(
+            api.with_metrics(metrics, identity.is_some() && *identity != machine_settings.tls.identity),
+        );
         let mut serving = JoinSet::new();
         for socket in sockets {
             match HttpServer::from_unix_listener(socket) {

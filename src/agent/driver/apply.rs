@@ -146,7 +146,7 @@ impl UnitDriver {
 }
 
 fn recovery_action(context: &DriverContext, unit: &UnitName) -> Option<RecoveryAction> {
-    context.lost_heartbeats.borrow().get(unit).map(|loss| match loss.on_lost {
+    context.health_reports.borrow().lost.get(unit).map(|loss| match loss.on_lost {
         OnHeartbeatLost::Exec(_) | OnHeartbeatLost::Reboot => RecoveryAction::RunProgram,
         _ => RecoveryAction::Restart,
     })

@@ -6,7 +6,7 @@
 use super::DriverContext;
 use super::dependents::{DependentTracker, read_dependents};
 use super::jobs::run_output_reader;
-use super::unit_table::{ExaminedEnds, UnitTable};
+use super::unit_table::{ExaminedEnds, UnitSlot, UnitTable};
 use crate::agent::steps::UnitRequest;
 use crate::agent::units::files::{CompletedRequest, ResumeCondition};
 use crate::ids::UnitName;
@@ -59,6 +59,28 @@ pub(super) async fn restart_after_guard_failure(
             units.forget_start(unit);
         }
     }
+}
+
+/// Resets a failed guard that no unit starts again, because it would keep the system `degraded`. Waits until all guarded
+/// units have stopped, because the failure is the evidence of why they did. Returns false while the guard stays failed.
+pub(super) async fn clear_guard_failure(
+    context: &DriverContext,
+    units: &mut UnitTable,
+    guard: &UnitName,
+) -> bool {
+    if !units[guard].status.as_ref().is_some_and(|status| status.active.is_failed()) {
+        return true;
+    }
+    let is_unsettled = |slot: &UnitSlot| slot.is_alive() || slot.job.is_some() || slot.is_status_stale;
+    if units.any(|slot| slot.is_guarded() && is_unsettled(slot)) {
+        return false;
+    }
+    if let Err(error) = context.systemd.reset_failed(guard).await {
+        tracing::debug!(%error, "cannot reset the failed lease guard; retrying");
+        return false;
+    }
+    units.slot(guard).is_status_stale = true;
+    true
 }
 
 /// Returns true once for each end of a unit and change of the guard, unless a scheduled job has plainly succeeded.

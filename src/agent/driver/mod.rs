@@ -9,12 +9,12 @@ mod apply;
 mod dependencies;
 mod dependents;
 mod fetch;
+mod health_reports;
 mod install_section;
 mod installer;
 mod interrupted_starts;
 mod jobs;
 mod lease_loss;
-mod lost_heartbeats;
 mod offline_start;
 mod problems;
 mod publish;
@@ -52,15 +52,15 @@ use crate::util::error_chain::format_error_chain;
 use crate::util::log_throttle::LogThrottle;
 use dependents::DependentTracker;
 use fetch::cancel_obsolete_fetches;
+use health_reports::wait_for_health_reports;
 use interrupted_starts::resolve_interrupted_starts;
 use jobs::DriverTasks;
-use lease_loss::restart_after_guard_failure;
-use lost_heartbeats::wait_for_heartbeat_losses;
+use lease_loss::{clear_guard_failure, restart_after_guard_failure};
 use unit_table::{UnitSlot, UnitTable};
 
 use super::units::followed_keys::FollowedKeys;
 
-pub use lost_heartbeats::{LostHeartbeat, LostHeartbeats};
+pub use health_reports::{HealthReports, LostHeartbeat};
 
 /// Minimum time between two reconciliation rounds. Changes that arrive in this time are handled together.
 const MIN_RECONCILE_INTERVAL: Duration = Duration::from_millis(5);
@@ -84,7 +84,7 @@ pub struct DriverContext {
     /// Tells whether this machine still owns its machine id in the store. The driver applies assignments only while it
     /// does.
     pub id_claim: MachineIdClaim,
-    pub lost_heartbeats: watch::Receiver<LostHeartbeats>,
+    pub health_reports: watch::Receiver<HealthReports>,
     pub metrics: Arc<AgentMetrics>,
 }
 
@@ -123,7 +123,10 @@ impl UnitDriver {
 
             context,
         };
+        // The guard may have failed under an earlier agent, even if its units are gone.
+        driver.units.slot(&driver.lease_guard_unit).is_status_stale = true;
         driver.refresh_statuses(None).await;
+        driver.units.detect_crash_loops();
         driver.handle_lease_loss().await;
         // A previous agent may have exited between writing a file and the daemon-reload.
         let units: Vec<UnitName> = driver.units.managed_names().cloned().collect();
@@ -168,7 +171,7 @@ impl UnitDriver {
             () = self.context.assignments.changed() => {}
             () = self.pending_moves.changed() => {}
             () = self.context.id_claim.changed() => {}
-            () = wait_for_heartbeat_losses(&mut self.context.lost_heartbeats) => {}
+            () = wait_for_health_reports(&mut self.context.health_reports) => {}
             change = self.changes.recv() => self.handle_unit_change(change),
             Some(outcome) = self.tasks.running.join_next(), if !self.tasks.running.is_empty() => self.handle_task_result(outcome),
             () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
@@ -216,7 +219,10 @@ impl UnitDriver {
             }
             self.apply_assignments(&desired).await;
             self.save_running_units();
-            let needs_guard = self.units.any(UnitSlot::is_guarded);
+            let is_guard_failed =
+                !clear_guard_failure(&self.context, &mut self.units, &self.lease_guard_unit).await;
+            retry_at = retry_at.or(is_guard_failed.then_some(now + RETRY_DELAY));
+            let needs_guard = is_guard_failed || self.units.any(UnitSlot::is_guarded);
             for (unit, slot) in self.units.iter_mut() {
                 if !(slot.has_files()
                     || desired.contains_key(unit)
@@ -236,11 +242,12 @@ impl UnitDriver {
 
     /// Publishes the unit states. Returns the time of the next round, which is no later than `retry_at`.
     fn finish_round(&mut self, retry_at: Option<Instant>) -> Option<Instant> {
+        let stable_at = self.units.detect_crash_loops();
         self.tasks.spawn_exit_log_readers(&self.context, &mut self.units);
         self.publish_states();
         let retry_at = retry_at.or_else(|| self.units.any(|slot| slot.is_status_stale).then(Instant::now));
         self.units.remove_empty_slots();
-        self.units.iter().filter_map(|(_, slot)| slot.retry_at).chain(retry_at).min()
+        self.units.iter().filter_map(|(_, slot)| slot.retry_at).chain(retry_at).chain(stable_at).min()
     }
 
     /// Installs, starts, stops and removes units to match `desired`. First checks that no new unit has the same name as

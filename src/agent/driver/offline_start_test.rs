@@ -24,7 +24,7 @@ async fn start_offline(directory: &Path, systemd: &FakeSystemd, units: &[(&str, 
     let endpoints = Some(vec![format!("http://{}", store.local_addr().unwrap())]);
     let settings = ClientSettings::try_from(ClientFragment { endpoints, ..Default::default() }).unwrap();
     let client = Client::new(&settings).unwrap();
-    let ((_registered, registrations), (_losses, lost_heartbeats)) =
+    let ((_registered, registrations), (_losses, health_reports)) =
         (watch::channel(None), watch::channel(Default::default()));
     let (states, mut published) = watch::channel(Default::default());
     let (files, machine_id) =
@@ -40,7 +40,7 @@ async fn start_offline(directory: &Path, systemd: &FakeSystemd, units: &[(&str, 
         saved_units: watch::Sender::default(),
         states,
         id_claim: MachineIdClaim::new(registrations),
-        lost_heartbeats,
+        health_reports,
         metrics: AgentMetrics::new().unwrap(),
     };
     // A unit whose last request was a reload must start like any other.

@@ -12,6 +12,16 @@ use crate::model::records::unit::{UNMET_CONDITION_PREFIX, UnitState};
 use crate::systemd::UnitStatus;
 
 impl UnitDriver {
+    fn with_health(&self, unit: &UnitName, state: UnitState) -> UnitState {
+        let reports = self.context.health_reports.borrow();
+        UnitState {
+            heartbeat_lost_at: reports.lost.get(unit).map(|loss| loss.since),
+            failing_check: reports.failing_checks.get(unit).filter(|_| !state.active.is_stopped()).cloned(),
+            crash_loop: self.units[unit].restarts.crash_loop(),
+            ..state
+        }
+    }
+
     /// Returns `state` with the `refused` flag set if this machine cannot run the unit. The flag makes the scheduler try
     /// another machine.
     fn mark_if_refused(&self, unit: &UnitName, state: UnitState) -> UnitState {
@@ -70,11 +80,10 @@ impl UnitDriver {
                 && completed.is_some_and(|completed| completed.request.launched && !completed.failed);
             let finished = state.finished && !completed.is_some_and(|it| it.request.conditions.is_waiting)
                 || was_done && problem.is_empty();
-            let lost = self.context.lost_heartbeats.borrow().get(unit).map(|loss| loss.since);
             let failed_moves = self.pending_moves.failures(unit);
             Some((
                 unit.clone(),
-                UnitState { log, drift, finished, heartbeat_lost_at: lost, failed_moves, ..state },
+                UnitState { log, drift, finished, failed_moves, ..self.with_health(unit, state) },
             ))
         };
         let statuses = self.units.iter().filter_map(|(unit, slot)| Some((unit, slot.status.as_ref()?)));

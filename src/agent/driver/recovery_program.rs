@@ -26,7 +26,7 @@ pub(super) fn run_recovery_program(
     if units[&unit].is_recovering {
         return;
     }
-    let on_lost = context.lost_heartbeats.borrow().get(&unit).map(|loss| loss.on_lost.clone());
+    let on_lost = context.health_reports.borrow().lost.get(&unit).map(|loss| loss.on_lost.clone());
     let argv = match on_lost {
         Some(OnHeartbeatLost::Exec(argv)) => argv,
         Some(OnHeartbeatLost::Reboot) => reboot_request_command(&unit),
@@ -38,6 +38,7 @@ pub(super) fn run_recovery_program(
         .map(|(name, value)| (name.to_string(), value.to_string()));
     let command = TransientCommand {
         purpose: "lost",
+        options: Default::default(),
         argv,
         environment: environment.into(),
         user: None,

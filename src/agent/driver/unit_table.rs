@@ -10,8 +10,10 @@ use tokio_util::sync::CancellationToken;
 use super::RETRY_DELAY;
 use super::problems::{ProblemKind, UnitProblems};
 use crate::agent::steps::{ObservedUnit, UnitAssignment, UnitRequest};
+use crate::agent::units::crash_loop::CrashLoopDetector;
 use crate::agent::units::files::{AgentFileError, AgentFiles, CompletedRequest, ManagedUnit};
 use crate::agent::units::name_check::UnitNameChecker;
+use crate::clock::wall_time;
 use crate::ids::UnitName;
 use crate::model::ActiveState;
 use crate::model::records::unit::UnitJobType;
@@ -40,6 +42,7 @@ pub(super) struct UnitSlot {
     pub exit_output: Option<(u64, Option<Vec<String>>)>,
     /// Whether the unit's `OnHeartbeatLost=` program is running.
     pub is_recovering: bool,
+    pub restarts: CrashLoopDetector,
     pub examined_ends: ExaminedEnds,
     /// Whether a start may have reached systemd although no reply is recorded.
     pub is_start_interrupted: bool,
@@ -242,6 +245,15 @@ impl UnitTable {
         if let Err((names, problem)) = checked {
             names.into_iter().for_each(|unit| self.retry_after_transient_error(unit, problem.clone()));
         }
+    }
+
+    /// Returns the earliest time at which a crash loop may be over.
+    pub fn detect_crash_loops(&mut self) -> Option<Instant> {
+        let (now, wall_time) = (Instant::now(), wall_time());
+        self.slots
+            .values_mut()
+            .filter_map(|slot| slot.restarts.observe(slot.status.as_ref()?, now, wall_time))
+            .min()
     }
 
     pub fn expire_retry_delays(&mut self, now: Instant) {

@@ -151,6 +151,8 @@ impl AdoptedUnitObserver {
                 let heartbeat = observed.build_heartbeat(&state, self.presence_ttl, now);
                 wanted.insert(machine_heartbeat_key(&self.me, &name), heartbeat);
             }
+            let failure = observed.health.as_ref().and_then(HealthMonitor::failure);
+            state.failing_check = failure.filter(|_| state.active.is_running()).map(Box::new);
             let healthy = observed.health(&state) == UnitHealth::Healthy;
             let report = AdoptedUnitReport { state, healthy, agent_since: self.agent_since.clone() };
             let value = serde_json::to_string(&report).unwrap_or_default();
@@ -173,6 +175,7 @@ impl AdoptedUnitObserver {
             systemd: Some((self.systemd.clone(), unit.clone())),
             uses_transient_units: false,
             checks: options.checks,
+            options: options.check_options,
             interval: self.presence_ttl / 3,
             thresholds: HealthThresholds::default(),
         });

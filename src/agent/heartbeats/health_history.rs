@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::records::health::{DEFAULT_START_PERIOD, FailingCheck};
+
 /// Identifies one invocation of a unit: `(Some(main PID), 0)`, or `(None, placement generation)` if the unit has no
 /// main process.
 pub type InvocationKey = (Option<u32>, u64);
@@ -18,6 +20,8 @@ pub struct HealthHistory {
     /// Longest time that the unit has needed to become healthy after a start, in seconds.
     #[serde(rename = "warm_up")]
     max_warm_up_seconds: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failing_check: Option<FailingCheck>,
     /// The unit's current invocation, and the monotonic time at which the agent first saw it.
     #[serde(skip)]
     current_run: Option<(InvocationKey, Duration)>,
@@ -45,15 +49,38 @@ impl HealthHistory {
     }
 
     /// Returns how long the unit invocation `run` may be unhealthy before its heartbeat counts as lost.
-    ///
-    /// An invocation that has never been healthy is still starting, so it has no limit (`None`). The exception is a
-    /// restart after a lost heartbeat, which gets a limited time to become healthy.
-    pub fn max_unhealthy_duration(&self, run: InvocationKey, ttl: Duration) -> Option<Duration> {
-        if self.last_healthy_run == Some(run) {
-            return Some(ttl);
+    pub fn max_unhealthy_duration(
+        &self,
+        run: InvocationKey,
+        ttl: Duration,
+        start_period: Option<Duration>,
+    ) -> Duration {
+        let usual_start = ttl.saturating_add(Duration::from_secs(self.max_warm_up_seconds).saturating_mul(2));
+        match start_period {
+            _ if self.last_healthy_run == Some(run) => ttl,
+            Some(period) => period.max(ttl),
+            None if self.is_lost && self.last_healthy_run.is_some() => usual_start,
+            None => usual_start.max(DEFAULT_START_PERIOD),
         }
-        // A run that follows a lost heartbeat gets only a limited time to warm up.
-        self.is_lost.then(|| ttl + 2 * Duration::from_secs(self.max_warm_up_seconds))
+    }
+
+    /// Records the latest failure of the current invocation. Returns the rest of its start period, if any. A unit that
+    /// has become unhealthy stays so across restarts, until it passes.
+    pub fn record_failure(
+        &mut self,
+        failure: FailingCheck,
+        start_period: Option<Duration>,
+        now: Duration,
+    ) -> Option<Duration> {
+        let (run, started) = self.current_run?;
+        let before = self.failing_check.take();
+        let left = start_period.unwrap_or(DEFAULT_START_PERIOD).saturating_sub(now.saturating_sub(started));
+        let starting = !left.is_zero()
+            && self.last_healthy_run != Some(run)
+            && before.as_ref().is_none_or(|it| it.starting);
+        self.failing_check =
+            Some(FailingCheck { since: before.map_or(failure.since, |it| it.since), starting, ..failure });
+        starting.then_some(left)
     }
 
     pub fn mark_lost(&mut self) {
@@ -75,18 +102,21 @@ mod tests {
     fn loss_timeout_starts_after_the_first_healthy_check() {
         let (mut history, run) = (HealthHistory::default(), (Some(7), 0));
         assert!(!history.record_health(run, false, seconds(100)));
-        assert_eq!(history.max_unhealthy_duration(run, TTL), None);
+        assert_eq!(history.max_unhealthy_duration(run, TTL, None), DEFAULT_START_PERIOD);
         assert!(
             history.record_health(run, true, seconds(130)) && !history.record_health(run, true, seconds(131))
         );
         assert_eq!(
-            (history.max_unhealthy_duration(run, TTL), history.max_unhealthy_duration((Some(8), 0), TTL)),
-            (Some(TTL), None)
+            (
+                history.max_unhealthy_duration(run, TTL, None),
+                history.max_unhealthy_duration((Some(8), 0), TTL, None)
+            ),
+            (TTL, seconds(70))
         );
         // The history survives an agent restart.
         let written = serde_json::to_string(&history).unwrap();
         let read: HealthHistory = serde_json::from_str(&written).unwrap();
-        assert_eq!(read.max_unhealthy_duration(run, TTL), Some(TTL));
+        assert_eq!(read.max_unhealthy_duration(run, TTL, None), TTL);
     }
 
     #[test]
@@ -96,8 +126,21 @@ mod tests {
         history.record_health((Some(7), 0), true, seconds(130));
         history.mark_lost();
         history.record_health((Some(8), 0), false, seconds(200));
-        assert_eq!(history.max_unhealthy_duration((Some(8), 0), TTL), Some(seconds(70)));
+        assert_eq!(history.max_unhealthy_duration((Some(8), 0), TTL, None), seconds(70));
         history.record_health((Some(8), 0), true, seconds(230));
-        assert_eq!(history.max_unhealthy_duration((Some(9), 0), TTL), None, "restart after a healthy run");
+        assert_eq!(history.max_unhealthy_duration((Some(9), 0), TTL, None), seconds(70));
+        assert_eq!(history.max_unhealthy_duration((Some(9), 0), TTL, Some(seconds(20))), seconds(20));
+    }
+
+    #[test]
+    fn a_check_that_never_passes_is_unhealthy_after_the_start_period_and_across_restarts() {
+        let failure: FailingCheck =
+            serde_json::from_str(r#"{"error":"e","since":"2026-01-31T12:00:00Z"}"#).unwrap();
+        let mut history = HealthHistory::default();
+        for (pid, time, left) in [(7, 100, Some(60)), (7, 159, Some(1)), (7, 160, None), (8, 161, None)] {
+            history.record_health((Some(pid), 0), false, seconds(time));
+            assert_eq!(history.record_failure(failure.clone(), None, seconds(time)), left.map(seconds));
+            assert_eq!(history.failing_check.as_ref().unwrap().starting, left.is_some());
+        }
     }
 }

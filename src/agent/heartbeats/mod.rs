@@ -4,6 +4,7 @@ mod adopted;
 mod health_history;
 mod key_sync;
 mod stored_keys;
+mod unit_heartbeat;
 mod withdrawn;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,13 +20,11 @@ use crate::cluster::id_claim::MachineIdClaim;
 use crate::config::AgentSettings;
 use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
 use crate::heartbeat::rounds::{HeartbeatLoop, run_heartbeat_loop, wait_for_any_health_change};
-use crate::heartbeat::statistics::HeartbeatStatistics;
 use crate::heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, UnitHealth, unit_health};
 use crate::ids::{MachineId, UnitName};
 use crate::model::ActiveState;
 use crate::model::RecordTime;
 use crate::model::options::UnitOptions;
-use crate::model::options::failure::OnHeartbeatLost;
 use crate::model::options::heartbeat::{self, HeartbeatOptions};
 use crate::model::records::heartbeat::{
     HeartbeatName, HeartbeatRecord, HeartbeatSource, ServiceInfo, heartbeat_key, machine_heartbeat_key,
@@ -36,13 +35,14 @@ use crate::systemd::Systemd;
 use crate::util::error_chain::format_error_chain;
 use crate::util::log_throttle::LogThrottle;
 
-use super::driver::{DriverContext, LostHeartbeat, LostHeartbeats};
+use super::driver::{DriverContext, HealthReports, LostHeartbeat};
 use super::presence::UnitStates;
 use super::report;
 use super::units::files::AgentFiles;
 pub(super) use adopted::AdoptedUnitObserver;
-use health_history::{HealthHistory, InvocationKey};
+use health_history::InvocationKey;
 use key_sync::{DesiredHeartbeat, HeartbeatKeyCache};
+use unit_heartbeat::{UnitHeartbeat, current_invocation};
 
 /// Maximum time between two updates of the unit heartbeats. This limits the delay if a change notification is missed.
 const MAX_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
@@ -65,51 +65,10 @@ pub struct UnitHeartbeatSender {
     /// Local, non-cluster units for which the agent also sends heartbeats.
     host_units: Vec<UnitName>,
     query_log_throttle: LogThrottle,
-    /// Reports lost heartbeats to the driver.
-    lost_heartbeats: watch::Sender<LostHeartbeats>,
+    health_reports: watch::Sender<HealthReports>,
     /// Tracks how long each unit has been unhealthy. The time resets when the unit restarts.
     unhealthy: FirstSeenTracker<(UnitName, InvocationKey)>,
     epoch: Instant,
-}
-
-struct UnitHeartbeat {
-    options: HeartbeatOptions,
-    on_lost: OnHeartbeatLost,
-    /// Whether the unit has `OnFailure=give-up`, which means that the scheduler does not restart it after a failure.
-    gives_up_on_failure: bool,
-    history: HealthHistory,
-    statistics: HeartbeatStatistics,
-    /// The service's last `STATUS=` text.
-    status_text: Option<String>,
-    health: Option<HealthMonitor>,
-    /// For a unit with conditions, the generation and main process that `health` has checked.
-    checked_run: Option<(u64, Option<u32>)>,
-}
-
-impl UnitHeartbeat {
-    /// Returns true if the health checks pass or there are none.
-    fn is_healthy(&self) -> bool {
-        self.health.as_ref().is_none_or(HealthMonitor::is_healthy)
-    }
-
-    /// Returns how long the unit may stay in `state` before its heartbeat is lost, or `None` for no limit.
-    fn max_unhealthy_duration(&self, state: &UnitState, presence_ttl: Duration) -> Option<Duration> {
-        let ttl = self.options.ttl.map_or(presence_ttl, Duration::from_secs);
-        match state.active {
-            // A failed unit counts as a lost heartbeat only if its `OnFailure=` policy does not already restart or move
-            // it.
-            ActiveState::Failed => self.gives_up_on_failure.then_some(ttl),
-            _ if state.active.is_running() && !self.is_healthy() => {
-                self.history.max_unhealthy_duration(current_invocation(state), ttl)
-            }
-            // systemd's own timeouts cover starting and stopping.
-            _ => None,
-        }
-    }
-}
-
-fn current_invocation(state: &UnitState) -> InvocationKey {
-    (state.main_pid, if state.main_pid.is_some() { 0 } else { state.generation })
 }
 
 /// Heartbeat state of each unit, paired with the hash of the unit file from which the heartbeat options were read. The
@@ -117,13 +76,13 @@ fn current_invocation(state: &UnitState) -> InvocationKey {
 type UnitHeartbeats = BTreeMap<UnitName, (String, Option<UnitHeartbeat>)>;
 
 impl UnitHeartbeatSender {
-    /// Creates the sender. It reads unit states from `published` and reports lost heartbeats on `lost_heartbeats`.
+    /// Creates the sender. It reads unit states from `published` and reports lost heartbeats on `health_reports`.
     pub fn new(
         context: &DriverContext,
         settings: &AgentSettings,
         directory: Mirror,
         published: watch::Receiver<UnitStates>,
-        lost_heartbeats: watch::Sender<LostHeartbeats>,
+        health_reports: watch::Sender<HealthReports>,
     ) -> Self {
         Self {
             client: context.client.clone(),
@@ -137,7 +96,7 @@ impl UnitHeartbeatSender {
             files: context.files.clone(),
             host_units: settings.heartbeat_units.clone(),
             query_log_throttle: LogThrottle::log_once_until_reset(),
-            lost_heartbeats,
+            health_reports,
             unhealthy: FirstSeenTracker::default(),
             epoch: Instant::now(),
         }
@@ -172,9 +131,9 @@ impl UnitHeartbeatSender {
         ended
     }
 
-    /// Reports the units that have been unhealthy for so long that their heartbeat counts as lost. Returns the time
-    /// until the next check.
-    fn report_lost_heartbeats(&mut self, states: &UnitStates, heartbeats: &mut UnitHeartbeats) -> Duration {
+    /// Reports the failing checks, and the units that have been unhealthy for so long that their heartbeat counts as
+    /// lost. Returns the time until the next check.
+    fn report_health(&mut self, states: &UnitStates, heartbeats: &mut UnitHeartbeats) -> Duration {
         let timeout = |(unit, state): (&UnitName, &UnitState)| {
             let heartbeat = heartbeats.get(unit)?.1.as_ref().filter(|one| !one.on_lost.takes_no_action())?;
             let timeout = heartbeat.max_unhealthy_duration(state, self.presence_ttl)?;
@@ -183,7 +142,7 @@ impl UnitHeartbeatSender {
         let timeout: BTreeMap<(UnitName, InvocationKey), Duration> =
             states.iter().filter_map(timeout).collect();
         let unhealthy = self.unhealthy.update(timeout.keys().cloned().collect(), self.epoch.elapsed());
-        let (mut losses, mut next) = (LostHeartbeats::new(), MAX_UPDATE_INTERVAL);
+        let (mut losses, mut next) = (BTreeMap::new(), MAX_UPDATE_INTERVAL);
         for (unit_run, time) in unhealthy {
             let left =
                 timeout.get(&unit_run).map_or(MAX_UPDATE_INTERVAL, |timeout| timeout.saturating_sub(time));
@@ -192,15 +151,19 @@ impl UnitHeartbeatSender {
             if left.is_zero() {
                 heartbeat.history.mark_lost();
                 let began = RecordTime::new(wall_time().checked_sub(time).unwrap_or_else(|_| wall_time()));
-                let since = self.lost_heartbeats.borrow().get(&unit).map_or(began, |loss| loss.since);
+                let since = self.health_reports.borrow().lost.get(&unit).map_or(began, |loss| loss.since);
                 losses.insert(unit, LostHeartbeat { on_lost: heartbeat.on_lost.clone(), since });
             } else {
                 next = next.min(left);
             }
         }
-        self.lost_heartbeats.send_if_modified(|known| {
-            let differs = *known != losses;
-            *known = losses;
+        let failing = heartbeats.iter().filter_map(|(unit, (_, heartbeat))| {
+            Some((unit.clone(), Box::new(heartbeat.as_ref()?.history.failing_check.clone()?)))
+        });
+        let reports = HealthReports { lost: losses, failing_checks: failing.collect() };
+        self.health_reports.send_if_modified(|known| {
+            let differs = *known != reports;
+            *known = reports;
             differs
         });
         next
@@ -248,7 +211,7 @@ impl UnitHeartbeatSender {
             let config = heartbeat::parse_options(unit, &text).ok().flatten();
             let options = UnitOptions::parse(unit, &text).unwrap_or_default();
             let heartbeat = config.map(|config| UnitHeartbeat {
-                checked_run: options.conditions.is_some().then_some((state.generation, state.main_pid)),
+                checked_run: Some(current_invocation(state)),
                 on_lost: options.on_heartbeat_lost,
                 gives_up_on_failure: options.on_failure.leaves_unit_failed(),
                 history: serde_json::from_str(&history).unwrap_or_default(),
@@ -264,12 +227,10 @@ impl UnitHeartbeatSender {
         is_complete
     }
 
-    /// Keeps a process that a key has started from inheriting the passed checks of the previous one. The next replica
-    /// restarts as soon as this one is healthy.
+    /// Keeps a new process from inheriting the passed checks of the previous one, and with them losing its start period.
     fn reset_health_of_new_run(&self, unit: &UnitName, state: &UnitState, heartbeat: &mut UnitHeartbeat) {
-        let Some(run) = heartbeat.checked_run.as_mut().filter(|_| state.active.is_running()) else { return };
-        let (generation, main_pid) = std::mem::replace(run, (state.generation, state.main_pid));
-        if generation != state.generation && main_pid != state.main_pid {
+        let run = current_invocation(state);
+        if state.active.is_running() && heartbeat.checked_run.replace(run) != Some(run) {
             heartbeat.health = self.new_heartbeat(unit, heartbeat.options.clone()).health;
         }
     }
@@ -280,6 +241,7 @@ impl UnitHeartbeatSender {
             systemd: Some((self.systemd.clone(), unit.clone())),
             uses_transient_units: true,
             checks: config.checks.clone(),
+            options: config.check_options.clone(),
             interval: ttl / 3,
             thresholds: HealthThresholds::default(),
         });
@@ -338,11 +300,6 @@ impl UnitHeartbeatSender {
         let ttl = heartbeat.options.ttl.unwrap_or(presence_ttl);
         let is_healthy = heartbeat.is_healthy();
         let systemd_health = unit_health(&state.active);
-        if systemd_health == UnitHealth::Healthy
-            && heartbeat.history.record_health(current_invocation(state), is_healthy, now)
-        {
-            self.save_history(unit, heartbeat).await;
-        }
         let verdict = systemd_health.with_check_result(is_healthy);
         heartbeat.statistics.observe(
             verdict == UnitHealth::Healthy,
@@ -383,12 +340,22 @@ impl UnitHeartbeatSender {
         Some((key, entry))
     }
 
-    /// Saves a unit's health history to disk, so that it survives an agent restart. Does nothing unless the unit has an
-    /// `OnHeartbeatLost=` action.
-    async fn save_history(&self, unit: &UnitName, heartbeat: &UnitHeartbeat) {
-        if heartbeat.on_lost.takes_no_action() {
-            return;
+    /// Records the results of the units' checks. Returns the time until the next start period ends.
+    async fn record_check_results(&self, states: &UnitStates, heartbeats: &mut UnitHeartbeats) -> Duration {
+        let mut next = MAX_UPDATE_INTERVAL;
+        for (unit, state) in states {
+            let Some((_, Some(heartbeat))) = heartbeats.get_mut(unit) else { continue };
+            let (has_changed, start_period_left) = heartbeat.record_checks(state, self.epoch.elapsed());
+            next = next.min(start_period_left.unwrap_or(next));
+            if has_changed {
+                self.save_history(unit, heartbeat).await;
+            }
         }
+        next
+    }
+
+    /// Saves a unit's health history to disk, so that it survives an agent restart.
+    async fn save_history(&self, unit: &UnitName, heartbeat: &UnitHeartbeat) {
         let serialized = serde_json::to_string(&heartbeat.history).unwrap_or_default();
         let write = self.run_blocking_file_io(unit, move |files, unit| {
             files.write_health_history(unit, &serialized).map_err(io::Error::other)
@@ -421,6 +388,7 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
         let states = sender.states.borrow_and_update().clone();
         let has_options = sender.load_unit_options(&states, heartbeats).await;
         let has_host_states = sender.update_host_unit_states(host_states).await;
+        let start_period_left = sender.record_check_results(&states, heartbeats).await;
         let mut wanted = BTreeMap::new();
         let mut interval = MAX_UPDATE_INTERVAL;
         let withdrawn =
@@ -444,7 +412,8 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
         if !has_options || !has_host_states || adopted.has_query_failed {
             interval = interval.min(sender.presence_ttl / 3);
         }
-        let next = Instant::now() + interval.min(sender.report_lost_heartbeats(&states, heartbeats));
+        let next =
+            Instant::now() + interval.min(start_period_left).min(sender.report_health(&states, heartbeats));
         // Contact the store only while this machine owns its machine id. Until then, each retry only checks for that
         // ownership.
         let is_valid = has_adoptions_loaded && sender.id_claim.is_valid();

@@ -135,6 +135,7 @@ impl CertificateRenewer {
         }
         let command = TransientCommand {
             purpose: "certificates",
+            options: Default::default(),
             argv: FETCH_CA_KEY_COMMAND.map(str::to_string).to_vec(),
             environment: BTreeMap::new(),
             user: None,

@@ -1,6 +1,7 @@
 //! This machine's unit files: fetching, converting, writing and saving them, and their conflicts with the host's.
 
 pub(super) mod containers;
+pub(super) mod crash_loop;
 pub(super) mod drift;
 pub mod files;
 pub mod followed_keys;

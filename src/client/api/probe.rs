@@ -1,17 +1,27 @@
 //! HTTP health check.
 
+use std::error::Error;
+use std::path::PathBuf;
+
 use reqwest::redirect::Policy;
 use url::Url;
 
 use crate::config::ClientTls;
 use crate::trust;
+use crate::util::error_chain::format_error_chain;
 
 /// Requests `url` and succeeds on a 2xx or 3xx status. Does not follow redirects. Errors are human-readable.
-pub async fn check_http_health(url: Url) -> Result<(), String> {
-    let tls = trust::TlsClient::new(&ClientTls::default()).map_err(|error| error.to_string())?;
+pub async fn check_http_health(url: Url, trusted_ca_file: Option<PathBuf>) -> Result<(), String> {
+    let tls = trust::TlsClient::new(&ClientTls { trusted_ca_file, ..ClientTls::default() })
+        .map_err(|error| format_error_chain(&error))?;
     let http = crate::client::http::builder(&tls, url.scheme() == "https");
     let http = http.redirect(Policy::none()).build().map_err(|error| error.to_string())?;
-    let response = http.get(url).send().await.map_err(|error| error.without_url().to_string())?;
+    let response = http.get(url).send().await.map_err(|error| root_cause(&error.without_url()))?;
     let status = response.status();
     if status.is_success() || status.is_redirection() { Ok(()) } else { Err(format!("status {status}")) }
+}
+
+/// Skips the outer errors of a request, which only say that it was not sent.
+fn root_cause(error: &dyn Error) -> String {
+    error.source().map_or_else(|| error.to_string(), |cause| root_cause(cause))
 }

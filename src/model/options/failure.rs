@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::MachineId;
+use crate::model::unitfile::command_line;
 
 /// Maximum number of consecutive restarts if `FailureLimit=` is unset.
 pub(in crate::model) const DEFAULT_FAILURE_LIMIT: u32 = 5;
@@ -72,8 +73,7 @@ impl FromStr for OnHeartbeatLost {
             "move" => Self::Move,
             "reboot" => Self::Reboot,
             _ => {
-                let argv = text.strip_prefix("exec").unwrap_or_default().split_whitespace();
-                let argv: Vec<String> = argv.map(Into::into).collect();
+                let argv = command_line::split(text.strip_prefix("exec").unwrap_or_default())?;
                 let is_program = argv.first().is_some_and(|program| program.starts_with('/'));
                 return is_program
                     .then_some(Self::Exec(argv))
@@ -90,7 +90,7 @@ impl fmt::Display for OnHeartbeatLost {
             Self::Restart => f.write_str("restart"),
             Self::Move => f.write_str("move"),
             Self::Reboot => f.write_str("reboot"),
-            Self::Exec(argv) => write!(f, "exec {}", argv.join(" ")),
+            Self::Exec(argv) => write!(f, "exec {}", command_line::join(argv)),
         }
     }
 }

@@ -1,14 +1,18 @@
 //! `Heartbeat=`, `HealthCheck=` and related options of `[X-Muster]`.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::str::FromStr;
+use std::time::Duration;
 
 use url::Url;
 
 use super::{HEARTBEAT_OPTIONS, MUSTER_SECTION, ON_HEARTBEAT_LOST_OPTION, expand_specifiers};
 use crate::ids::UnitName;
 use crate::model::records::heartbeat::{ServiceInfo, validate_tag};
-use crate::model::unitfile::{self, UnitFileEntry, UnitFileError};
+use crate::model::unitfile::{self, UnitFileEntry, UnitFileError, command_line};
+
+const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// A check that must pass in addition to the unit being active.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,22 +28,22 @@ pub enum HealthCheck {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "invalid health check \"{0}\": expected watchdog, tcp:PORT, tcp:HOST:PORT, http://…, or /program with its \
-     arguments"
-)]
-pub struct ParseHealthCheckError(String);
+#[error("invalid health check \"{0}\": {1}")]
+pub struct ParseHealthCheckError(String, &'static str);
 
 impl FromStr for HealthCheck {
     type Err = ParseHealthCheckError;
 
     fn from_str(text: &str) -> Result<Self, ParseHealthCheckError> {
-        let parse_error = || ParseHealthCheckError(text.into());
+        let expected = "expected watchdog, tcp:PORT, tcp:HOST:PORT, http://…, or /program with its arguments";
+        let parse_error = || ParseHealthCheckError(text.into(), expected);
         if text == "watchdog" {
             return Ok(Self::Watchdog);
         }
-        if text.starts_with('/') {
-            return Ok(Self::Command(text.split_whitespace().map(Into::into).collect()));
+        if is_command(text) {
+            return command_line::split(text)
+                .map(Self::Command)
+                .map_err(|reason| ParseHealthCheckError(text.into(), reason));
         }
         if let Some(address) = text.strip_prefix("tcp:") {
             let (host, port) = address.rsplit_once(':').unwrap_or(("127.0.0.1", address));
@@ -52,13 +56,24 @@ impl FromStr for HealthCheck {
     }
 }
 
+fn is_command(check: &str) -> bool {
+    check.strip_prefix(['"', '\'']).unwrap_or(check).starts_with('/')
+}
+
+impl HealthCheck {
+    pub fn is_https(&self) -> bool {
+        matches!(self, Self::Http(url) if url.scheme() == "https")
+    }
+}
+
+/// Leaves out the password of a URL, because the text appears in logs and notifications.
 impl fmt::Display for HealthCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Watchdog => f.write_str("the watchdog"),
             Self::Tcp(host, port) => write!(f, "{host}:{port}"),
-            Self::Http(url) => write!(f, "{url}"),
-            Self::Command(argv) => f.write_str(&argv.join(" ")),
+            Self::Http(url) => write!(f, "{}://{}", url.scheme(), &url[url::Position::BeforeHost..]),
+            Self::Command(argv) => f.write_str(&command_line::join(argv)),
         }
     }
 }
@@ -70,6 +85,73 @@ pub struct HeartbeatOptions {
     /// registration applies.
     pub ttl: Option<u64>,
     pub checks: Vec<HealthCheck>,
+    pub check_options: CheckOptions,
+    /// Time that each process of the unit has to pass its checks for the first time.
+    pub start_period: Option<Duration>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CheckOptions {
+    pub timeout: Option<Duration>,
+    /// CAs that `https` checks trust instead of the system's.
+    pub ca_file: Option<PathBuf>,
+    pub account: CheckAccount,
+}
+
+/// The credentials of command checks, named as in systemd.exec(5). The default is root.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CheckAccount {
+    pub user: Option<String>,
+    pub group: Option<String>,
+    pub supplementary_groups: Vec<String>,
+    pub is_dynamic: bool,
+}
+
+impl CheckAccount {
+    /// Parses `HealthCheckUser=`. The value `unit` selects the credentials in the unit's `[Service]` section.
+    fn parse(value: &str, unit: &UnitName, entries: &[UnitFileEntry]) -> Result<Self, String> {
+        if value != "unit" {
+            let is_name =
+                !value.is_empty() && !value.contains(|it: char| it.is_whitespace() || ":/%\"'".contains(it));
+            let account = Self { user: Some(value.into()), ..Self::default() };
+            return is_name
+                .then_some(account)
+                .ok_or_else(|| "expected a user name, or unit for the unit's own user".into());
+        }
+        let values = |key: &'static str| {
+            let assigned =
+                entries.iter().rev().filter(move |entry| &*entry.section == "Service" && entry.key == key);
+            assigned.map(|entry| expand_specifiers(unit, &entry.value)).take_while(|value| !value.is_empty())
+        };
+        let is_dynamic = unitfile::is_option_true(entries, "Service", "DynamicUser");
+        let groups = values("SupplementaryGroups").collect::<Vec<_>>().join(" ");
+        Ok(Self {
+            user: values("User").next().or_else(|| is_dynamic.then(|| unit.prefix().into())),
+            group: values("Group").next(),
+            supplementary_groups: groups.split_whitespace().map(Into::into).collect(),
+            is_dynamic,
+        })
+    }
+}
+
+pub fn parse_check_timeout(text: &str) -> Result<Duration, &'static str> {
+    let span = unitfile::parse_time_span(text)
+        .filter(|span| (Duration::from_millis(1)..=MAX_CHECK_TIMEOUT).contains(span));
+    span.ok_or("expected a time from 1ms to 10min")
+}
+
+/// Rejects an option of health checks that applies to none of the unit's checks.
+fn require_matching_check(option: &UnitFileEntry, entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
+    let checks =
+        entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION && entry.key == "HealthCheck");
+    let mut checks = checks.map(|entry| entry.value.to_ascii_lowercase());
+    let (is_used, needed) = match option.key.as_str() {
+        "HealthCheckCA" => (checks.any(|check| check.starts_with("https:")), "https://…"),
+        "HealthCheckUser" => (checks.any(|check| is_command(&check)), "/program"),
+        "HealthCheckTimeout" | "HealthCheckStartPeriod" => (checks.next().is_some(), ""),
+        _ => (true, ""),
+    };
+    if is_used { Ok(()) } else { Err(option.error(format!("requires HealthCheck={needed}"))) }
 }
 
 /// Parses the heartbeat options of a unit file. Returns `None` if the unit has no heartbeat.
@@ -86,7 +168,11 @@ pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOpti
     };
     let (mut options, mut is_enabled, mut dependent_option) = (HeartbeatOptions::default(), None, None);
     for entry in heartbeat_entries {
-        let value = expand_specifiers(unit, &entry.value);
+        require_matching_check(entry, &entries)?;
+        let value = match entry.key == "HealthCheck" && is_command(&entry.value) {
+            true => command_line::expand_specifiers(unit, &entry.value),
+            false => expand_specifiers(unit, &entry.value),
+        };
         // A template's value with `%i` can be validated only for an instance.
         let needs_instance = unit.is_template() && entry.value.contains("%i");
         if entry.key == "Heartbeat" && needs_instance {
@@ -105,11 +191,20 @@ pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOpti
             continue;
         }
         dependent_option.get_or_insert(entry);
+        if needs_instance && entry.key == "HealthCheck" && is_command(&value) {
+            command_line::split(&value).map_err(|problem| value_error(entry, problem.into()))?;
+        }
         // `UnitOptions` parses `OnHeartbeatLost=`.
         if entry.key == ON_HEARTBEAT_LOST_OPTION || needs_instance {
             continue;
         }
-        set_option(&mut options, &entry.key, &value).map_err(|problem| value_error(entry, problem))?;
+        let outcome = match entry.key.as_str() {
+            "HealthCheckUser" => {
+                CheckAccount::parse(&value, unit, &entries).map(|it| options.check_options.account = it)
+            }
+            key => set_option(&mut options, key, &value),
+        };
+        outcome.map_err(|problem| value_error(entry, problem))?;
     }
     match (is_enabled, dependent_option) {
         (None, Some(entry)) => Err(value_error(entry, "requires Heartbeat=yes".into())),
@@ -124,6 +219,16 @@ fn set_option(options: &mut HeartbeatOptions, key: &str, value: &str) -> Result<
             let span = unitfile::parse_time_span(value)
                 .filter(|span| span.as_secs() > 0 && span.subsec_nanos() == 0);
             options.ttl = Some(span.ok_or("expected whole seconds, at least 1")?.as_secs());
+        }
+        "HealthCheckTimeout" => options.check_options.timeout = Some(parse_check_timeout(value)?),
+        "HealthCheckStartPeriod" => {
+            let span =
+                if value == "infinity" { Some(Duration::MAX) } else { unitfile::parse_time_span(value) };
+            options.start_period = Some(span.ok_or("expected a time such as 90s, or infinity")?);
+        }
+        "HealthCheckCA" => {
+            let path = Some(PathBuf::from(value)).filter(|path| path.is_absolute());
+            options.check_options.ca_file = Some(path.ok_or("expected the absolute path of a PEM file")?);
         }
         "Port" => {
             let port = value.parse().ok().filter(|port| *port > 0);
@@ -183,6 +288,13 @@ mod tests {
             ("Heartbeat=yes\nPort=0", "a port"),
             ("Heartbeat=yes\nHeartbeatTTL=500ms", "whole seconds"),
             ("Heartbeat=yes\nHealthCheck=ping", "invalid health check"),
+            ("Heartbeat=yes\nHealthCheck=/bin/sh -c 'exit", "a quote is not closed"),
+            ("Heartbeat=yes\nHealthCheckTimeout=1s", "requires HealthCheck="),
+            ("Heartbeat=yes\nHealthCheck=tcp:1\nHealthCheckTimeout=0", "from 1ms"),
+            ("Heartbeat=yes\nHealthCheck=tcp:1\nHealthCheckStartPeriod=soon", "or infinity"),
+            ("Heartbeat=yes\nHealthCheck=tcp:1\nHealthCheckUser=unit", "requires HealthCheck=/program"),
+            ("Heartbeat=yes\nHealthCheck=http://h\nHealthCheckCA=/ca", "requires HealthCheck=https"),
+            ("Heartbeat=yes\nHealthCheck=https://h\nHealthCheckCA=ca", "absolute path"),
         ] {
             let error = read(lines).unwrap_err().to_string();
             assert!(error.contains(expected), "{lines}: {error}");
@@ -195,6 +307,7 @@ mod tests {
         assert_eq!(check("tcp:[::1]:80").as_deref(), Some("::1:80"));
         assert_eq!(check("http://127.0.0.1:8080/health").as_deref(), Some("http://127.0.0.1:8080/health"));
         assert_eq!(check("/usr/bin/check  -v").as_deref(), Some("/usr/bin/check -v"));
+        assert_eq!(check("http://ann:secret@h/a").as_deref(), Some("http://h/a"));
         for parse_error in ["", "tcp:", "tcp:0", "tcp::80", "ftp://x", "check"] {
             assert_eq!(check(parse_error), None, "{parse_error}");
         }

@@ -114,7 +114,17 @@ pub const MAX_REPLICAS: u32 = 10_000;
 pub(super) const ON_HEARTBEAT_LOST_OPTION: &str = "OnHeartbeatLost";
 
 /// `[X-Muster]` options that `heartbeat_options` parses.
-pub(super) const HEARTBEAT_OPTIONS: [&str; 5] = ["Heartbeat", "HeartbeatTTL", "Port", "Tag", "HealthCheck"];
+pub(super) const HEARTBEAT_OPTIONS: [&str; 9] = [
+    "Heartbeat",
+    "HeartbeatTTL",
+    "Port",
+    "Tag",
+    "HealthCheck",
+    "HealthCheckStartPeriod",
+    "HealthCheckTimeout",
+    "HealthCheckCA",
+    "HealthCheckUser",
+];
 
 const FLEET_OPTIONS: [&str; 6] =
     ["MachineID", "MachineOf", "MachineMetadata", "Conflicts", "Global", "Replaces"];
@@ -281,7 +291,10 @@ impl UnitOptions {
                 if unit.is_template() && value.contains("%i") {
                     continue;
                 }
-                let value = expand_specifiers(unit, &value);
+                let value = match option {
+                    ON_HEARTBEAT_LOST_OPTION => unitfile::command_line::expand_specifiers(unit, &value),
+                    _ => expand_specifiers(unit, &value),
+                };
                 options.set_option(option, &value).map_err(|problem| value_error(&problem))?;
             }
         }

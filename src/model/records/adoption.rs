@@ -93,7 +93,12 @@ impl AdoptedUnit {
         match state.active {
             _ if *healthy => None,
             _ if !state.error.is_empty() => Some(state.error.clone()),
-            _ if state.active.is_running() => Some("health check not passing".into()),
+            _ if state.active.is_running() => Some(
+                state
+                    .failing_check
+                    .as_ref()
+                    .map_or("health check not passing".into(), |it| format!("check {}", it.error)),
+            ),
             ActiveState::Failed if !state.result.is_empty() => {
                 Some(format!("failed with result {}", state.result))
             }

@@ -1,10 +1,14 @@
 //! The parts of a unit's state that say why a unit does not work although systemd runs it.
 
 use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::RecordTime;
+
+/// Default of `HealthCheckStartPeriod=`.
+pub const DEFAULT_START_PERIOD: Duration = Duration::from_secs(60);
 
 /// Number of restarts in close succession from which a unit counts as `restarting` even while it runs.
 pub const MIN_CRASH_LOOP_RESTARTS: u32 = 3;

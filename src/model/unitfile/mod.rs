@@ -4,6 +4,7 @@
 //! fleet, and `[X-Muster]` holds Muster's options.
 
 pub mod attached_files;
+pub mod command_line;
 pub mod lint;
 pub mod passwords;
 pub mod quadlet;

@@ -163,8 +163,15 @@ impl RebootHost for SystemdRebootHost {
         environment: BTreeMap<String, String>,
     ) -> Result<TransientUnitOutcome, RebootError> {
         let (user, working_dir, timeout) = (None, None, COMMAND_TIMEOUT);
-        let command =
-            TransientCommand { purpose, argv: argv.to_vec(), environment, user, working_dir, timeout };
+        let command = TransientCommand {
+            purpose,
+            options: Default::default(),
+            argv: argv.to_vec(),
+            environment,
+            user,
+            working_dir,
+            timeout,
+        };
         Ok(transient::run(&self.bus, &command).await?)
     }
 

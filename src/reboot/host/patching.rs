@@ -54,6 +54,7 @@ impl SystemdPatchHost {
         let results = format!("{RESULTS_DIR}/{}-{}-{verb}", call.rollout, call.attempt);
         let command = TransientCommand {
             purpose: PURPOSE,
+            options: Default::default(),
             argv: vec![
                 RUNNER.into(),
                 self.driver.display().to_string(),

@@ -72,6 +72,10 @@ impl SchedulerMetrics {
         Ok(Arc::new(this))
     }
 
+    pub fn is_active(&self) -> bool {
+        self.is_leader.get() == 1
+    }
+
     pub(in crate::schedule) fn record_lease_acquired(&self) {
         self.is_leader.set(1);
         self.lease_acquisitions.inc();

@@ -2,6 +2,7 @@
 
 use super::{DbusServiceManager, unit_names};
 use crate::ids::UnitName;
+use crate::model::records::unit::describe_exit;
 use crate::systemd::bus::{BusObject, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE};
 use crate::systemd::{BusError, UnitStatus};
 
@@ -66,14 +67,16 @@ impl DbusServiceManager {
         }
         .with_queued_job(&job_type);
         if status.load != "loaded" {
+            self.last_exits.forget(&status.name);
             return Ok(Some(status));
         }
         let has_ended = status.active.is_inactive();
         if status.name.suffix() == "service" {
             let service = object("org.freedesktop.systemd1.Service");
-            let (result, pid): (String, u32) = tokio::try_join!(
+            let (result, pid, restarts): (String, u32, u32) = tokio::try_join!(
                 self.bus.property(service, "Result"),
-                self.bus.property(service, "MainPID")
+                self.bus.property(service, "MainPID"),
+                self.bus.property(service, "NRestarts")
             )?;
             status.main_pid = (pid != 0).then_some(pid);
             if has_ended && result == "success" {
@@ -87,10 +90,17 @@ impl DbusServiceManager {
                     status.is_unloaded_oneshot = !remains && since_us == 0;
                 }
             }
-            if status.active.is_failed() {
+            let is_restarting = status.sub.starts_with("auto-restart");
+            if status.active.is_failed() || is_restarting {
                 status.exit_status = Some(self.bus.property(service, "ExecMainStatus").await?);
             }
-            status.result = result;
+            if is_restarting || restarts > 0 {
+                let queried = status.exit_status.and_then(|exit| describe_exit(&result, exit.into()));
+                status.last_exit = queried.or(self.last_exits.follow(&status.name));
+            } else {
+                self.last_exits.forget(&status.name);
+            }
+            (status.result, status.restarts) = (result, restarts);
         }
         if has_ended {
             status.failed_condition = self.failed_condition(unit, &status.result).await?;

@@ -4,6 +4,7 @@ mod aliases;
 mod dependents;
 mod details;
 mod jobs;
+mod last_exits;
 mod links;
 pub(super) mod path;
 pub(super) mod signals;
@@ -32,6 +33,7 @@ use crate::ids::UnitName;
 use crate::model::ActiveState;
 use aliases::UnitAliases;
 use jobs::JobTracker;
+use last_exits::LastExits;
 use links::RUNTIME_UNIT_DIR;
 use signals::{SystemdSignals, listen_for_signals};
 
@@ -39,6 +41,7 @@ pub(super) struct DbusServiceManager {
     pub(super) bus: Bus,
     aliases: UnitAliases,
     jobs: JobTracker,
+    last_exits: LastExits,
     /// The D-Bus connection that receives systemd's signals. Jobs must be requested on this connection, or their results
     /// could be missed.
     subscribed_connection: watch::Receiver<Option<Connection>>,
@@ -55,7 +58,8 @@ pub(super) struct DbusServiceManager {
 pub async fn connect(bus: Bus) -> Result<Systemd, BusError> {
     let jobs = JobTracker::default();
     let (changes, _) = broadcast::channel(UNIT_CHANGE_CHANNEL_CAPACITY);
-    let first = SystemdSignals::subscribe(&bus).await?;
+    let last_exits = LastExits::default();
+    let first = SystemdSignals::subscribe(&bus, last_exits.clone()).await?;
     let (connection_sender, subscribed) = watch::channel(Some(first.connection.clone()));
     let aliases = UnitAliases::default();
     let referenced = Arc::default();
@@ -73,6 +77,7 @@ pub async fn connect(bus: Bus) -> Result<Systemd, BusError> {
         bus,
         aliases,
         jobs,
+        last_exits,
         subscribed_connection: subscribed,
         changes,
         referenced_units: referenced,

@@ -14,6 +14,7 @@ use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
 use super::aliases::UnitAliases;
 use super::jobs::JobTracker;
+use super::last_exits::LastExits;
 use super::path;
 use crate::ids::UnitName;
 use crate::systemd::bus::{MANAGER, SYSTEMD_BUS_NAME, call_on_connection};
@@ -29,10 +30,11 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 pub(super) struct SystemdSignals {
     pub(super) connection: Connection,
     stream: stream::SelectAll<MessageStream>,
+    last_exits: LastExits,
 }
 
 impl SystemdSignals {
-    pub(super) async fn subscribe(bus: &Bus) -> Result<Self, BusError> {
+    pub(super) async fn subscribe(bus: &Bus, last_exits: LastExits) -> Result<Self, BusError> {
         let connection = bus.connection().await?;
         let signal = || MatchRule::builder().msg_type(zbus::message::Type::Signal);
         let rules = [
@@ -58,7 +60,7 @@ impl SystemdSignals {
             all.push(MessageStream::for_match_rule(rule, &connection, queue).await.map_err(failed)?);
         }
         subscribe(&connection).await?;
-        Ok(Self { connection, stream: all })
+        Ok(Self { connection, stream: all, last_exits })
     }
 }
 
@@ -97,7 +99,7 @@ pub(super) async fn listen_for_signals(
         referenced.lock().expect("unit references lock poisoned").clear();
         let mut delay = MIN_RECONNECT_DELAY;
         signals = loop {
-            match SystemdSignals::subscribe(&bus).await {
+            match SystemdSignals::subscribe(&bus, signals.last_exits.clone()).await {
                 Ok(signals) => break signals,
                 Err(error) => tracing::debug!(%error, "cannot reconnect to systemd; retrying"),
             }
@@ -123,7 +125,9 @@ async fn forward_signals(
         let change = match member.as_str() {
             "JobRemoved" => handle_job_removed(&message, jobs),
             "PropertiesChanged" => {
-                header.path().and_then(|p| path::parse_unit_path(p.as_str())).map(UnitChange::Unit)
+                let unit = header.path().and_then(|p| path::parse_unit_path(p.as_str()));
+                unit.inspect(|unit| signals.last_exits.handle_properties_changed(unit, &message))
+                    .map(UnitChange::Unit)
             }
             // The argument is true before a daemon-reload and false after it.
             "Reloading" => {

@@ -11,7 +11,8 @@ use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use super::HealthCheckArgs;
 use crate::cli::failure::propagate_exit_status;
@@ -49,17 +50,27 @@ pub(super) fn run(
             .map_err(|e| Failure::with_code(127, format!("cannot run {}: {e}", command[0].display())))?;
         let mut health = check_args.spawn_health_monitor(None, sender.interval());
         let mut reporter = LoggingHeartbeatSender::new(sender.with_pid(child.id()));
+        let exited = CancellationToken::new();
+        let mut sending = Box::pin(send_heartbeats(&mut reporter, &mut health, &exited));
         let (status, stop_requested) = tokio::select! {
             ended = forward_signals_until_exit(&mut child, &mut signals) => ended?,
-            never = send_heartbeats(&mut reporter, &mut health) => match never {},
+            () = &mut sending => unreachable!("heartbeats end only after the command"),
         };
+        exited.cancel();
+        let deadline = Instant::now() + FINAL_HEARTBEAT_TIMEOUT;
+        // An abandoned heartbeat could reach the store after the last request, and restore the full TTL.
+        let _ = timeout(FINAL_HEARTBEAT_TIMEOUT / 2, sending).await;
         // Delete the heartbeat key only after an intended exit. After a failure, let it expire, so that watchers see
         // `lost`.
-        if status.success() || stop_requested {
-            let _ = tokio::time::timeout(FINAL_HEARTBEAT_TIMEOUT, reporter.stop()).await;
-        } else if health.is_none() && !reporter.has_started() {
-            // The command failed before its first heartbeat. Create the key now, so that watchers see it expire.
-            let _ = tokio::time::timeout(FINAL_HEARTBEAT_TIMEOUT, reporter.beat()).await;
+        let last_request = async {
+            if status.success() || stop_requested {
+                reporter.stop().await;
+            } else {
+                reporter.expire(health.is_none()).await;
+            }
+        };
+        if timeout_at(deadline, last_request).await.is_err() {
+            errln!("muster: the store does not respond, so the heartbeat may stay alive until its TTL ends");
         }
         Ok(status)
     })?;
@@ -99,11 +110,14 @@ async fn forward_signals_until_exit(
 async fn send_heartbeats(
     reporter: &mut LoggingHeartbeatSender,
     health: &mut Option<HealthMonitor>,
-) -> std::convert::Infallible {
+    exited: &CancellationToken,
+) {
     let mut ticks = tokio::time::interval(reporter.interval());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
+            biased;
+            () = exited.cancelled() => return,
             _ = ticks.tick() => {}
             () = wait_for_health_change(health) => {}
         }

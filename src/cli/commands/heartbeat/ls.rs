@@ -13,7 +13,8 @@ use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
 /// List current heartbeats.
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Output formats for other programs: -o env, hosts, haproxy or prometheus (file-based service discovery)."
+    after_help = "Output formats for other programs: -o env, hosts, haproxy or prometheus (file-based service discovery).\n\n\
+     Exit status: 1 if NAME has no live heartbeat, except in those four formats."
 )]
 pub(super) struct Args {
     /// Filter by heartbeat name (.service is optional), template name or service name
@@ -38,7 +39,12 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         Format::Json => jsonln!(serde_json::to_string(&heartbeats)?),
         Format::Simple | Format::Extended => out!("{}", render_table(&heartbeats, wall_time())),
     }
-    Ok(())
+    match name.filter(|_| heartbeats.is_empty()) {
+        Some(name) => {
+            Err(Failure::new(format!("no heartbeat of {name} is alive: it was lost, stopped or never sent")))
+        }
+        None => Ok(()),
+    }
 }
 
 pub(in crate::cli) const COLUMNS: [&str; 8] =

@@ -2,12 +2,14 @@
 
 mod command;
 mod ls;
+mod remove;
 mod render;
 mod watch;
 
 pub(in crate::cli) use ls::{COLUMNS, table_row};
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -25,7 +27,7 @@ use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
 use crate::heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
 use crate::heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, LoggingHeartbeatSender};
 use crate::ids::{MachineId, UnitName};
-use crate::model::options::heartbeat::HealthCheck;
+use crate::model::options::heartbeat::{CheckOptions, HealthCheck, parse_check_timeout};
 use crate::model::records::heartbeat::{HeartbeatName, HeartbeatSource, ServiceInfo, validate_tag};
 use crate::setup::machine_id;
 use crate::systemd::{Bus, Systemd, systemd1};
@@ -37,7 +39,7 @@ use crate::systemd::{Bus, Systemd, systemd1};
     arg_required_else_help = false,
     after_help = "The key is /muster/heartbeats/NAME/MACHINE. It expires if no heartbeat arrives within its TTL (lost). It is \
      deleted after an intended stop (stopped): the unit became inactive, or the command succeeded or was asked to \
-     terminate."
+     terminate. If the command fails, the key expires within a second."
 )]
 pub struct Args {
     /// Send heartbeats while this systemd unit is active; the .service suffix is optional
@@ -73,6 +75,8 @@ enum HeartbeatSubcommand {
     },
     /// List current heartbeats
     Ls(ls::Args),
+    /// Remove a heartbeat before its TTL ends
+    Rm(remove::Args),
     Render(render::Args),
     /// Report when a heartbeat is lost, comes back or stops
     Watch(watch::Args),
@@ -110,6 +114,14 @@ struct HealthCheckArgs {
     #[arg(long = "check", value_name = "CHECK")]
     checks: Vec<HealthCheck>,
 
+    /// Time after which a check fails [default: a third of the TTL, at most 5s]
+    #[arg(long, value_name = "TIME", value_parser = parse_check_timeout, requires = "checks")]
+    check_timeout: Option<Duration>,
+
+    /// CAs that https checks trust, in PEM [default: the system's]
+    #[arg(long, value_name = "FILE", requires = "checks")]
+    check_ca: Option<PathBuf>,
+
     /// Consecutive passed checks before heartbeats resume
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     rise: u32,
@@ -126,8 +138,16 @@ impl HealthCheckArgs {
         interval: Duration,
     ) -> Option<HealthMonitor> {
         let thresholds = HealthThresholds { rise: self.rise, fall: self.fall };
-        let checker =
-            HealthChecker { systemd, uses_transient_units: false, checks: self.checks, interval, thresholds };
+        let options =
+            CheckOptions { timeout: self.check_timeout, ca_file: self.check_ca, ..CheckOptions::default() };
+        let checker = HealthChecker {
+            systemd,
+            uses_transient_units: false,
+            checks: self.checks,
+            options,
+            interval,
+            thresholds,
+        };
         (!checker.checks.is_empty()).then(|| HealthMonitor::spawn(checker))
     }
 }
@@ -181,6 +201,9 @@ impl Args {
 }
 
 pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    if args.checking.check_ca.is_some() && !args.checking.checks.iter().any(HealthCheck::is_https) {
+        return Err(Failure::usage("--check-ca requires --check https://…"));
+    }
     match (args.action, args.unit) {
         (Some(HeartbeatSubcommand::Beat { name, beat }), _) => {
             // Report the parent's PID, because the parent is the service or the script that runs
@@ -200,6 +223,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
             })
         }
         (Some(HeartbeatSubcommand::Ls(args)), _) => ls::run(args, context),
+        (Some(HeartbeatSubcommand::Rm(args)), _) => remove::run(&args, context),
         (Some(HeartbeatSubcommand::Render(args)), _) => render::run(args, context),
         (Some(HeartbeatSubcommand::Watch(args)), _) => watch::run(args, context),
         (None, Some(unit)) => {
@@ -218,7 +242,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
         (None, None) => {
             if args.command.is_empty() {
                 return Err(Failure::usage(
-                    "expected --unit NAME, -- COMMAND, or a subcommand: beat, ls, render, watch",
+                    "expected --unit NAME, -- COMMAND, or a subcommand: beat, ls, rm, render, watch",
                 ));
             }
             let name = match args.name {

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 
-use crate::cli::terminal::table;
+use crate::cli::terminal::{screen, table};
 use crate::clock::wall_time;
 use crate::cluster::MachineLookup;
 use crate::ids::MachineId;
@@ -93,7 +93,27 @@ pub(in crate::cli) fn format_machine_table(
             ]
         })
         .collect();
-    table::render(&["MACHINE", "LOCK", "PHASE", "AGE", "REASON", "BLOCKED BY", "NOTE"], &rows)
+    fit_machine_table(&rows, screen::usable_width())
+}
+
+/// Moves the last two columns below their row if the table is wider than `width`, so that they are never shortened.
+fn fit_machine_table(rows: &[Vec<String>], width: Option<usize>) -> String {
+    const COLUMNS: [&str; 7] = ["MACHINE", "LOCK", "PHASE", "AGE", "REASON", "BLOCKED BY", "NOTE"];
+    const KEPT_COLUMNS: usize = 5;
+    let wide = table::render_untruncated(&COLUMNS, rows);
+    let Some(width) = width.filter(|width| wide.lines().any(|line| line.chars().count() > *width)) else {
+        return wide;
+    };
+    let mut lines = table::render_lines(&COLUMNS[..KEPT_COLUMNS], rows, Some(width));
+    for (line, row) in lines.iter_mut().skip(1).zip(rows) {
+        for (title, cell) in COLUMNS.iter().zip(row).skip(KEPT_COLUMNS).filter(|(_, cell)| !cell.is_empty()) {
+            let text = format!("{}: {}", title.to_lowercase(), cell.replace(char::is_control, " "));
+            line.extend(
+                table::wrap_text(&text, width.saturating_sub(2)).iter().map(|part| format!("  {part}\n")),
+            );
+        }
+    }
+    lines.concat()
 }
 
 fn note_cell(status: &MachineRebootStatus, is_external: bool) -> &'static str {
@@ -111,6 +131,18 @@ mod tests {
 
     fn at(text: &str) -> Timestamp {
         text.parse().unwrap()
+    }
+
+    #[test]
+    fn a_narrow_terminal_shows_the_whole_blocker() {
+        let blocker =
+            "the store would lose its quorum: 1 of 3 members would remain, 2 are needed (m3 unreachable)";
+        let row = ["m1/8cd4acaf", "", "waiting-for-lock", "1m30s", "new kernel", blocker, ""];
+        let text = fit_machine_table(&[row.map(String::from).into()], Some(78));
+        assert!(
+            text.lines().all(|line| line.len() <= 78) && text.replace("\n  ", " ").contains(blocker),
+            "{text}"
+        );
     }
 
     #[test]

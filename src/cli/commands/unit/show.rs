@@ -11,6 +11,8 @@ use crate::cli::terminal::say::{self, strip_controls};
 use crate::cli::terminal::this_machine;
 use crate::cli::{Failure, Format};
 use crate::client::{AgentClient, Client};
+use crate::clock::wall_time;
+use crate::cluster::Snapshot;
 use crate::config::ClientSettings;
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::failure::FailureHistory;
@@ -19,10 +21,10 @@ use crate::model::records::unit::{
 };
 use crate::model::replicas;
 use crate::ops;
-use crate::status::ClusterView;
 use crate::status::conditions::condition_state;
+use crate::status::problems::{ProblemKind, unit_problems};
 use crate::status::update_status::UpdateStatus;
-use crate::status::{adoption_note, job_status};
+use crate::status::{ALL_RECORDS, ClusterView, job_status};
 
 pub(super) async fn print_unit_files(client: &Client, arguments: &[String]) -> Result<(), Failure> {
     let units = names::resolve_units(client, arguments).await?;
@@ -54,7 +56,7 @@ pub(super) async fn print_unit_status(
     format: Format,
 ) -> Result<(), Failure> {
     let units = names::resolve_units(client, arguments).await?;
-    let view = ClusterView::load(client).await?;
+    let view = ClusterView::new(Snapshot::load_permitted(client, ALL_RECORDS).await?);
     let (units, unknown): (Vec<UnitName>, Vec<UnitName>) =
         units.into_iter().partition(|unit| is_cluster_unit(&view, unit) || is_adopted_only(&view, unit));
     let unknown = unknown.iter().map(source::unknown_unit_error).collect();
@@ -138,14 +140,17 @@ fn replica_count(view: &ClusterView, unit: &UnitName) -> Option<u32> {
     replicas::count(unit, view.units.get(unit)?)
 }
 
-/// Returns whether the unit is running on at least one machine and has not failed on any. An adopted unit must be
-/// healthy on all its machines.
+/// Returns whether the unit is running on at least one machine and is not failed, unhealthy or restarting on any.
+/// An adopted unit must be healthy on all its machines.
 fn is_active(view: &ClusterView, unit: &UnitName) -> bool {
     if is_adopted_only(view, unit) {
         return view.adoptions_of(unit).all(|adopted| adopted.is_healthy());
     }
     let states = || view.states.get(unit).into_iter().flat_map(|states| states.values());
-    states().any(|state| state.active.is_running()) && states().all(|state| !state.active.is_failed())
+    let is_down = |kind| matches!(kind, ProblemKind::UnitUnhealthy | ProblemKind::UnitRestarting);
+    !unit_problems(view, unit, wall_time()).iter().any(|problem| is_down(problem.kind))
+        && states().any(|state| state.active.is_running())
+        && states().all(|state| !state.active.is_failed())
 }
 
 fn is_cluster_unit(view: &ClusterView, unit: &UnitName) -> bool {
@@ -166,14 +171,18 @@ fn format_adopted_status(view: &ClusterView, unit: &UnitName, systemd_texts: &Sy
         {
             add_line("Options:", &options);
         }
-        if !adopted.is_healthy() {
-            add_line("Problem:", adoption_note(view, adopted).trim_start_matches("adopted; "));
-        }
         if let Some(status) = systemd_texts.get(&(unit.clone(), adopted.machine.clone())) {
             details += &format!("\nOn {}:\n{}\n", view.machine_name(&adopted.machine), status.trim_end());
         }
     }
+    problem_lines(view, unit).into_iter().for_each(|(name, text)| add_line(name, &text));
     text + &details
+}
+
+fn problem_lines(view: &ClusterView, unit: &UnitName) -> Vec<(&'static str, String)> {
+    let problems = unit_problems(view, unit, wall_time());
+    let next = problems.first().map(|problem| ("Next:", problem.command.clone()));
+    problems.iter().map(|problem| ("Problem:", problem.text_with_time())).chain(next).collect()
 }
 
 fn unit_status_json(view: &ClusterView, unit: &UnitName) -> serde_json::Value {
@@ -183,6 +192,7 @@ fn unit_status_json(view: &ClusterView, unit: &UnitName) -> serde_json::Value {
         "schedule": view.placements.get(unit),
         "states": view.states.get(unit),
         "error": view.parse_errors.get(unit),
+        "problems": unit_problems(view, unit, wall_time()),
         "adopted": view.adoptions_of(unit).map(adopt::to_json).collect::<Vec<_>>(),
     })
 }
@@ -197,6 +207,8 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
     if let Some(error) = view.parse_errors.get(unit) {
         add_line("Error:", error.clone());
     }
+    let problems = problem_lines(view, unit);
+    problems.iter().for_each(|(name, text)| add_line(name, text.clone()));
     match view.units.get(unit) {
         Some(record) => {
             add_line("Desired:", format!("{} (request {})", record.desired, record.generation));
@@ -240,7 +252,7 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
         add_line("Machine:", format!("{}: {}", view.machine_name(id), format_state(state)));
         condition_state(view, unit, id).into_iter().for_each(|it| add_line("Follows:", it.to_string()));
         state.drift.iter().for_each(|drift| add_line("Drift:", drift.clone()));
-        if !state.error.is_empty() {
+        if !state.error.is_empty() && !problems.iter().any(|(_, text)| text.contains(&state.error)) {
             add_line("Problem:", state.error.clone());
         }
         match systemd_texts.get(&(unit.clone(), id.clone())) {
@@ -284,6 +296,9 @@ fn format_state(state: &UnitState) -> String {
     }
     if let Some(pid) = state.main_pid {
         text.push_str(&format!(", main PID {pid}"));
+    }
+    if let Some(check) = state.failing_check.as_ref().filter(|check| check.starting) {
+        text.push_str(&format!(", starting: check {}", check.error));
     }
     if state.active.is_failed() && !state.result.is_empty() {
         text.push_str(&format!(", result: {}", state.result));

@@ -11,6 +11,7 @@ use clap_complete::engine::{ArgValueCompleter, CompletionCandidate, PathComplete
 use crate::cli::{Cli, Context, Failure, GlobalArgs, block_on};
 use crate::client::{Client, GetOptions};
 use crate::cluster::MachineLookup;
+use crate::heartbeat::list::list_heartbeats;
 use crate::ids::UnitName;
 use crate::model::records::adoption::{self, ADOPTED_UNITS_DIR};
 use crate::model::records::budget::BUDGETS_DIR;
@@ -45,6 +46,9 @@ fn with_value_completer(argument: Arg, takes_files: bool) -> Arg {
         "USER" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_user_names)),
         "ROLE" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_role_names)),
         "BUDGET" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_budget_names)),
+        "HEARTBEAT" => {
+            ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_heartbeat_names))
+        }
         "KEY" | "DIRECTORY" => ArgValueCompleter::new(complete_key),
         _ => return argument,
     };
@@ -114,6 +118,11 @@ async fn fetch_user_names(client: &Client) -> Result<Vec<String>, Failure> {
 
 async fn fetch_role_names(client: &Client) -> Result<Vec<String>, Failure> {
     Ok(client.roles().await?)
+}
+
+async fn fetch_heartbeat_names(client: &Client) -> Result<Vec<String>, Failure> {
+    let heartbeats = list_heartbeats(client, None).await?.heartbeats;
+    Ok(BTreeSet::from_iter(heartbeats.into_iter().map(|it| it.name.to_string())).into_iter().collect())
 }
 
 async fn fetch_budget_names(client: &Client) -> Result<Vec<String>, Failure> {

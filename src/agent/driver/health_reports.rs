@@ -1,4 +1,4 @@
-//! Lost heartbeats, which the heartbeat sender reports to the unit driver.
+//! Failing checks and lost heartbeats, which the heartbeat sender reports to the unit driver.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,14 @@ use tokio::sync::watch;
 use crate::ids::UnitName;
 use crate::model::RecordTime;
 use crate::model::options::failure::OnHeartbeatLost;
+use crate::model::records::health::FailingCheck;
 
-/// Units that have lost their heartbeat and have an `OnHeartbeatLost=` action.
-pub type LostHeartbeats = BTreeMap<UnitName, LostHeartbeat>;
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct HealthReports {
+    /// Units that have lost their heartbeat and have an `OnHeartbeatLost=` action.
+    pub lost: BTreeMap<UnitName, LostHeartbeat>,
+    pub failing_checks: BTreeMap<UnitName, Box<FailingCheck>>,
+}
 
 /// Describes the loss of a unit's heartbeat. The agent detects the loss locally, even while the store is unreachable.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,8 +24,8 @@ pub struct LostHeartbeat {
     pub since: RecordTime,
 }
 
-pub async fn wait_for_heartbeat_losses(losses: &mut watch::Receiver<LostHeartbeats>) {
-    if losses.changed().await.is_err() {
+pub async fn wait_for_health_reports(reports: &mut watch::Receiver<HealthReports>) {
+    if reports.changed().await.is_err() {
         // The sender is gone: the agent is shutting down.
         std::future::pending::<()>().await;
     }

@@ -1,0 +1,73 @@
+//! The heartbeat of one unit: its options, its checks and their history.
+
+use std::time::Duration;
+
+use super::health_history::{HealthHistory, InvocationKey};
+use crate::heartbeat::probe::HealthMonitor;
+use crate::heartbeat::statistics::HeartbeatStatistics;
+use crate::model::ActiveState;
+use crate::model::options::failure::OnHeartbeatLost;
+use crate::model::options::heartbeat::HeartbeatOptions;
+use crate::model::records::unit::UnitState;
+
+pub(super) struct UnitHeartbeat {
+    pub options: HeartbeatOptions,
+    pub on_lost: OnHeartbeatLost,
+    /// Whether the unit has `OnFailure=give-up`, which means that the scheduler does not restart it after a failure.
+    pub gives_up_on_failure: bool,
+    pub history: HealthHistory,
+    pub statistics: HeartbeatStatistics,
+    /// The service's last `STATUS=` text.
+    pub status_text: Option<String>,
+    pub health: Option<HealthMonitor>,
+    /// The invocation that `health` has checked.
+    pub checked_run: Option<InvocationKey>,
+}
+
+impl UnitHeartbeat {
+    /// Returns true if the health checks pass or there are none.
+    pub fn is_healthy(&self) -> bool {
+        self.health.as_ref().is_none_or(HealthMonitor::is_healthy)
+    }
+
+    /// Returns whether the history must be saved, and the rest of the start period if the checks have not passed yet.
+    pub fn record_checks(&mut self, state: &UnitState, now: Duration) -> (bool, Option<Duration>) {
+        let (before, is_healthy) = (self.history.failing_check.clone(), self.is_healthy());
+        let (mut is_first_pass, mut start_period_left) = (false, None);
+        if state.active.is_stopped() || is_healthy {
+            self.history.failing_check = None;
+        }
+        if let Some(monitor) = self.health.as_ref().filter(|_| state.active.is_running()) {
+            is_first_pass = self.history.record_health(current_invocation(state), is_healthy, now);
+            start_period_left = monitor
+                .failure()
+                .and_then(|it| self.history.record_failure(it, self.options.start_period, now));
+        }
+        (is_first_pass || self.history.failing_check != before, start_period_left)
+    }
+
+    /// Returns how long the unit may stay in `state` before its heartbeat is lost, or `None` for no limit.
+    pub fn max_unhealthy_duration(&self, state: &UnitState, presence_ttl: Duration) -> Option<Duration> {
+        let ttl = self.options.ttl.map_or(presence_ttl, Duration::from_secs);
+        match state.active {
+            // A failed unit counts as a lost heartbeat only if its `OnFailure=` policy does not already restart or move
+            // it.
+            ActiveState::Failed => self.gives_up_on_failure.then_some(ttl),
+            _ if state.active.is_running() && !self.is_healthy() => {
+                let limit = self.history.max_unhealthy_duration(
+                    current_invocation(state),
+                    ttl,
+                    self.options.start_period,
+                );
+                // A first check that is allowed to take longer than the limit must end before the unit is judged.
+                self.health.as_ref()?.failure().map(|_| limit)
+            }
+            // systemd's own timeouts cover starting and stopping.
+            _ => None,
+        }
+    }
+}
+
+pub(super) fn current_invocation(state: &UnitState) -> InvocationKey {
+    (state.main_pid, if state.main_pid.is_some() { 0 } else { state.generation })
+}

@@ -1,0 +1,66 @@
+//! `muster heartbeat rm`.
+
+use serde_json::json;
+
+use crate::cli::{Context, Failure, Format, block_on};
+use crate::client::Client;
+use crate::cluster::MachineLookup;
+use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
+use crate::model::records::heartbeat::{HeartbeatName, HeartbeatSource};
+use crate::ops;
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Watchers see the heartbeat as stopped. A sender that still runs creates it again.")]
+pub(super) struct Args {
+    /// Name of the heartbeat; .service is optional
+    #[arg(value_name = "HEARTBEAT")]
+    name: HeartbeatName,
+
+    /// Remove only this machine's heartbeat [default: every machine's]
+    #[arg(long, value_name = "MACHINE")]
+    machine: Option<String>,
+}
+
+pub(super) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+    let (client, name) = (Client::new(&context.client_settings()?)?, &args.name);
+    block_on(async {
+        let heartbeats = select(&client, args).await?;
+        if heartbeats.is_empty() {
+            let place = args.machine.as_ref().map(|machine| format!(" on {machine}")).unwrap_or_default();
+            return Err(Failure::new(format!(
+                "there is no heartbeat {name}{place}; run `muster heartbeat ls`"
+            )));
+        }
+        let is_from_agent =
+            |it: &&HeartbeatStatus| it.record.as_ref().is_some_and(|it| it.source == HeartbeatSource::Agent);
+        if let Some(heartbeat) = heartbeats.iter().find(is_from_agent).filter(|it| it.hostname.is_some()) {
+            return Err(Failure::new(format!(
+                "the agent of {} sends {name} for as long as the unit is healthy; stop the unit instead",
+                heartbeat.host()
+            )));
+        }
+        for heartbeat in &heartbeats {
+            ops::heartbeat::remove(&client, &heartbeat.name, &heartbeat.machine).await?;
+            if context.output != Format::Json {
+                outln!("{}: removed on {}", heartbeat.name, heartbeat.host());
+            }
+        }
+        if context.output == Format::Json {
+            jsonln!(json!({ "removed": heartbeats }));
+        }
+        Ok(())
+    })
+}
+
+async fn select(client: &Client, args: &Args) -> Result<Vec<HeartbeatStatus>, Failure> {
+    let mut heartbeats = list_heartbeats(client, None).await?.heartbeats;
+    let is_exact = heartbeats.iter().any(|it| it.name == args.name);
+    let name = format!("{}{}", args.name, if is_exact { "" } else { ".service" });
+    heartbeats.retain(|it| it.name.as_str() == name);
+    if let Some(machine) = &args.machine {
+        let senders = heartbeats.iter().map(|it| (it.machine.clone(), it.hostname.clone()));
+        let id = MachineLookup::load(client, senders).await?.find(machine)?;
+        heartbeats.retain(|it| it.machine == id);
+    }
+    Ok(heartbeats)
+}
