@@ -2,6 +2,11 @@
 groups:
   - name: muster-units
     rules:
+      - alert: MusterProblems
+        expr: max by (severity) (muster_problems{severity!="planned"}) > 0
+        for: 2m
+        annotations:
+          summary: "The cluster has {{ $value }} problems of severity {{ $labels.severity }}. Run muster status."
       - alert: MusterUnitFailed
         expr: sum by (instance) (muster_agent_units{state="failed"}) > 0
         for: 5m

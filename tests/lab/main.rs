@@ -40,6 +40,7 @@ mod monitoring;
 mod package;
 mod patching;
 mod placement;
+mod problems;
 mod reboot_waits;
 mod reboots;
 mod resources;

@@ -49,6 +49,7 @@ topics! {
     "metrics", "metrics";
     "moving", "moving";
     "network", "network";
+    "problems", "problems";
     "production", "production";
     "reboots", "reboots";
     "patching", "patching";

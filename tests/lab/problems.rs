@@ -1,0 +1,101 @@
+//! Services that systemd calls active but that do not work are problems in every front end.
+
+use crate::common::TIMEOUT;
+use crate::common::lab::{Lab, Machine, REPORT_TIMEOUT, wait_for};
+
+const SLEEP: &str = "ExecStart=/bin/sleep infinity";
+const SCRAPE: &str =
+    "curl -sk --cert /etc/muster/tls/root.crt --key /etc/muster/tls/root.key https://10.77.0.11:2390/metrics";
+
+fn start(machine: Machine<'_>, name: &str, service: &str, options: &str) {
+    let path = format!("/root/{name}.service");
+    machine.write(&path, &format!("[Service]\n{service}\n[X-Muster]\nHeartbeat=yes\n{options}\n"));
+    machine.ok(&["muster", "unit", "start", "--no-block", &path]);
+}
+
+#[track_caller]
+fn wait_until_prints(machine: Machine<'_>, script: &str, expected: &str) {
+    let script = script.replace("muster ", &format!("muster --timeout {REPORT_TIMEOUT} "));
+    wait_for(&format!("`{script}` to print {expected}"), TIMEOUT, || {
+        String::from_utf8_lossy(&machine.run(&["sh", "-c", &script]).stdout).contains(expected)
+    });
+}
+
+#[test]
+fn broken_services_are_problems_until_they_are_repaired() {
+    let lab = Lab::up(1);
+    let one = lab.machine(1);
+    step!(checks_follow_their_options(one));
+    step!(a_check_that_never_passes(one));
+    step!(a_crash_loop(one));
+    step!(a_reverted_update(one));
+    one.ok(&["systemctl", "stop", "muster-rebootd"]);
+    one.ok(&["muster", "reboot", "request"]);
+    wait_until_prints(one, "muster status", "its rebootd is not running");
+    one.ok(&["muster", "reboot", "cancel"]);
+    wait_until_prints(one, "muster status", "Healthy\n");
+    one.ok(&["systemctl", "stop", "muster-agent"]);
+    wait_until_prints(one, "muster status", "units are started, but no machine runs an agent");
+}
+
+fn checks_follow_their_options(one: Machine<'_>) {
+    let slow = "HealthCheck=/bin/sh -c 'sleep 4; echo noise; test $(id -un):$(id -gn) = nobody:daemon'";
+    let options = format!("{slow}\nHealthCheckTimeout=1min\nHealthCheckUser=unit");
+    start(one, "slow", &format!("{SLEEP}\nUser=nobody\nGroup=daemon"), &options);
+    let https = "HealthCheck=https://m1:2379/health\nHealthCheckTimeout=1min";
+    start(one, "trusted", SLEEP, &format!("{https}\nHealthCheckCA=/etc/muster/tls/ca.crt"));
+    start(one, "untrusted", SLEEP, &format!("{https}\nHealthCheckStartPeriod=0"));
+    wait_until_prints(one, "muster heartbeat ls slow", "alive");
+    wait_until_prints(one, "muster heartbeat ls trusted", "alive");
+    wait_until_prints(
+        one,
+        "muster status",
+        "untrusted.service is unhealthy on m1: check https://m1:2379/health",
+    );
+    let journal = one.ok(&["journalctl", "--quiet"]);
+    assert!(!journal.contains("muster-run-check") && !journal.contains(": noise"), "{journal}");
+    one.ok(&["muster", "unit", "destroy", "slow", "untrusted"]);
+}
+
+fn a_check_that_never_passes(one: Machine<'_>) {
+    let action = "OnHeartbeatLost=exec /bin/sh -c \"echo 'it was lost' >/root/lost\"";
+    start(
+        one,
+        "sick",
+        SLEEP,
+        &format!("HealthCheck=/bin/test -e /root/well\nHealthCheckStartPeriod=2s\n{action}"),
+    );
+    for command in ["muster status", "muster doctor", "muster unit ls", "muster unit status sick"] {
+        let result = "check /bin/test -e /root/well: command exited with status 1";
+        wait_until_prints(one, &format!("{command} | grep unhealthy"), result);
+    }
+    assert_eq!(one.run(&["muster", "unit", "status", "sick"]).status.code(), Some(3));
+    wait_until_prints(one, SCRAPE, r#"muster_problem{id="unit/sick.service",kind="unit_unhealthy""#);
+    wait_until_prints(one, "cat /root/lost", "it was lost");
+    one.write("/root/well", "");
+    wait_until_prints(one, "muster status", "Healthy\n");
+}
+
+/// With `RestartSec=0`, no query sees the exit status.
+fn a_crash_loop(one: Machine<'_>) {
+    let script =
+        "echo >>/root/runs; test $$(wc -l </root/runs) -gt 4 && exec sleep infinity; sleep 3; exit 7";
+    start(one, "crash", &format!("ExecStart=/bin/sh -c '{script}'\nRestart=always\nRestartSec=0"), "");
+    wait_until_prints(
+        one,
+        "muster status",
+        "crash.service is restarting on m1: 4 restarts, last: exit status 7",
+    );
+    one.ok(&["muster", "unit", "restart", "crash"]);
+    wait_until_prints(one, "muster status", "Healthy\n");
+}
+
+fn a_reverted_update(one: Machine<'_>) {
+    start(one, "web@", SLEEP, "Replicas=1\nUpdateHealthy=2s\nUpdateDrain=0s");
+    wait_until_prints(one, "muster heartbeat ls web", "alive");
+    one.ok(&["sed", "-i", "s,sleep infinity,false,", "/root/web@.service"]);
+    assert!(!one.succeeds(&["muster", "unit", "update", "/root/web@.service"]));
+    wait_until_prints(one, "muster status", "web@.service: update to revision 2 failed and was reverted");
+    one.ok(&["muster", "unit", "rollback", "web@.service"]);
+    wait_until_prints(one, "muster status", "Healthy\n");
+}
