@@ -6,7 +6,9 @@ use super::feed::Directories;
 use super::snapshot::Snapshot;
 use crate::client::{Client, ClientError};
 use crate::ids::MachineId;
+use crate::model::REBOOT_DIR;
 use crate::model::records::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
+use crate::model::records::reboot::parse_rebootd_info_key;
 
 /// Machines that have received certificates from the cluster's CA.
 #[derive(Clone, Debug, Default)]
@@ -25,9 +27,26 @@ impl EnrolledMachines {
         Ok(Self::new(&Snapshot::load_permitted(client, directories).await?))
     }
 
-    /// The result is empty unless `snapshot` has both the admissions and the revocations.
+    /// Like [`Self::load`], but falls back to the records of rebootd, as [`Self::new`] does.
+    pub async fn load_with_fallback(client: &Client) -> Result<Self, ClientError> {
+        let enrolled = Self::load(client).await?;
+        if !enrolled.unrevoked.is_empty() {
+            return Ok(enrolled);
+        }
+        let directories = Directories { required: &[], optional: &[REBOOT_DIR] };
+        Ok(Self::new(&Snapshot::load_permitted(client, directories).await?))
+    }
+
+    /// Needs both the admissions and the revocations. Without admissions, as in a cluster without the CA, a machine counts
+    /// if `snapshot` has a record in which its rebootd has seen an agent.
     pub fn new(snapshot: &Snapshot) -> Self {
         let mut enrolled = Self::default();
+        if snapshot.admissions.is_empty() {
+            let infos = snapshot.rebootd_infos.all_valid().filter(|(_, info)| info.has_agent);
+            enrolled.unrevoked.extend(
+                infos.filter_map(|(key, info)| Some((parse_rebootd_info_key(key)?, info.hostname.clone()))),
+            );
+        }
         if !snapshot.has_loaded(REVOCATIONS_DIR) {
             return enrolled;
         }

@@ -32,7 +32,7 @@ impl MachineLookup {
         let (settings, machines, enrolled) = tokio::try_join!(
             client.read_tree(MACHINE_SETTINGS_DIR),
             client.read_tree(MACHINES_DIR),
-            EnrolledMachines::load(client)
+            Box::pin(EnrolledMachines::load_with_fallback(client))
         )?;
         for key in settings.files.keys() {
             if let Some(id) = model::parse_machine_settings_key(key) {

@@ -37,6 +37,8 @@ pub struct Snapshot {
     pub refused_machines: Table<(MachineId, String), RefusedMachineRecord>,
     /// Reboots of all groups, by machine and key.
     pub reboots: Table<(MachineId, String), RebootRecord>,
+    /// Published settings of each rebootd, by key.
+    pub rebootd_infos: Table<String, RebootdInfo>,
     pub budgets: Table<String, Budget>,
     pub run_assignments: Table<(MachineId, RunId), RunAssignment>,
     pub admissions: Table<AdmissionId, AdmissionRecord>,
@@ -70,6 +72,7 @@ pub struct Changes {
     pub machines: BTreeSet<MachineId>,
     pub reboots: BTreeSet<MachineId>,
     pub has_adoptions: bool,
+    /// The list of [`EnrolledMachines`](super::EnrolledMachines) may have changed.
     pub has_certificates: bool,
 }
 
@@ -129,7 +132,7 @@ impl Snapshot {
                 Some(Invalid::new(key, &file.value.trim().parse::<MaxUnavailable>().err()?))
             }),
             RecordKey::RebootPause => validate::<RebootPause>(key, file),
-            RecordKey::RebootdInfo => validate::<RebootdInfo>(key, file),
+            RecordKey::RebootdInfo => self.rebootd_infos.set(&path, key, file),
             RecordKey::HandledTriggers => validate::<HandledTriggers>(key, file),
             RecordKey::RebootPolicy => {
                 file.and_then(|file| Some(Invalid::new(key, &RebootPolicy::from_json(&file.value).err()?)))
@@ -173,6 +176,7 @@ impl Snapshot {
             Some(RecordKey::Machine(id) | RecordKey::Settings(id) | RecordKey::RefusedMachine(id)) => {
                 changes.machines.extend([id])
             }
+            Some(RecordKey::RebootdInfo) if self.admissions.is_empty() => changes.has_certificates = true,
             Some(RecordKey::Reboot(id)) => changes.reboots.extend([id]),
             Some(RecordKey::Adoption(_) | RecordKey::AdoptionReport(_)) => changes.has_adoptions = true,
             Some(RecordKey::Admission(_) | RecordKey::Revocation(_)) => changes.has_certificates = true,

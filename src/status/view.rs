@@ -72,6 +72,11 @@ impl ClusterView {
         Ok(Self::new(Snapshot::load_permitted(client, Directories { optional, ..ALL_RECORDS }).await?))
     }
 
+    /// Loads everything that [problems](super::problems) depend on.
+    pub async fn load_all(client: &Client) -> Result<Self, ClientError> {
+        Ok(Self::new(Snapshot::load_permitted(client, ALL_RECORDS).await?))
+    }
+
     pub fn new(snapshot: Snapshot) -> Self {
         let mut view = Self { snapshot, ..Self::default() };
         view.refresh(&view.snapshot.as_changes());

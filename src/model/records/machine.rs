@@ -71,6 +71,12 @@ pub struct MachineInfo {
 }
 
 impl MachineInfo {
+    /// Returns whether the agent knows the options of health checks and publishes their results. Conditions came with
+    /// the same release.
+    pub fn reports_health(&self) -> bool {
+        self.can_follow_conditions
+    }
+
     /// Identifies the agent's process. The boot id alone would survive a soft-reboot.
     pub fn agent_session(&self) -> String {
         format!("{} {}", self.boot_id, self.since)

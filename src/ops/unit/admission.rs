@@ -79,7 +79,22 @@ pub(super) async fn admit_file(
         require_known_machine(client, unit, &file.record).await?;
     }
     require_safe_lease_expiry(client, unit, &file.record).await?;
+    require_check_option_support(client, unit, &file.text).await?;
     require_job_support(client, unit, &file.record).await
+}
+
+/// Rejects the options of health checks while a registered agent would ignore them, and `OnHeartbeatLost=` with them.
+async fn require_check_option_support(client: &Client, unit: &UnitName, text: &str) -> Result<(), OpsError> {
+    let option = unitfile::parse(text).unwrap_or_default().into_iter().find_map(|it| {
+        (&*it.section == "X-Muster" && it.key.starts_with("HealthCheck") && it.key != "HealthCheck")
+            .then_some(it.key)
+    });
+    let Some(option) = option else { return Ok(()) };
+    let infos = machine_infos(&client.read_tree(model::MACHINES_DIR).await?.files);
+    let Some((_, old)) = infos.all_valid().find(|(_, info)| !info.reports_health()) else { return Ok(()) };
+    let reason =
+        format!("the agent on {} is from a release without {option}=; upgrade Muster there", old.hostname);
+    Err(OpsError::refused(unit, reason))
 }
 
 /// Fails if the machines have refused one of `units`, because a unit of theirs has that name.

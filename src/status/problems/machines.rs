@@ -71,7 +71,7 @@ pub(super) fn machine_problems(view: &ClusterView, now: Timestamp) -> Vec<Proble
 
 fn presence_problem(view: &ClusterView, id: &MachineId, now: Timestamp) -> Problem {
     let (name, reboot) = (host_name(view, id), started_reboot(view, id));
-    let why = format!("muster why {}", shell_word(name));
+    let why = explain_command(view, "machine", name);
     let (kind, text, command) = match reboot {
         _ if is_rebooting(view, id, now) => {
             (ProblemKind::MachineRebooting, format!("{name} is rebooting"), why)
@@ -87,6 +87,13 @@ fn presence_problem(view: &ClusterView, id: &MachineId, now: Timestamp) -> Probl
     let problem =
         Problem::new(format!("machine/{id}"), kind, ProblemSubject::Machine(id.clone()), text, command);
     Problem { since: reboot.and_then(|record| record.shutdown_started_at), ..problem }
+}
+
+/// Returns the command that explains a machine or unit. `muster why` needs the journal of Muster's store, and only the
+/// records of the cluster's CA prove that the store is not etcd.
+pub(super) fn explain_command(view: &ClusterView, noun: &str, name: &str) -> String {
+    let verb = if view.snapshot.admissions.is_empty() { format!("{noun} status") } else { "why".into() };
+    format!("muster {verb} {}", shell_word(name))
 }
 
 /// Returns the command line that runs `command` on another machine.

@@ -184,3 +184,13 @@ fn a_summary_counts_the_excess_of_each_kind() {
     );
     assert_eq!(lines[5..], ["… and 45 more like this; run `muster status --all`", "a b; run `c`"]);
 }
+
+#[test]
+fn without_the_ca_the_records_of_rebootd_reveal_a_lost_machine() {
+    let info =
+        |name: &str, has_agent: bool| json!({"hostname": name, "strategy": "off", "has_agent": has_agent});
+    let view = view(
+        json!({"reboot/db/members/m2": info("two", true), "reboot/db/members/m3": info("three", false)}),
+    );
+    assert_eq!(texts(&view), ["two is unreachable"]);
+}

@@ -5,11 +5,12 @@ use jiff::Timestamp;
 use super::machines::host_name;
 use super::problem::ProblemKind;
 use crate::ids::{MachineId, UnitName};
-use crate::model::RecordTime;
 use crate::model::records::adoption::AdoptedUnit;
-use crate::model::records::health::MIN_CRASH_LOOP_RESTARTS;
+use crate::model::records::health::{DEFAULT_START_PERIOD, MIN_CRASH_LOOP_RESTARTS};
+use crate::model::records::heartbeat::{HeartbeatName, heartbeat_key, machine_heartbeat_key};
 use crate::model::records::job::{JobState, RunOutcome};
 use crate::model::records::unit::{DesiredUnitState, UnitState, describe_exit};
+use crate::model::{HEARTBEATS_DIR, RecordTime};
 use crate::status::conditions::{condition_state, is_wait_a_problem};
 use crate::status::job_status::{job_state, result_text};
 use crate::status::view::ClusterView;
@@ -124,7 +125,7 @@ fn health_fault(view: &ClusterView, unit: &UnitName, id: &MachineId, now: Timest
     if let Some(check) = state.unhealthy_check() {
         return fault(ProblemKind::UnitUnhealthy, format!("check {}", check.error), Some(check.since));
     }
-    if state.heartbeat_lost_at.is_some() {
+    if state.heartbeat_lost_at.is_some() || lacks_heartbeat_on_old_agent(view, unit, id, now) == Some(true) {
         return fault(ProblemKind::UnitUnhealthy, "its heartbeat is lost", state.heartbeat_lost_at);
     }
     let placement = view.placements.get(unit).filter(|it| it.failures.count >= MIN_CRASH_LOOP_RESTARTS)?;
@@ -134,6 +135,25 @@ fn health_fault(view: &ClusterView, unit: &UnitName, id: &MachineId, now: Timest
     let is_recent = parse_time(&placement.since)?.age_seconds(now) < STABLE_RUN_SECONDS;
     let detail = format!("{} restarts by the scheduler", placement.failures.count);
     fault(ProblemKind::UnitRestarting, detail, None).filter(|_| is_retry && is_recent)
+}
+
+/// An agent of version 0.2 publishes no results of checks, so only the missing heartbeat shows that they fail.
+fn lacks_heartbeat_on_old_agent(
+    view: &ClusterView,
+    unit: &UnitName,
+    id: &MachineId,
+    now: Timestamp,
+) -> Option<bool> {
+    view.machines
+        .get(id)
+        .filter(|info| !info.reports_health() && view.snapshot.has_loaded(HEARTBEATS_DIR))?;
+    view.units.get(unit).filter(|record| record.options.has_heartbeat)?;
+    view.snapshot.assignments.valid(&(unit.clone(), id.clone())).filter(|it| it.withdrawn.is_none())?;
+    let state = view.states.get(unit)?.get(id).filter(|state| state.active.is_running())?;
+    let name: HeartbeatName = unit.as_str().parse().ok()?;
+    let keys = [machine_heartbeat_key(id, &name), heartbeat_key(&name, id)];
+    let has_started = parse_time(&state.since)?.age_seconds(now) > DEFAULT_START_PERIOD.as_secs();
+    Some(has_started && !keys.iter().any(|key| view.snapshot.indexes.contains_key(key)))
 }
 
 fn job_fault(job: &JobState) -> Option<UnitFault> {

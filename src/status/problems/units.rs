@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 
-use super::machines::{host_name, is_rebooting};
+use super::machines::{explain_command, host_name, is_rebooting};
 use super::problem::{Problem, ProblemKind, ProblemSubject};
 use super::unit_fault::{UnitFault, adopted_fault, copy_fault};
 use crate::ids::{MachineId, UnitName};
@@ -56,19 +56,21 @@ fn describe_fault(
 ) -> Problem {
     let UnitFault { kind, detail, since } = fault;
     let place = machine.map(|id| format!(" on {}", host_name(view, id))).unwrap_or_default();
-    let (text, verb) = match kind {
-        ProblemKind::UnitPending => (format!("{unit} is pending: {detail}"), "why"),
-        ProblemKind::UnitWaiting => (format!("{unit} is waiting{place}: {detail}"), "why"),
-        ProblemKind::UnitUnhealthy => (format!("{unit} is unhealthy{place}: {detail}"), "unit logs"),
-        ProblemKind::UnitRestarting => (format!("{unit} is restarting{place}: {detail}"), "unit logs"),
-        ProblemKind::JobFailed => (format!("job {unit}: {detail}"), "unit runs"),
-        _ => (format!("{unit} has failed{place}: {detail}"), "unit logs"),
+    let why = explain_command(view, "unit", unit.as_str());
+    let [logs, runs] =
+        ["logs", "runs"].map(|verb| format!("muster unit {verb} {}", shell_word(unit.as_str())));
+    let (text, command) = match kind {
+        ProblemKind::UnitPending => (format!("{unit} is pending: {detail}"), why),
+        ProblemKind::UnitWaiting => (format!("{unit} is waiting{place}: {detail}"), why),
+        ProblemKind::UnitUnhealthy => (format!("{unit} is unhealthy{place}: {detail}"), logs),
+        ProblemKind::UnitRestarting => (format!("{unit} is restarting{place}: {detail}"), logs),
+        ProblemKind::JobFailed => (format!("job {unit}: {detail}"), runs),
+        _ => (format!("{unit} has failed{place}: {detail}"), logs),
     };
     let id = match machine.filter(|_| is_per_machine) {
         Some(id) => format!("unit/{unit}/{id}"),
         None => format!("unit/{unit}"),
     };
-    let command = format!("muster {verb} {}", shell_word(unit.as_str()));
     Problem {
         since,
         machine: machine.cloned(),

@@ -7,7 +7,6 @@ use url::Url;
 
 use super::{MachinesAndUnits, MemberReport, ReportPart, StatusReport};
 use crate::client::{Client, ClientError};
-use crate::cluster::Snapshot;
 use crate::cluster::patch::child_names;
 use crate::enrollment::EnrollmentError;
 use crate::enrollment::certificates::{ca_warnings, indicates_machine_removed, is_rejected_by_members};
@@ -19,15 +18,13 @@ use crate::reboot::RebootError;
 use crate::reboot::member_probe::probe_members;
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
+use crate::status::ClusterView;
 use crate::status::members::member_name;
 use crate::status::problems::{MemberHealth, StoreHealth};
-use crate::status::{ALL_RECORDS, ClusterView};
 
 /// Fetches the status report. If one part cannot be read, the report contains the error in its place.
 pub async fn fetch_report(client: &Client, group: &RebootGroup) -> StatusReport {
-    let cluster = async {
-        Ok(MachinesAndUnits::new(ClusterView::new(Snapshot::load_permitted(client, ALL_RECORDS).await?)))
-    };
+    let cluster = async { Ok(MachinesAndUnits::new(ClusterView::load_all(client).await?)) };
     let heartbeats = async { list_heartbeats(client, None).await.map(|listing| listing.heartbeats) };
     let reboots = async {
         let (names, _) = child_names(client, REBOOT_DIR)

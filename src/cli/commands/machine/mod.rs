@@ -125,7 +125,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
 }
 
 async fn list_machines(client: &Client, settings: &ClientSettings, format: Format) -> Result<(), Failure> {
-    let view = ClusterView::load(client).await?;
+    let view = ClusterView::load_all(client).await?;
     match format {
         Format::Json => {
             jsonln!(serde_json::to_string_pretty(&machines_to_json(&view))?);

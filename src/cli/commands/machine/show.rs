@@ -26,7 +26,7 @@ pub(super) async fn print_machine_status(
     format: Format,
 ) -> Result<(), Failure> {
     let machines = resolve_machines(client, names).await?;
-    let view = ClusterView::load(client).await?;
+    let view = ClusterView::load_all(client).await?;
     let claimed = claimed_amounts(&view);
     let usage = fetch_usage(settings, &view, machines.iter().map(|(id, _)| id)).await;
     if format == Format::Json {

@@ -424,7 +424,7 @@ mod tests {
         let report = report(cluster(299, 1000));
         let text = render_screen(&report, Timestamp::UNIX_EPOCH, PLAIN());
         for part in [
-            "Degraded\n  gone is unreachable; run `muster why gone`\n  u1000.service has failed on m1: result exit-code; run",
+            "Degraded\n  gone is unreachable; run `muster machine status gone`\n  u1000.service has failed on m1: result exit-code; run",
             "Machines: 300\n  299 present, 1 unreachable\n",
             "Units: 1000\n  999 active, 1 failed\n",
             "result: exit-code",

@@ -55,7 +55,7 @@ pub(super) async fn list_units(
     if watch {
         return watch_unit_list(client, filter, format).await;
     }
-    let view = ClusterView::load(client).await?;
+    let view = ClusterView::load_all(client).await?;
     let rows = filter.rows(&view);
     let match_result = filter.require_matches(&rows);
     if match_result.is_ok() || !rows.is_empty() {

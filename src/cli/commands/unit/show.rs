@@ -12,7 +12,6 @@ use crate::cli::terminal::this_machine;
 use crate::cli::{Failure, Format};
 use crate::client::{AgentClient, Client};
 use crate::clock::wall_time;
-use crate::cluster::Snapshot;
 use crate::config::ClientSettings;
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::failure::FailureHistory;
@@ -24,7 +23,7 @@ use crate::ops;
 use crate::status::conditions::condition_state;
 use crate::status::problems::{ProblemKind, unit_problems};
 use crate::status::update_status::UpdateStatus;
-use crate::status::{ALL_RECORDS, ClusterView, job_status};
+use crate::status::{ClusterView, job_status};
 
 pub(super) async fn print_unit_files(client: &Client, arguments: &[String]) -> Result<(), Failure> {
     let units = names::resolve_units(client, arguments).await?;
@@ -56,7 +55,7 @@ pub(super) async fn print_unit_status(
     format: Format,
 ) -> Result<(), Failure> {
     let units = names::resolve_units(client, arguments).await?;
-    let view = ClusterView::new(Snapshot::load_permitted(client, ALL_RECORDS).await?);
+    let view = ClusterView::load_all(client).await?;
     let (units, unknown): (Vec<UnitName>, Vec<UnitName>) =
         units.into_iter().partition(|unit| is_cluster_unit(&view, unit) || is_adopted_only(&view, unit));
     let unknown = unknown.iter().map(source::unknown_unit_error).collect();
