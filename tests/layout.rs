@@ -50,6 +50,7 @@ const PURE_MODULES: &[&str] = &[
     "ops/unit/change",
     "status/problems/",
     "timeline/explain",
+    "timeline/fold",
     "timeline/interpret/",
 ];
 

@@ -3,6 +3,7 @@
 //! - [`assignments`] and [`steps`] are pure functions that decide what to do; [`driver`] does it.
 //! - [`presence`] keeps the machine registered and publishes unit states.
 //! - [`lease_guard`], [`start_permission`] and [`stop_deadline`] keep `OnPartition=stop` units from running twice.
+//! - [`events`] keeps the starts and ends of units for the timeline.
 //! - `heartbeats` sends unit heartbeats and observes adopted units.
 //! - `executions` runs `muster run` commands, and [`api`] serves HTTP.
 //!
@@ -11,6 +12,7 @@
 pub mod api;
 pub mod assignments;
 pub mod driver;
+pub mod events;
 mod executions;
 pub mod fencing;
 pub mod finished_updates;
@@ -43,6 +45,7 @@ use crate::schedule::{Scheduler, StoreReachability};
 use crate::systemd::{Systemd, notify};
 
 use driver::{DriverContext, HealthReports, UnitDriver};
+use events::UnitEventLog;
 use executions::RunExecutor;
 use heartbeats::{AdoptedUnitObserver, UnitHeartbeatSender};
 pub use metrics::AgentMetrics;
@@ -99,6 +102,7 @@ async fn run_services(
     let (saved, saved_sender, _saver) = open_saved_units(settings, &info);
     let (losses, lost) = watch::channel(HealthReports::default());
     let files = AgentFiles::open(&settings.run_directory, &settings.systemd_directory)?;
+    let events = UnitEventLog::open(&settings.run_directory);
     let context = DriverContext {
         client: client.clone(),
         systemd,
@@ -109,6 +113,7 @@ async fn run_services(
         assignments: Mirror::open(&client, &model::assignments_dir(&info.id)),
         saved_units: saved_sender,
         states,
+        events: events.clone(),
         id_claim: id_claim.clone(),
         health_reports: lost,
         metrics: metrics.clone(),
@@ -145,7 +150,7 @@ async fn run_services(
         tokio::join!(units, Box::pin(executor.run(shutdown.clone())), scheduling);
     };
     let keep_presence = async {
-        let outcome = presence.run(directory, shutdown.clone()).await;
+        let outcome = presence.run(directory, events, shutdown.clone()).await;
         notify::stopping();
         shutdown.cancel();
         outcome
@@ -185,7 +190,8 @@ async fn wait_for_registration(
     saved: &SavedUnits,
     reachability: &Mutex<StoreReachability>,
 ) -> bool {
-    if let Ok(is_registered) = timeout(OFFLINE_START_DELAY, id_claim.wait_for_registration()).await {
+    let registration = timeout(OFFLINE_START_DELAY, id_claim.wait_for_registration());
+    if let Ok(is_registered) = Box::pin(driver.observe_until(registration)).await {
         return is_registered;
     }
     let is_unreachable =
@@ -193,5 +199,5 @@ async fn wait_for_registration(
     if is_unreachable {
         return Box::pin(driver.start_saved_units(saved, id_claim.wait_for_registration())).await;
     }
-    id_claim.wait_for_registration().await
+    Box::pin(driver.observe_until(id_claim.wait_for_registration())).await
 }

@@ -108,6 +108,8 @@ pub struct Client {
     /// Idle time after which a watch replaces its long-poll request with a new one. Normally the server ends the idle
     /// request after this time. The client waits slightly longer before it ends the request itself.
     poll_renewal_interval: Duration,
+    /// Whether [`Self::read_tree`] accepts a member's own copy.
+    allows_stale_trees: bool,
     /// Back end for the v3 API; `None` if the client uses the v2 API.
     v3_backend: Option<Arc<V3Backend>>,
 }
@@ -176,6 +178,7 @@ impl Client {
             user_name,
             denial_log_throttle: Arc::default(),
             batch_unsupported: Arc::default(),
+            allows_stale_trees: false,
             timeout: settings.request_timeout,
             attempt_timeout: settings.request_timeout,
             poll_renewal_interval: watch::POLL_RENEWAL_INTERVAL,
@@ -217,6 +220,11 @@ impl Client {
         Ok(Self { http, watch_http, v3_backend: v3_backend.transpose()?, ..self.clone() })
     }
 
+    /// Returns a clone whose [`Self::read_tree`] works without a quorum. Its results are for display only.
+    pub fn with_stale_reads(&self) -> Self {
+        Self { allows_stale_trees: true, ..self.clone() }
+    }
+
     /// Returns a clone that uses only `endpoint`.
     pub fn with_endpoint(&self, endpoint: Url) -> Self {
         let endpoints = Arc::new(Endpoints::new(vec![endpoint]));
@@ -228,7 +236,8 @@ impl Client {
     /// Reads all keys below `directory` and their values, with a recursive quorum read. A missing directory gives an
     /// empty result.
     pub async fn read_tree(&self, directory: &str) -> Result<DirectoryTree, ClientError> {
-        let options = GetOptions { recursive: true, ..GetOptions::linearizable() };
+        let options =
+            GetOptions { recursive: true, quorum: Some(!self.allows_stale_trees), ..GetOptions::default() };
         match self.backend().read(directory, &options, TtlRequirement::Unused).await {
             Ok(response) => Ok(watch::tree_from_response(&response)),
             Err(error) if error.is_not_found() => Ok(DirectoryTree::default()),

@@ -30,6 +30,8 @@ pub async fn show_timeline(call: &ApiCall, client: &Client) -> ApiResult {
         until: call.optional_param("until")?,
         unit: call.optional_param::<UnitName>("unit")?.map(|unit| unit.to_string()),
         machine: call.optional_param::<MachineId>("machine")?.map(|id| id.to_string()),
+        severity: call.optional_param("severity")?,
+        fold: call.optional_param("fold")?.unwrap_or_default(),
         limit: Some(limit),
     };
     let timeline = timeline::fetch(client, &query).await?;

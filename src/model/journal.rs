@@ -19,13 +19,16 @@ pub const MAX_WAIT_SECONDS: u64 = 60;
 /// Journal topic for the whole cluster. An entry that has any other topic also has this one.
 pub const CLUSTER_TOPIC: &str = "cluster";
 
+/// Journal topic for elections, and for the outages of members and of the quorum.
+pub const STORE_TOPIC: &str = "store";
+
 /// Place of an entry in the journal, written `INDEX` or `INDEX.TERM`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct JournalPosition {
     pub index: u64,
-    /// Raft term if the entry records a leader election, otherwise 0. An election has no store index of its own, so it
-    /// is ordered after the change at `index`.
+    /// Orders the [local](JournalChange::is_local) entries that follow the change at `index`; 0 for that change. For an
+    /// election it is at least the Raft term.
     pub term: u64,
 }
 
@@ -146,13 +149,6 @@ pub struct JournalEntry {
     pub change: JournalChange,
 }
 
-impl JournalEntry {
-    pub fn position(&self) -> JournalPosition {
-        let term = if let JournalChange::Leader { term, .. } = self.change { term } else { 0 };
-        JournalPosition { index: self.index, term }
-    }
-}
-
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum JournalChange {
@@ -163,9 +159,11 @@ pub enum JournalChange {
         member: String,
         term: u64,
     },
-    /// The member list changed.
+    /// The member list changed, or the store node made an `observation`. Release 0.2 reads only the text.
     Member {
         text: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        observation: Option<MemberObservation>,
     },
     /// Users, roles or the access control setting changed.
     Access {
@@ -176,6 +174,23 @@ pub enum JournalChange {
         after_index: u64,
         reason: String,
     },
+}
+
+impl JournalChange {
+    /// Returns whether the entry comes from the store node itself. It then shares the index of the preceding change.
+    pub fn is_local(&self) -> bool {
+        matches!(self, Self::Leader { .. } | Self::Member { observation: Some(_), .. })
+    }
+}
+
+/// The beginning or end of an outage, as one store node sees it. The strings are member names.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MemberObservation {
+    Unreachable(String),
+    Reachable(String),
+    QuorumLost,
+    QuorumRestored,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,8 +12,8 @@ use tokio::sync::{Notify, broadcast};
 use super::journal::LoggedEvent;
 use super::transient::{TransientCommand, TransientUnitOutcome};
 use super::{
-    BusError, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, UNIT_CHANGE_CHANNEL_CAPACITY,
-    UnitChange, UnitLookupResult, UnitStatus,
+    BusError, Invocation, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState,
+    UNIT_CHANGE_CHANNEL_CAPACITY, UnitChange, UnitLookupResult, UnitStatus,
 };
 use crate::ids::UnitName;
 use crate::model::ActiveState;
@@ -204,7 +204,12 @@ impl FakeSystemdState {
             _ => ("dead", "success"),
         };
         let since_us = self.units.get(unit).map_or(self.epoch_us, |status| status.since_us) + 1_000_000;
+        let invocation = match active.is_running() {
+            true => Invocation { id: self.next_pid.to_string(), activated_us: since_us },
+            false => Invocation::default(),
+        };
         let status = UnitStatus {
+            invocation: Some(invocation),
             load: if self.linked.contains_key(unit) { "loaded" } else { "not-found" }.into(),
             active,
             sub: sub.into(),

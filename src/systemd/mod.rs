@@ -117,6 +117,17 @@ pub struct UnitStatus {
     /// Path of the unit file; empty if there is none.
     pub fragment_path: String,
     pub drop_ins: Vec<String>,
+    /// `None` in a brief status, and if the unit changed its state while the status was read.
+    pub invocation: Option<Invocation>,
+}
+
+/// Identifies a unit's current or last run. Both fields are empty if the unit has not run since it was loaded.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Invocation {
+    /// `InvocationID`, which systemd renews at the beginning of each start.
+    pub id: String,
+    /// Time at which the unit last became active, in Unix microseconds. It may belong to an earlier run.
+    pub activated_us: u64,
 }
 
 impl UnitStatus {
@@ -137,6 +148,7 @@ impl UnitStatus {
             failed_condition: String::new(),
             fragment_path: String::new(),
             drop_ins: Vec::new(),
+            invocation: None,
         }
     }
 

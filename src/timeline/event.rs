@@ -21,7 +21,7 @@ pub struct TimelineEvent {
     /// Machine id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
-    /// Host name of `machine`, if the cluster has ever known it.
+    /// Host name of `machine`, if the cluster has ever known it. For `MemberDown` and `MemberUp`, the member's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
     /// Id of the machine that a moved, preempted or pending unit has left.
@@ -41,6 +41,26 @@ pub struct TimelineEvent {
     pub condition: Option<String>,
     /// Human-readable one-line description, without the time and the user.
     pub text: String,
+    /// Time at which the event happened, if the machine could report it only later. `text` then ends with the delay.
+    #[serde(default, with = "rfc3339::optional", skip_serializing_if = "Option::is_none")]
+    pub occurred: Option<Timestamp>,
+    /// Set if this event is the newest of a folded series.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repeats: Option<Repeats>,
+}
+
+impl TimelineEvent {
+    pub(super) fn true_time(&self) -> Timestamp {
+        self.occurred.unwrap_or(self.time)
+    }
+}
+
+/// The length of a series of equal events, and the time of its first one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Repeats {
+    pub count: usize,
+    #[serde(with = "rfc3339")]
+    pub since: Timestamp,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +87,18 @@ pub enum EventKind {
     UnitFailed,
     /// The unit's machine became unreachable, so the unit's state is unknown.
     UnitLost,
+    /// A machine reports a state whose beginning it has not just seen, such as "still runs".
+    UnitReported,
+    /// An error of the agent or an unmet `Condition…=` keeps the unit from running.
+    UnitBlocked,
+    /// The unit has kept running on an unreachable machine while its replacement ran.
+    UnitDuplicated,
+    UnitUnhealthy,
+    UnitHealthy,
+    /// The unit is in a crash loop.
+    UnitRestarting,
+    /// The scheduler has ordered a run of a job because of its schedule, or as a retry.
+    JobTriggered,
     UpdateStarted,
     UpdateProgress,
     UpdateDone,
@@ -98,6 +130,10 @@ pub enum EventKind {
     SchedulerElected,
     LeaderElected,
     MemberChanged,
+    MemberDown,
+    MemberUp,
+    QuorumLost,
+    QuorumRestored,
     AccessChanged,
     /// A change to any other record below `/muster`, for example to a budget.
     RecordChanged,
@@ -111,6 +147,19 @@ pub enum Severity {
     Info,
     Warning,
     Error,
+}
+
+impl std::str::FromStr for Severity {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.to_ascii_lowercase().as_str() {
+            "info" => Ok(Self::Info),
+            "warning" => Ok(Self::Warning),
+            "error" => Ok(Self::Error),
+            _ => Err("expected info, warning or error"),
+        }
+    }
 }
 
 /// State of a unit or a machine, as shown in the dashboard's timeline bars.
@@ -143,6 +192,10 @@ pub struct TimelineQuery {
     pub unit: Option<String>,
     /// Full machine id.
     pub machine: Option<String>,
+    /// Lowest severity to select. Gaps are always selected.
+    pub severity: Option<Severity>,
+    /// Whether to fold repeated events before `limit` applies. A `TimelineFeed` never folds.
+    pub fold: bool,
     /// Maximum number of events to return; the newest are kept. `None` means [`MAX_EVENTS`].
     pub limit: Option<usize>,
 }

@@ -6,10 +6,13 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::explain::explain;
-use super::fetch::reconstruct_gap_changes;
+use super::fetch_explanation::reconstruct_gap_changes;
 use super::interpret::JournalInterpreter;
 use super::{EventKind, ExplanationSubject, Severity, State, TimelineEvent};
 use crate::model::journal::{JournalChange, JournalEntry, JournalKeyChange};
+
+#[path = "repeated_reports_test.rs"]
+mod repeated_reports;
 
 const WEB: &str = "web.service";
 
@@ -156,6 +159,10 @@ impl Scenario {
 
 const PLACED_CAUSE: &str = "web.service was placed on m2: least loaded (0)";
 const START_REQUEST_CAUSE: &str = "web.service was told to start, asked for by ann";
+const UNANNOUNCED_LOSS: [&str; 2] = [
+    "m2 is unreachable",
+    "the agent of m2 stopped renewing its registration, without announcing a stop or reboot",
+];
 const REBOOT_CAUSES: [&str; 2] =
     ["m2 began to reboot: new kernel", "m2 was told to reboot: new kernel, asked for by ann"];
 
@@ -182,7 +189,7 @@ fn machine_lost() {
     scenario.place(WEB, Some("m3"), "machine 22222222 is absent; least loaded (0)").start(WEB, "m3");
     let moved = "web.service moved from m2 to m3: m2 is absent; least loaded (0)";
     assert_eq!(scenario.explain_lines(WEB), ["web.service runs on m3", moved, lost]);
-    assert_eq!(scenario.explain_lines("m2"), ["m2 is unreachable", lost]);
+    assert_eq!(scenario.explain_lines("m2")[..2], UNANNOUNCED_LOSS);
     assert_eq!(scenario.boot("m2").explain_lines("m2"), ["m2 is up", "m2 came online", lost]);
 }
 
@@ -193,7 +200,7 @@ fn reboot_asked_for_by_a_user() {
     scenario.place(WEB, Some("m3"), "machine 22222222 is absent; least loaded (0)").start(WEB, "m3");
     assert_eq!(
         scenario.explain_lines(WEB)[2..],
-        ["m2 went offline for its reboot", REBOOT_CAUSES[0], REBOOT_CAUSES[1]]
+        ["m2 is unreachable during its reboot", REBOOT_CAUSES[0], REBOOT_CAUSES[1]]
     );
     assert_eq!(scenario.explain_lines("m2"), ["m2 is rebooting", REBOOT_CAUSES[0], REBOOT_CAUSES[1]]);
     scenario
@@ -208,8 +215,8 @@ fn reboot_asked_for_by_a_user() {
     assert!(events.iter().any(|event| event.text == "m2 took the reboot lock (holders: m2)"));
     assert!(events.iter().all(|event| event.severity != Severity::Error));
     assert_eq!(
-        scenario.expire_machine("m2").explain_lines("m2"),
-        ["m2 is unreachable", "m2 became unreachable"],
+        scenario.expire_machine("m2").explain_lines("m2")[..2],
+        UNANNOUNCED_LOSS,
         "the reboot is over"
     );
 }
@@ -303,7 +310,7 @@ fn preemption() {
 fn failure_after_a_move_names_the_new_unit_file() {
     let mut scenario = Scenario::with_running_unit();
     let record = json!({"hash": "b", "desired": "launched", "history": [{"revision": 2}]});
-    scenario.set_as("bob", "units/web.service", record).crash(WEB, "m2", 3);
+    scenario.set_as("bob", "units/web.service", record).start(WEB, "m2").crash(WEB, "m2", 3);
     let change = "web.service got a new unit file (revision 2), asked for by bob";
     assert_eq!(scenario.explain_lines(WEB).last().unwrap(), change);
     scenario

@@ -236,11 +236,16 @@ impl<M: Machine> Contract<M> {
 
     async fn a_crashed_service_restarts(&self) {
         self.launch("eager", &format!("{DAEMON}; Restart=always")).await;
-        let first = self.expect("eager", "active running success").await.main_pid;
+        let first = self.expect("eager", "active running success").await;
         self.tell("eager", "1").await;
-        self.until("eager", "a new process", |it| it.active.is_running() && it.main_pid != first).await;
+        let second = self
+            .until("eager", "a new process", |it| it.active.is_running() && it.main_pid != first.main_pid)
+            .await;
+        let [first, second] = [first, second].map(|it| it.invocation.expect("an invocation"));
+        assert!(first.id != second.id && first.activated_us < second.activated_us);
         assert_eq!(result(self.stop("eager")).await, JobResult::Done);
-        self.expect("eager", "inactive dead success").await;
+        self.systemd.reload().await.expect("a daemon-reload");
+        assert_eq!(self.expect("eager", "inactive dead success").await.invocation, Some(second));
 
         self.launch("patient", &format!("{DAEMON}; Restart=always; RestartSec=1h")).await;
         self.tell("patient", "1").await;

@@ -12,6 +12,7 @@ fn why_and_timeline_tell_what_was_done() {
     step!(crash_stop_and_unplaceable_unit(one));
     step!(cordon_and_drain(one));
     step!(requested_reboot(one, lab.machine(2)));
+    step!(failing_job_and_crash_loop(one));
     step!(lost_machine(one, lab.machine(3)));
     let timeline = one.ok(&["muster", "timeline", "--since", "1h"]);
     let expected = [
@@ -85,5 +86,22 @@ fn requested_reboot(one: Machine<'_>, two: Machine<'_>) {
 fn lost_machine(one: Machine<'_>, three: Machine<'_>) {
     three.kill();
     expect_why(one, "web", &["runs on m2", "moved from m3 to m2", "m3 became unreachable"]);
-    expect_why(one, "m3", &["m3 is unreachable"]);
+    expect_why(one, "m3", &["m3 is unreachable", "stopped renewing", "store member m3 is unreachable from"]);
+}
+
+fn failing_job_and_crash_loop(one: Machine<'_>) {
+    start(one, "job", "[Service]\nType=oneshot\nExecStart=/bin/false\n[X-Muster]\nSchedule=*:*:0/4");
+    start(one, "loop", "[Service]\nExecStart=/bin/sh -c 'sleep 1; exit 3'\nRestart=always\nRestartSec=2");
+    one.run(&["muster", "unit", "run-now", "job"]);
+    for (unit, line) in [("job", "exit status 1 ("), ("loop", "exit status 3 (")] {
+        wait_for("folded failures", TIMEOUT, || {
+            let errors = one.ok(&["muster", "timeline", "--unit", unit, "--severity", "error"]);
+            assert!(!errors.contains("was placed"), "{errors}");
+            contains_in_order(&errors, &[line, "times since"])
+        });
+    }
+    expect_why(one, "job", &["is failed", "exit status 1", "its schedule says so"]);
+    let of_job = one.ok(&["muster", "timeline", "--unit", "job", "--no-fold"]);
+    assert!(!of_job.contains("finished") && !of_job.contains("times since"), "{of_job}");
+    one.ok(&["muster", "unit", "destroy", "job", "loop"]);
 }

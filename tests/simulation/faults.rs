@@ -101,7 +101,9 @@ impl FaultState {
 impl World {
     /// Records a call, and returns the fault that strikes it.
     pub fn intercept(&mut self, call: String) -> Option<CallFault> {
-        self.faults.record_and_trigger(EventKind::Call, call)
+        self.faults
+            .record_and_trigger(EventKind::Call, call)
+            .inspect(|_| self.history.timeline.note_late_reports(now()))
     }
 
     /// Records that something has happened on a machine.
@@ -142,6 +144,12 @@ impl World {
         record(EventKind::Change, format!("FAULT m{number} {fault:?}"));
         let (machine, end) = (&mut self.machines[number], self.faults.last_for(fault.duration()));
         after(fault.duration(), Self::update_topology);
+        if matches!(fault, Fault::Freeze(Role::Agent, _) | Fault::DelaySignals(_)) {
+            self.history.timeline.note_blind_agent(number, fault.duration());
+        }
+        if matches!(fault, Fault::Member(MemberState::Hung, _)) {
+            self.history.timeline.note_late_reports(end);
+        }
         match fault {
             Fault::Kill(role, time) => self.end_daemon(number, role, time),
             Fault::Restart(role) => machine.daemons.get(&role).iter().for_each(|it| it.sigterm.cancel()),

@@ -92,7 +92,8 @@ impl World {
         let rollout =
             self.rollout().filter(|it| !it.is_at_rest() && it.order.desired != DesiredRolloutState::Paused);
         ensure!(rollout.is_none(), "L3: the patch rollout is at {rollout:?}");
-        self.check_nothing_pending()
+        self.check_nothing_pending()?;
+        self.history.timeline.check_complete(now())
     }
 
     pub fn settings(&self, number: usize) -> MachineSettings {

@@ -160,6 +160,7 @@ impl World {
     pub fn power_off(&mut self, number: usize, downtime: Duration, is_soft: bool) {
         self.announce(number, "is off".into());
         self.history.note_power_off(number);
+        self.history.timeline.note_power_off(number);
         let machine = &mut self.machines[number];
         let of_units =
             std::mem::take(&mut machine.manager.units).into_values().filter_map(|unit| unit.process);

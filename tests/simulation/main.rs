@@ -36,6 +36,8 @@ mod services;
 mod store;
 mod sweeps;
 mod systemd;
+mod timeline;
+mod timeline_scenarios;
 mod workloads;
 mod world;
 

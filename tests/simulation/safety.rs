@@ -52,6 +52,7 @@ pub struct CopyHistory {
 #[derive(Default)]
 pub struct History {
     pub flag_changes: crate::conditions::FlagChanges,
+    pub timeline: crate::timeline::TimelineCheck,
     /// Time and generation of each start.
     pub starts: BTreeMap<UnitName, Vec<(Duration, u64)>>,
     pub copies: BTreeMap<(usize, UnitName), CopyHistory>,

@@ -116,6 +116,7 @@ fn expire_keys(world: &mut World) {
     if world.store.leader.is_some() && world.store.keyspace.next_expiry().is_some_and(|due| due <= clock) {
         world.commit(&Command::Expire, None).expect("expiry cannot fail");
     }
+    world.check_timeline_delays();
     after(EXPIRY_INTERVAL, expire_keys);
 }
 
@@ -130,7 +131,8 @@ impl World {
         let mut changes = Vec::new();
         let result = self.store.keyspace.apply(command, at, &mut changes);
         self.store.replicate();
-        for event in changes.iter().map(|change| &change.event).filter(|event| !event.is_ttl_refresh) {
+        for change in changes.iter().filter(|change| !change.event.is_ttl_refresh) {
+            let event = &change.event;
             let path = event.key().as_bytes();
             let is_affected =
                 |key: &Key| key.as_bytes().starts_with(path) || path.starts_with(key.as_bytes());
@@ -146,6 +148,7 @@ impl World {
             );
             let before = event.prev.as_ref().map(|prev| String::from_utf8_lossy(prev.node.value()));
             self.check_write(&key, before.as_deref());
+            self.check_timeline(change, writer);
         }
         result
     }

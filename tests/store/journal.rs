@@ -68,6 +68,30 @@ fn history_and_past_values_survive_restarts() {
 }
 
 #[test]
+fn an_outage_is_in_the_timeline_and_why_works_during_it() {
+    let mut cluster = Cluster::start(3, &[]);
+    let [one, two, three] = &mut cluster.nodes[..] else { panic!("three nodes") };
+    let expect =
+        |node: &Node, line: &str, text: &str| wait_for(text, TIMEOUT, || printed(node, line).contains(text));
+    wait_for("all names", TIMEOUT, || printed(one, "timeline").matches(") started").count() >= 3);
+    put(one, "/muster/units/web.service", r#"{"desired":"launched"}"#);
+    three.kill();
+    expect(one, "timeline --severity error", &format!("{} is unreachable from {}", three.name(), one.name()));
+    two.kill();
+    expect(one, "timeline --severity error", "lost the quorum");
+    assert!(!printed(one, "timeline --severity WARNING").contains("was submitted"));
+    let why = printed(one, "why web");
+    assert!(why.contains("was told to start") && why.contains("last known state"), "{why}");
+    three.start();
+    expect(one, "timeline", "has a quorum again");
+    expect(one, "timeline", &format!("{} is reachable from", three.name()));
+    one.terminate();
+    one.start();
+    let timeline = printed(one, "timeline");
+    assert!(timeline.contains("lost the quorum") && !timeline.contains("misses"), "{timeline}");
+}
+
+#[test]
 fn a_directory_exists_from_its_first_key_until_its_removal() {
     let cluster = Cluster::start(1, &[]);
     let node = &cluster.nodes[0];
@@ -204,6 +228,19 @@ async fn every_member_names_the_user_and_shows_only_what_the_caller_may_read() {
     wait_for("the other member", TIMEOUT, || {
         history(two, "/app -r -u root:pw", "user") == ["ann", "root", "root"]
     });
+    // The scheduler has recorded no author, as when the journal is slow.
+    printed(one, "-u ann:pw kv set /app/a2 1");
+    for conditions in
+        [r#"{"waits_for":{"condition":"key:/app/a2"}}"#, r#"{"permit":{},"cause":"key\u0020/app/a2"}"#]
+    {
+        printed(
+            one,
+            &format!(
+                r#"-u root:pw kv set /muster/schedule/y.service {{"machine":"m","conditions":{conditions}}}"#
+            ),
+        );
+    }
+    assert!(printed(one, "-u root:pw timeline --unit y").contains("may start on m: key /app/a2 (by ann)"));
     assert_eq!(history(two, "/app/a -u ann:pw", "value"), ["1", "2"]);
     for line in [
         "-u ann:pw kv history /app/b",

@@ -127,6 +127,7 @@ impl DriverTasks {
         let verb = request.map(|request| units.job_type_for(&unit, request)).filter(|_| start);
         let job_name = describe_job(verb);
         tracing::info!(%unit, action = job_name, "running a systemd job");
+        context.events.set_interrupted(&unit, !start && units[&unit].may_be_running());
         let (number, name) = (self.next_job_number(), unit.clone());
         let (is_guarded, is_offline) = (start && units[&unit].is_guarded(), self.offline_units.is_some());
         let (systemd, files) = (context.systemd.clone(), context.files.clone());
@@ -240,6 +241,9 @@ pub(super) fn handle_job_end(
     };
     let result = ended.result.as_ref().map_or("refused", JobResult::as_str);
     context.metrics.record_job(verb, result, ended.duration);
+    if start && matches!(ended.result, Ok(JobResult::Canceled)) {
+        context.events.set_interrupted(&unit, true);
+    }
     let problem = match &ended.result {
         // The unit keeps running, so its state does not show the failed reload.
         Ok(JobResult::Failed) if verb == "reload" => "reload failed".into(),

@@ -33,6 +33,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::agent::assignments;
+use crate::agent::events::UnitEventLog;
 use crate::agent::fencing::start_permission::clean_up_placeholder_states;
 use crate::agent::handover::PendingMoves;
 use crate::agent::metrics::AgentMetrics;
@@ -47,7 +48,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::options::{UnitOptions, partition};
 use crate::model::tree::DirectoryTree;
 use crate::process;
-use crate::systemd::{Systemd, UnitChange, UnitStatus};
+use crate::systemd::{BusError, Systemd, UnitChange, UnitStatus};
 use crate::util::error_chain::format_error_chain;
 use crate::util::log_throttle::LogThrottle;
 use dependents::DependentTracker;
@@ -81,6 +82,7 @@ pub struct DriverContext {
     pub saved_units: watch::Sender<SavedUnits>,
     /// Channel that passes the current unit states to the task that writes them to the store.
     pub states: watch::Sender<UnitStates>,
+    pub events: UnitEventLog,
     /// Tells whether this machine still owns its machine id in the store. The driver applies assignments only while it
     /// does.
     pub id_claim: MachineIdClaim,
@@ -308,13 +310,14 @@ impl UnitDriver {
             // If systemd is unreachable, the status query below reports it.
             self.unit_search_path = systemd.unit_search_path().await.unwrap_or_default();
         }
-        let result = tokio::try_join!(systemd.status(&staying), systemd.brief_status(&removing));
+        let result = tokio::try_join!(systemd.status(&staying), status_for_removal(systemd, &removing));
         match result {
             Ok((staying, removing)) => {
                 self.units.iter_mut().for_each(|(_, slot)| slot.is_status_stale = false);
                 self.update_drift(&staying);
                 for status in staying.into_iter().chain(removing) {
                     let slot = self.units.slot(&status.name);
+                    self.context.events.observe(&status, slot.managed.is_some(), slot.completed().is_some());
                     slot.status = Some(status);
                 }
                 None
@@ -359,4 +362,14 @@ impl UnitDriver {
             }
         }
     }
+}
+
+/// Returns the brief status of each unit, and the full one of a failed unit, which has the cause of the failure.
+async fn status_for_removal(systemd: &Systemd, units: &[UnitName]) -> Result<Vec<UnitStatus>, BusError> {
+    let mut statuses = systemd.brief_status(units).await?;
+    let failed: Vec<_> = statuses.extract_if(.., |it| it.active.is_failed()).map(|it| it.name).collect();
+    if !failed.is_empty() {
+        statuses.extend(systemd.status(&failed).await?);
+    }
+    Ok(statuses)
 }

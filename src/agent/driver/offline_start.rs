@@ -16,6 +16,22 @@ use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
 use crate::model::unitfile;
 
 impl UnitDriver {
+    /// Keeps the unit states current until `until` resolves, without starting or stopping anything. Otherwise the
+    /// registration would publish the states of the time when the agent started.
+    pub async fn observe_until<T>(&mut self, until: impl Future<Output = T>) -> T {
+        let (mut until, mut retry_at) = (pin!(until), None);
+        loop {
+            let wake = self.finish_round(retry_at);
+            tokio::select! {
+                output = &mut until => return output,
+                () = self.wait_for_changes(wake) => {}
+            }
+            self.units.expire_retry_delays(Instant::now());
+            retry_at = self.refresh_statuses(None).await;
+            self.handle_lease_loss().await;
+        }
+    }
+
     /// Starts the units that were running before the reboot, and leaves all other units alone. Does not contact the
     /// store. Keeps reconciling until `until` resolves, because starts may wait for each other or need a retry.
     pub async fn start_saved_units<T>(&mut self, saved: &SavedUnits, until: impl Future<Output = T>) -> T {
@@ -25,7 +41,7 @@ impl UnitDriver {
         };
         let mut desired: BTreeMap<_, _> = saved.units.iter().filter_map(to_start).collect();
         if desired.is_empty() {
-            return until.await;
+            return Box::pin(self.observe_until(until)).await;
         }
         tracing::warn!(
             units = desired.len(),

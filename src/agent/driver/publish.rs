@@ -3,6 +3,8 @@
 use tokio::time::Instant;
 
 use super::UnitDriver;
+use super::unit_table::UnitSlot;
+use crate::agent::events::ReportStage;
 use crate::agent::presence::UnitStates;
 use crate::agent::report;
 use crate::agent::units::files::CompletedRequest;
@@ -43,19 +45,10 @@ impl UnitDriver {
     pub(super) fn publish_states(&self) {
         let before = self.context.states.borrow().clone();
         let state = |(unit, status): (&UnitName, &UnitStatus)| {
-            // Keep the previous state while the status is stale or the failure output is still being read.
-            let output = self.units[unit].exit_output.as_ref();
-            let is_pending =
-                self.units[unit].is_status_stale || output.is_some_and(|(_, lines)| lines.is_none());
-            // Also keep the old state if the unit is already active or not loaded while its start job runs. Until the
-            // job's result is recorded, a new state would carry the generation numbers of the previous request.
-            let starts = self.units[unit].is_starting();
-            let awaits_job = starts && (status.active == ActiveState::Active || status.load == "not-found");
-            match before.get(unit) {
-                Some(before) if is_pending || awaits_job => return Some((unit.clone(), before.clone())),
-                None if is_pending || awaits_job => return None,
-                _ => {}
+            if keeps_previous_state(&self.units[unit]) {
+                return Some((unit.clone(), before.get(unit)?.clone()));
             }
+            let (output, starts) = (self.units[unit].exit_output.as_ref(), self.units[unit].is_starting());
             let installed = self.units[unit].managed.as_ref();
             // Report a stopped dependent as not yet started, or the scheduler would take it for failed or finished.
             let waiting = self.dependents.stopped_dependent_message(&self.units, status);
@@ -119,15 +112,31 @@ impl UnitDriver {
     }
 
     fn send_states(&self, states: UnitStates) {
+        let has_new_events = self.context.events.release(|unit| match &self.units[unit] {
+            slot if !slot.is_watched() => ReportStage::Forgotten,
+            slot if slot.managed.is_none() => ReportStage::NotInstalled,
+            slot if keeps_previous_state(slot) => ReportStage::Outdated,
+            _ => ReportStage::Current,
+        });
         self.context.states.send_if_modified(|published| {
             let differs = *published != states;
             if differs {
                 self.context.metrics.update_unit_gauges(&states);
                 *published = states;
             }
-            differs
+            differs || has_new_events
         });
     }
+}
+
+/// Returns whether the unit's status must not be published yet.
+fn keeps_previous_state(slot: &UnitSlot) -> bool {
+    let awaits_output = slot.exit_output.as_ref().is_some_and(|(_, lines)| lines.is_none());
+    // Until the result of a start job is recorded, a new state would carry the generations of the previous request.
+    let awaits_job = |status: &UnitStatus| {
+        slot.is_starting() && (status.active == ActiveState::Active || status.load == "not-found")
+    };
+    slot.is_status_stale || awaits_output || slot.status.as_ref().is_some_and(awaits_job)
 }
 
 /// Returns why systemd has left a unit inactive without an error, or an empty string.

@@ -104,6 +104,10 @@ impl UnitSlot {
         self.status.as_ref().is_some_and(UnitStatus::is_alive)
     }
 
+    pub fn may_be_running(&self) -> bool {
+        self.is_alive() || self.is_starting()
+    }
+
     pub fn is_starting(&self) -> bool {
         self.job.as_ref().is_some_and(|job| job.is_start)
     }

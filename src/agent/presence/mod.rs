@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::agent::events::UnitEventLog;
 use crate::client::{Backoff, Client, ClientError, Mirror, PutOptions};
 use crate::clock::wall_time;
 use crate::cluster::id_claim::{self, DuplicateMachineId, StoredRegistration};
@@ -89,7 +90,12 @@ impl MachinePresence {
     /// # Errors
     /// Fails if another machine has the same id, after recording the conflict in the store. All other errors are
     /// retried.
-    pub async fn run(mut self, directory: Mirror, stop: CancellationToken) -> Result<(), DuplicateMachineId> {
+    pub async fn run(
+        mut self,
+        directory: Mirror,
+        events: UnitEventLog,
+        stop: CancellationToken,
+    ) -> Result<(), DuplicateMachineId> {
         loop {
             let registration = tokio::select! {
                 () = stop.cancelled() => return Ok(()),
@@ -117,6 +123,7 @@ impl MachinePresence {
                 self.store.client.clone(),
                 expiry.clone(),
                 directory.clone(),
+                events.clone(),
                 registration.info_index,
             );
             // Refresh in a separate task, so that publishing unit states cannot delay a refresh.

@@ -3,10 +3,13 @@
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::agent::events::{ReleasedEvents, UnitEventLog};
 use crate::agent::report;
 use crate::client::{Client, DeleteOptions, GetOptions, Mirror, PutOptions, WriteOp};
+use crate::clock::wall_time;
 use crate::ids::MachineId;
 use crate::model::records::machine::MachineInfo;
+use crate::model::records::unit_event::next_state_record;
 use crate::model::tree::{DirectoryTree, VersionedValue};
 use crate::model::{self, MachineKey};
 
@@ -27,6 +30,7 @@ pub(super) struct StatePublisher {
     /// Local copy of the machine's directory. It reveals restores, and writes that took effect after their sender had
     /// given up or died.
     mirror: Mirror,
+    events: UnitEventLog,
     /// The machine's directory as of its `index`; `None` if it must be read again.
     stored: Option<DirectoryTree>,
     /// The machine info that was last written.
@@ -42,13 +46,15 @@ impl StatePublisher {
         client: Client,
         valid_until: watch::Receiver<Instant>,
         mirror: Mirror,
+        events: UnitEventLog,
         info_index: u64,
     ) -> Self {
-        Self { client, valid_until, mirror, stored: None, published_info: None, info_index }
+        Self { client, valid_until, mirror, events, stored: None, published_info: None, info_index }
     }
 
     /// Writes the changed unit states, then the machine info.
     pub async fn publish(&mut self, states: &UnitStates, info: &MachineInfo) -> Result<(), PublishError> {
+        let events = self.events.released();
         let mut stored = match self.stored.take() {
             Some(stored) => self.mirror.read_since(stored.index, DirectoryTree::clone).unwrap_or(stored),
             None => self.client.read_tree(&model::machine_dir(&info.id)).await.map_err(|error| {
@@ -64,7 +70,14 @@ impl StatePublisher {
         {
             self.published_info = None;
         }
-        self.write_states(plan_state_writes(&info.id, states, &stored), &mut stored).await?;
+        self.write_states(plan_state_writes(&info.id, states, &events, &stored), &events, &mut stored)
+            .await?;
+        if events.keys().any(|unit| !states.contains_key(unit)) {
+            // Delete the states that have only carried the last events of removed units.
+            let none = ReleasedEvents::new();
+            self.write_states(plan_state_writes(&info.id, states, &none, &stored), &none, &mut stored)
+                .await?;
+        }
         self.stored = Some(stored);
         self.publish_info(info).await
     }
@@ -72,6 +85,7 @@ impl StatePublisher {
     async fn write_states(
         &self,
         writes: Vec<WriteOp>,
+        events: &ReleasedEvents,
         stored: &mut DirectoryTree,
     ) -> Result<(), PublishError> {
         if !writes.is_empty() && !is_registration_valid(&self.valid_until) {
@@ -83,6 +97,12 @@ impl StatePublisher {
                 PublishError::Retry
             })?;
             stored.index = stored.index.max(modified_index);
+            if let WriteOp::Put(key, _) = &write
+                && let Some((_, MachineKey::Unit(unit))) = model::parse_machine_key(key)
+                && let Some(events) = events.get(&unit)
+            {
+                self.events.confirm(&unit, events);
+            }
             match write {
                 WriteOp::Put(key, put) => stored
                     .files
@@ -150,24 +170,40 @@ fn is_registration_valid(until: &watch::Receiver<Instant>) -> bool {
 
 /// Returns the writes that make the store show `states`. They are conditional, because a member may apply a write long
 /// after it has timed out here, and it must not replace a newer state then.
-fn plan_state_writes(id: &MachineId, states: &UnitStates, stored: &DirectoryTree) -> Vec<WriteOp> {
-    let puts = states.iter().filter_map(|(unit, state)| {
-        let (key, value) = (model::unit_state_key(id, unit), serde_json::to_string(state).ok());
+fn plan_state_writes(
+    id: &MachineId,
+    states: &UnitStates,
+    events: &ReleasedEvents,
+    stored: &DirectoryTree,
+) -> Vec<WriteOp> {
+    let (not_installed, now) = (report::not_installed_state(""), wall_time());
+    let has_placeholder = |unit| {
+        stored
+            .files
+            .get(&model::unit_state_key(id, unit))
+            .is_some_and(|old| report::is_placeholder(&old.value))
+    };
+    let removed = events.keys().filter(|unit| !states.contains_key(*unit) && !has_placeholder(*unit));
+    let puts = states.iter().chain(removed.map(|unit| (unit, &not_installed))).filter_map(|(unit, state)| {
+        let (key, events) =
+            (model::unit_state_key(id, unit), events.get(unit).map_or(&[][..], Vec::as_slice));
         let old = stored.files.get(&key);
+        let value = next_state_record(old.map(|old| old.value.as_str()), state, events, now)?;
         let prev_index = old.map(|old| old.modified_index);
         let put = PutOptions {
-            value,
+            value: Some(value),
             prev_index,
             prev_exist: old.is_none().then_some(false),
             ..Default::default()
         };
-        (old.map(|old| &old.value) != put.value.as_ref()).then_some(WriteOp::Put(key, put))
+        Some(WriteOp::Put(key, put))
     });
     let deletes = stored.files.iter().filter_map(|(key, old)| {
         let (_, MachineKey::Unit(unit)) = model::parse_machine_key(key)? else { return None };
         let delete = DeleteOptions { prev_index: Some(old.modified_index), ..Default::default() };
         // A start check may have written its placeholder after `states` was taken.
-        let is_stale = !states.contains_key(&unit) && !report::is_placeholder(&old.value);
+        let is_stale =
+            !states.contains_key(&unit) && !events.contains_key(&unit) && !report::is_placeholder(&old.value);
         is_stale.then(|| WriteOp::Delete(key.clone(), delete))
     });
     puts.chain(deletes).collect()

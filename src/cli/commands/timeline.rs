@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
@@ -14,8 +15,8 @@ use crate::clock::wall_time;
 use crate::cluster::MachineLookup;
 use crate::status::logs::parse_time;
 use crate::timeline::{
-    self, Explanation, ExplanationSubject, MAX_EVENTS, Severity, TimelineError, TimelineEvent, TimelineFeed,
-    TimelineQuery,
+    self, Explanation, ExplanationReader, ExplanationSubject, MAX_EVENTS, Severity, TimelineError,
+    TimelineEvent, TimelineFeed, TimelineQuery,
 };
 
 /// Number of events shown if neither `--since` nor `--lines` is given.
@@ -27,10 +28,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Show what happened in the cluster, one line per event
 ///
 /// Lists starts, failures, moves, updates, reboots, lost heartbeats, elections, member changes and who changed what, in
-/// the order of the store's log. Times are local.
+/// the order of the store's log. Times are local. A series of equal events takes one line.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "With -o json, each line is one JSON object.\n\n\
-    Examples:\n  muster timeline --since 2h\n  muster timeline --unit web@ --follow\n  \
+    Examples:\n  muster timeline --since 2h --severity warning\n  muster timeline --unit web@ --follow\n  \
     muster timeline --machine m2 --since 02:30 --until 03:30")]
 pub struct TimelineArgs {
     /// Start at this time: a duration such as 2h, or a time such as today, 14:30 or '2026-12-24 18:00'
@@ -48,6 +49,15 @@ pub struct TimelineArgs {
     /// Show only this machine and the units on it
     #[arg(long, value_name = "MACHINE")]
     machine: Option<String>,
+
+    /// Show only events of this severity or a higher one [default: info]
+    #[arg(long, value_name = "LEVEL", ignore_case = true,
+        value_parser = PossibleValuesParser::new(["info", "warning", "error"]).try_map(|it| it.parse::<Severity>()))]
+    severity: Option<Severity>,
+
+    /// Show each repeat of an event on its own line, as -o json always does
+    #[arg(long)]
+    no_fold: bool,
 
     /// Show the last N events, at most 20000 [default: 200, or all with --since]
     #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u64).range(..=MAX_EVENTS as u64))]
@@ -84,11 +94,13 @@ impl TimelineArgs {
         block_on(async {
             let machine = match &self.machine {
                 Some(name) => {
-                    Some(MachineLookup::load(&client, []).await?.find_or_parse_id(name)?.to_string())
+                    let reader = ExplanationReader::connect(&client).await;
+                    Some(MachineLookup::load(reader.client(), []).await?.find_or_parse_id(name)?.to_string())
                 }
                 None => None,
             };
-            let query = TimelineQuery { since, until, unit, machine, limit };
+            let fold = !self.no_fold && context.output != Format::Json;
+            let query = TimelineQuery { since, until, unit, machine, severity: self.severity, fold, limit };
             let past = timeline::fetch(&client, &query).await?;
             if past.truncated && self.lines.is_none() && !self.follow {
                 errln!(
@@ -143,7 +155,9 @@ fn print_events(events: &[TimelineEvent], format: Format) -> Result<(), Failure>
         }
         let by = event.user.as_ref().map(|user| format!(" (by {user})")).unwrap_or_default();
         let index = if format == Format::Extended { format!("{:>8}  ", event.index) } else { String::new() };
-        let text = format!("{}{by}", event.text).replace(char::is_control, "\u{fffd}");
+        let repeats = event.repeats.map(|it| format!(" ({} times since {})", it.count, local_time(it.since)));
+        let text = format!("{}{by}{}", event.text, repeats.unwrap_or_default())
+            .replace(char::is_control, "\u{fffd}");
         let text = match event.severity {
             Severity::Info => text,
             Severity::Warning => colours.paint(&text, Colour::Yellow),
@@ -169,11 +183,11 @@ impl WhyArgs {
     /// Explains the state of the machine or unit given on the command line. Looks for an exact machine name or ID
     /// first, then for a unit, and last for a prefix of a machine name or ID.
     async fn explain(&self, client: &Client) -> Result<Explanation, Failure> {
-        let machines = MachineLookup::load(client, []).await?;
+        let reader = ExplanationReader::connect(client).await;
+        let machines = MachineLookup::load(reader.client(), []).await?;
         let is_machine = machines.names_and_ids().any(|name| name == self.name);
         if !is_machine && let Ok(unit) = unit_name(&self.name) {
-            let explanation =
-                timeline::fetch_explanation(client, &ExplanationSubject::Unit(unit.to_string())).await?;
+            let explanation = reader.explain(&ExplanationSubject::Unit(unit.to_string())).await?;
             if explanation.state.is_some() {
                 return Ok(explanation);
             }
@@ -182,8 +196,7 @@ impl WhyArgs {
             true => Failure::from(error),
             false => Failure::new(format!("no unit is named {}, and {error}", self.name)),
         })?;
-        let explanation =
-            timeline::fetch_explanation(client, &ExplanationSubject::Machine(id.to_string())).await?;
+        let explanation = reader.explain(&ExplanationSubject::Machine(id.to_string())).await?;
         if explanation.state.is_some() { Ok(explanation) } else { Err(Failure::new(explanation.summary)) }
     }
 }

@@ -15,4 +15,5 @@ pub mod run;
 pub mod store_nodes;
 pub mod token;
 pub mod unit;
+pub mod unit_event;
 pub mod update;

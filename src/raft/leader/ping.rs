@@ -39,6 +39,11 @@ impl RaftNode {
         self.peers.round_trips().ping_result(id)
     }
 
+    /// Waits for the next round of pings and other periodic checks. Sharing their timer saves an idle node a wake-up.
+    pub async fn housekeeping_tick(&self) {
+        self.housekeeping_timer.tick().await;
+    }
+
     /// Pings those of `members` whose latest ping failed. They may have started in the meantime.
     pub async fn retry_failed_pings(&self, members: &BTreeSet<u64>) {
         let mut failed = self.members();

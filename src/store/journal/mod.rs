@@ -6,12 +6,14 @@
 //! - `parts` splits the journal into several sled databases (parts) and deletes the oldest to limit its size.
 //! - `database` closes older parts to limit memory. `erase` leaves values out, or removes them later.
 //! - `read` answers queries from the parts that the writer has published; `watch` serves old watches from them.
+//! - `members` records the outages of other members and of the quorum.
 //! - A gap entry marks changes that were not recorded. Corruption, errors and panics here never stop the store.
 
 mod bloom;
 mod database;
 mod entry;
 mod erase;
+mod members;
 mod part;
 mod parts;
 mod read;
@@ -93,9 +95,17 @@ impl Journal {
         &self.recorder
     }
 
+    /// Records the elections and outages that `node` sees, until Raft stops.
+    pub async fn record_raft_events(&self, node: &RaftNode) {
+        tokio::select! {
+            () = self.record_elections(node) => {}
+            () = members::record_outages(&self.recorder, node) => {}
+        }
+    }
+
     /// Adds a journal entry for each new Raft leader that `node` sees. Elections are not keyspace commands, so they
     /// must be recorded separately.
-    pub async fn record_elections(&self, node: &RaftNode) {
+    async fn record_elections(&self, node: &RaftNode) {
         let mut known_term = 0;
         while let Some((leader, term)) = node.wait_for_leader_after_term(known_term).await {
             let mut name = node.state().read().member_name(leader);

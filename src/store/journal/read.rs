@@ -15,7 +15,7 @@ use super::view::JournalView;
 use crate::keyspace::OperationCount;
 use crate::keyspace::auth::{AuthState, KeyAccess, Principal};
 use crate::model::journal::{
-    CLUSTER_TOPIC, JournalChange, JournalEntry, JournalKeyChange, JournalPage, JournalPosition, JournalQuery,
+    JournalChange, JournalEntry, JournalKeyChange, JournalPage, JournalPosition, JournalQuery,
     JournalSelector, MAX_PAGE_ENTRIES,
 };
 
@@ -243,8 +243,7 @@ fn filter_entry_for_client(
     let mut change = match (&entry.body, target) {
         (StoredEntryBody::Note(json), _) => {
             let note: JournalChange = serde_json::from_slice(json)?;
-            let is_wanted =
-                matches!(target, SearchTarget::Topics(topics) if topics.iter().any(|it| it == CLUSTER_TOPIC));
+            let is_wanted = matches!(target, SearchTarget::Topics(topics) if has_topic(topics));
             let is_visible = match note {
                 JournalChange::Gap { .. } => true,
                 JournalChange::Access { .. } => is_wanted && rights.is_root(),

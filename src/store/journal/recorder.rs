@@ -219,10 +219,11 @@ impl JournalRecorder {
     }
 
     pub fn record_leader(&self, member: String, term: u64) {
-        self.queue_non_key_entry(
-            None,
-            QueuedEntryBody::Note(Box::new(JournalChange::Leader { member, term })),
-        );
+        self.record_local_change(JournalChange::Leader { member, term });
+    }
+
+    pub(super) fn record_local_change(&self, change: JournalChange) {
+        self.queue_non_key_entry(None, QueuedEntryBody::Note(Box::new(change)));
     }
 
     /// Asks the writer thread to write all queued entries now. Returns the sequence number of this request, which the
@@ -270,7 +271,8 @@ impl JournalRecorder {
         }
         let WriterInput { baseline, index, request, is_closed, .. } = queue.input;
         // Ignore elections when finding the last change. The writer skips known elections, which would look like a gap.
-        let is_change = |it: &&QueuedEntry| !matches!(&it.body, QueuedEntryBody::Note(note) if matches!(**note, JournalChange::Leader { .. }));
+        let is_change =
+            |it: &&QueuedEntry| !matches!(&it.body, QueuedEntryBody::Note(note) if note.is_local());
         let last = queue
             .input
             .entries
@@ -287,7 +289,7 @@ impl JournalRecorder {
 
 /// Describes a command that has advanced the store index without changing a key. Password hashes are left out.
 fn describe_non_key_command(command: &Command, applied: &AppliedCommand) -> Option<QueuedEntryBody> {
-    let member = |text: String| JournalChange::Member { text };
+    let member = |text: String| JournalChange::Member { text, observation: None };
     let change = match command {
         Command::Restore(RestoreStep::Commit { .. }) => {
             return Some(QueuedEntryBody::Gap("a backup was restored"));

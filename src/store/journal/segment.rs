@@ -8,7 +8,7 @@ use super::bloom;
 use super::entry::{
     EntryDecoder, StoredEntry, StoredEntryBody, StoredNodeContent, write_leb128, write_length_prefixed,
 };
-use crate::model::journal::{CLUSTER_TOPIC, JournalPosition, journal_topics_for_key};
+use crate::model::journal::{CLUSTER_TOPIC, JournalPosition, STORE_TOPIC, journal_topics_for_key};
 use crate::model::{LOCKSMITH_DIR, ROOT};
 
 /// Size at which a chunk of journal entries is closed. It is small because a query decodes whole chunks, and sled loads
@@ -95,6 +95,7 @@ pub fn is_muster_or_locksmith_key(key: &[u8]) -> bool {
 /// topics of the keys in that directory.
 pub fn topics_of(entry: &StoredEntry) -> Vec<String> {
     match &entry.body {
+        StoredEntryBody::Note(_) if entry.position.term > 0 => vec![CLUSTER_TOPIC.into(), STORE_TOPIC.into()],
         StoredEntryBody::Note(_) => vec![CLUSTER_TOPIC.into()],
         StoredEntryBody::Change(change) if !is_muster_or_locksmith_key(change.key) => Vec::new(),
         StoredEntryBody::Change(change) => {
@@ -169,7 +170,6 @@ impl Segment {
         summary.last = entry.position;
         (summary.min_time, summary.max_time) =
             (summary.min_time.min(entry.time), summary.max_time.max(entry.time));
-        summary.term = summary.term.max(entry.position.term);
         if is_gap {
             summary.complete_after = entry.position.index;
             self.hashes.push(bloom::GAP_MARKER_HASH);

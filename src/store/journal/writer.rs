@@ -274,14 +274,14 @@ fn push_entry(
     let user = entry.user.as_deref().unwrap_or_default().as_bytes();
     match &entry.body {
         QueuedEntryBody::Note(note) => match **note {
-            JournalChange::Leader { term, .. } if term > known_term => push_non_key_entry(
-                segment,
-                JournalPosition { index: entry.index.max(last.index), term },
-                time,
-                user,
-                note,
-            ),
-            JournalChange::Leader { .. } => Ok(()),
+            JournalChange::Leader { term, .. } if term <= known_term => Ok(()),
+            _ if note.is_local() => {
+                let term = if let JournalChange::Leader { term, .. } = **note { term } else { 0 };
+                segment.summary.term = known_term.max(term);
+                let after = position.max(last);
+                let position = JournalPosition { term: term.max(after.term + 1), ..after };
+                push_non_key_entry(segment, position, time, user, note)
+            }
             _ if position > last => push_non_key_entry(segment, position, time, user, note),
             _ => Ok(()),
         },

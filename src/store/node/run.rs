@@ -266,14 +266,14 @@ async fn start_raft_node(
         dialer: listeners.dialer.clone(),
     };
     let node = RaftNode::start(storage, &raft_settings, feed.clone()).await.map_err(data_dir_error)?;
-    node.spawn_supervised("the election recorder", record_elections(feed.clone(), node.clone()));
+    node.spawn_supervised("the election recorder", record_raft_events(feed.clone(), node.clone()));
     Ok(StartedNode { feed, node, start_epoch })
 }
 
-/// Records leader elections in the journal, if that is enabled, until Raft stops.
-async fn record_elections(feed: Arc<AppliedFeed>, node: Arc<RaftNode>) {
+/// Records elections and outages in the journal, if that is enabled, until Raft stops.
+async fn record_raft_events(feed: Arc<AppliedFeed>, node: Arc<RaftNode>) {
     if let Some(journal) = &feed.journal {
-        journal.record_elections(&node).await;
+        journal.record_raft_events(&node).await;
     }
 }
 

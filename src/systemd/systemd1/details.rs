@@ -4,7 +4,8 @@ use super::{DbusServiceManager, unit_names};
 use crate::ids::UnitName;
 use crate::model::records::unit::describe_exit;
 use crate::systemd::bus::{BusObject, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE};
-use crate::systemd::{BusError, UnitStatus};
+use crate::systemd::{BusError, Invocation, UnitStatus};
+use crate::util::text::to_hex;
 
 impl DbusServiceManager {
     /// Queries systemd for `units`. Returns placeholder statuses for templates, which have no state in systemd, and
@@ -46,6 +47,34 @@ impl DbusServiceManager {
 
     /// Builds a full unit status from one row of `ListUnitsByNames`, by reading the remaining properties from systemd.
     pub(super) async fn full_status(&self, row: SystemdUnitRow) -> Result<Option<UnitStatus>, BusError> {
+        let path = row.6.clone();
+        let Some(status) = self.read_state(row).await? else { return Ok(None) };
+        let unit = BusObject { service: SYSTEMD_BUS_NAME, path: path.as_str(), interface: UNIT_INTERFACE };
+        Ok(Some(UnitStatus { invocation: self.read_invocation(unit, &status).await?, ..status }))
+    }
+
+    /// Returns `None` if the unit has changed since `status` began to be read, so that its fields may mix two runs.
+    async fn read_invocation(
+        &self,
+        unit: BusObject<'_>,
+        status: &UnitStatus,
+    ) -> Result<Option<Invocation>, BusError> {
+        if status.since_us == 0 {
+            return Ok((status.sub == "dead").then(Invocation::default));
+        }
+        let (id, activated_us, sub, since_us): (Vec<u8>, u64, String, u64) = tokio::try_join!(
+            biased;
+            self.bus.property(unit, "InvocationID"),
+            self.bus.property(unit, "ActiveEnterTimestamp"),
+            self.bus.property(unit, "SubState"),
+            self.bus.property(unit, "StateChangeTimestamp"),
+        )?;
+        // A unit that systemd has unloaded meanwhile has no timestamp, and no signal would prompt another read.
+        let is_unchanged = sub == status.sub && [0, status.since_us].contains(&since_us);
+        Ok(is_unchanged.then(|| Invocation { id: to_hex(&id), activated_us }))
+    }
+
+    async fn read_state(&self, row: SystemdUnitRow) -> Result<Option<UnitStatus>, BusError> {
         let (name, _, load, active, sub, _, path, _, job_type, _) = row;
         let Ok(name) = name.parse::<UnitName>() else { return Ok(None) };
         let object = |interface| BusObject { service: SYSTEMD_BUS_NAME, path: path.as_str(), interface };

@@ -6,6 +6,32 @@ use super::change::{RecordChange, str_or_empty};
 use crate::model::journal::TimelineKey;
 use crate::timeline::event::{EventKind, State, TimelineEvent};
 
+/// The parts of a machine's last info record that tell a reboot from an interruption.
+#[derive(Debug)]
+pub(super) struct KnownAgent {
+    boot_id: Value,
+    started: Value,
+    has_stopped: bool,
+}
+
+impl KnownAgent {
+    pub fn from_info(info: &Value) -> Option<Self> {
+        let (boot_id, started) = (info.get("boot_id")?.clone(), info["since"].clone());
+        Some(Self { boot_id, started, has_stopped: info["agent_stopped"] == true })
+    }
+
+    fn describe_return(&self, info: &Value, is_rebooting: bool) -> &'static str {
+        match (self.boot_id == info["boot_id"], self.has_stopped || is_rebooting) {
+            (false, true) => "came online after a new boot",
+            (false, false) => {
+                "came online after a new boot; it had announced no shutdown, as in a power loss or crash"
+            }
+            (true, _) if self.started == info["since"] => "is reachable again; it has not rebooted",
+            (true, _) => "came online with a restarted agent",
+        }
+    }
+}
+
 pub(super) fn presence_events(change: &RecordChange, id: &str) -> Vec<TimelineEvent> {
     if !change.raw.is_removal() {
         return Vec::new();
@@ -13,7 +39,7 @@ pub(super) fn presence_events(change: &RecordChange, id: &str) -> Vec<TimelineEv
     let host = change.hostname(id);
     let lost = match change.raw.action.as_str() {
         "expire" => change.event(EventKind::MachineLost, format!("{host} became unreachable")).into_error(),
-        _ => change.event(EventKind::MachineLost, format!("{host} went offline")).into_warning(),
+        _ => change.event(EventKind::MachineLost, format!("{host} is no longer registered")).into_warning(),
     };
     let units = change.raw.removed.iter().filter_map(|key| match TimelineKey::parse(key)? {
         TimelineKey::UnitState { unit, .. } => {
@@ -25,14 +51,20 @@ pub(super) fn presence_events(change: &RecordChange, id: &str) -> Vec<TimelineEv
     std::iter::once(lost.with_machine(id).with_state(State::Unreachable)).chain(units).collect()
 }
 
-pub(super) fn machine_info_event(change: &RecordChange, id: &str) -> Option<TimelineEvent> {
+pub(super) fn machine_info_event(
+    change: &RecordChange,
+    id: &str,
+    before: Option<&KnownAgent>,
+    is_rebooting: bool,
+) -> Option<TimelineEvent> {
     let event =
         |kind, what: &str| change.event(kind, format!("{} {what}", change.hostname(id))).with_machine(id);
     let up = |what| Some(event(EventKind::MachineUp, what).with_state(State::Up));
     match () {
         () if change.raw.is_removal() => None,
-        () if change.is_new() => up("came online"),
-        () if change.is_field_changed("boot_id") => up("came online after a new boot"),
+        () if change.is_new() || change.is_field_changed("boot_id") => {
+            up(before.map_or("came online", |agent| agent.describe_return(&change.new, is_rebooting)))
+        }
         () if change.is_flag_turned_on("agent_stopped") => {
             Some(event(EventKind::AgentStopped, "stopped its agent"))
         }
@@ -41,6 +73,9 @@ pub(super) fn machine_info_event(change: &RecordChange, id: &str) -> Option<Time
         }
         () if change.old["agent_stopped"] == true && change.is_field_changed("agent_stopped") => {
             up("started its agent again")
+        }
+        () if change.is_field_changed("since") => {
+            Some(event(EventKind::MachineChanged, "restarted its agent"))
         }
         () => None,
     }

@@ -1,27 +1,37 @@
 //! Turns journal entries into timeline events.
 //!
-//! An entry holds a key's old and new value, so it can be read without the entries before it. Records are read as
-//! untyped JSON, because the journal may hold records that older releases wrote.
+//! An entry holds a key's old and new value, so it can be read without the entries before it; those only add detail.
+//! Records are read as untyped JSON, because the journal may hold records that older releases wrote.
 
 mod change;
+mod compared_states;
 mod conditions;
 mod machines;
 mod patching;
+mod unit_states;
 mod units;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde_json::Value;
+
 use super::event::{EventKind, Severity, State, TimelineEvent};
 use crate::model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
-use crate::model::journal::{JournalChange, JournalEntry, JournalKeyChange, TimelineKey};
+use crate::model::journal::{JournalChange, JournalEntry, JournalKeyChange, MemberObservation, TimelineKey};
 pub(super) use change::hostname_or_id;
 use change::{RecordChange, str_or_empty};
 pub(super) use conditions::describe_key_change;
+use machines::KnownAgent;
+use unit_states::UnitStateInterpreter;
 
 #[derive(Debug, Default)]
-pub(super) struct JournalInterpreter {
+pub struct JournalInterpreter {
     /// Host names by machine id.
-    pub hostnames: BTreeMap<String, String>,
+    pub(super) hostnames: BTreeMap<String, String>,
+    agents: BTreeMap<String, KnownAgent>,
+    unit_states: UnitStateInterpreter,
+    /// The keys that vanished with each machine's last registration and have not returned.
+    lost_keys: BTreeMap<String, BTreeSet<String>>,
     /// Machines that are shutting down for a reboot. Their absence is not reported as a failure.
     rebooting: BTreeSet<String>,
     /// Machines with a reboot request for which rebootd has reported nothing yet.
@@ -49,6 +59,8 @@ impl JournalInterpreter {
             reason: None,
             condition: None,
             text: String::new(),
+            occurred: None,
+            repeats: None,
         };
         let mut events = match &entry.change {
             JournalChange::Key(change) => self.events_of_key_change(change, blank),
@@ -56,7 +68,10 @@ impl JournalInterpreter {
                 let text = format!("{member} became the store's leader (term {term})");
                 vec![blank.with_kind(EventKind::LeaderElected, text)]
             }
-            JournalChange::Member { text } => vec![blank.with_kind(EventKind::MemberChanged, text)],
+            JournalChange::Member { text, observation: Some(seen) } => {
+                vec![self.outage_event(blank, text, seen)]
+            }
+            JournalChange::Member { text, .. } => vec![blank.with_kind(EventKind::MemberChanged, text)],
             JournalChange::Access { text } => vec![blank.with_kind(EventKind::AccessChanged, text)],
             JournalChange::Gap { after_index, reason } => {
                 let text = format!("the journal misses the changes after index {after_index}");
@@ -64,15 +79,42 @@ impl JournalInterpreter {
             }
         };
         for event in &mut events {
-            event.hostname = event.machine.as_ref().and_then(|id| self.hostnames.get(id)).cloned();
+            if let Some(id) = &event.machine {
+                event.hostname = self.hostnames.get(id).cloned();
+            }
+            self.unit_states.note_event(event);
             self.refine_with_machine_history(event);
         }
         events
     }
 
+    pub(super) fn knows_agent(&self, id: &str) -> bool {
+        self.agents.contains_key(id)
+    }
+
+    /// Takes note of a machine's info record, to compare it with the next one.
+    pub(super) fn note_machine_info(&mut self, id: &str, info: &Value) {
+        self.agents.extend(KnownAgent::from_info(info).map(|agent| (id.into(), agent)));
+    }
+
+    fn outage_event(&self, blank: TimelineEvent, text: &str, seen: &MemberObservation) -> TimelineEvent {
+        let is_rebooting = |name| self.rebooting.iter().any(|id| self.hostnames.get(id) == Some(name));
+        let (kind, severity, name) = match seen {
+            MemberObservation::Unreachable(name) if is_rebooting(name) => {
+                (EventKind::MemberDown, Severity::Info, Some(name))
+            }
+            MemberObservation::Unreachable(name) => (EventKind::MemberDown, Severity::Error, Some(name)),
+            MemberObservation::Reachable(name) => (EventKind::MemberUp, Severity::Info, Some(name)),
+            MemberObservation::QuorumLost => (EventKind::QuorumLost, Severity::Error, None),
+            MemberObservation::QuorumRestored => (EventKind::QuorumRestored, Severity::Info, None),
+        };
+        TimelineEvent { severity, hostname: name.cloned(), ..blank.with_kind(kind, text) }
+    }
+
     fn events_of_key_change(&mut self, raw: &JournalKeyChange, blank: TimelineEvent) -> Vec<TimelineEvent> {
         let Some(key) = TimelineKey::parse(&raw.key) else { return Vec::new() };
-        if raw.dir != matches!(key, TimelineKey::Presence(_)) {
+        let is_rewrite = raw.value.is_some() && raw.value == raw.prev_value;
+        if is_rewrite || raw.dir != matches!(key, TimelineKey::Presence(_)) {
             return Vec::new();
         }
         let (old, new) = RecordChange::parse_values(raw);
@@ -80,24 +122,47 @@ impl JournalInterpreter {
             && !str_or_empty(&new["hostname"]).is_empty()
         {
             self.hostnames.insert(id.into(), str_or_empty(&new["hostname"]).into());
+            self.note_machine_info(id, &old);
         }
         let change = RecordChange { raw, old, new, blank, hostnames: &self.hostnames };
         let event = match key {
             TimelineKey::Unit(unit) => return units::unit_record_events(&change, unit),
-            TimelineKey::Presence(id) => return machines::presence_events(&change, id),
+            TimelineKey::Presence(id) => {
+                if !raw.removed.is_empty() {
+                    self.lost_keys.insert(id.into(), raw.removed.iter().cloned().collect());
+                }
+                return machines::presence_events(&change, id);
+            }
             TimelineKey::RebootLock => return machines::reboot_lock_events(&change),
             TimelineKey::Placement(unit) => {
                 let condition = change.new["machine"]
                     .as_str()
                     .and_then(|id| conditions::condition_event(&change, unit, id));
-                return units::placement_event(&change, unit).into_iter().chain(condition).collect();
+                let of_placement = [units::preemption_event, units::placement_event, units::job_event]
+                    .map(|read| read(&change, unit));
+                let success = self.unit_states.unseen_success(&change, unit);
+                return of_placement.into_iter().chain([condition, success]).flatten().collect();
             }
             TimelineKey::Assignment { machine, unit } => conditions::condition_event(&change, unit, machine),
             TimelineKey::Flag => conditions::flag_event(&change),
             TimelineKey::Update(unit) => units::rolling_update_event(&change, unit),
-            TimelineKey::UnitState { machine, unit } => units::unit_state_event(&change, machine, unit),
-            TimelineKey::Heartbeat { machine, name } => units::heartbeat_event(&change, machine, name),
-            TimelineKey::MachineInfo(id) => machines::machine_info_event(&change, id),
+            TimelineKey::UnitState { machine, unit } => {
+                return self.unit_states.events_of(&change, machine, unit);
+            }
+            TimelineKey::Heartbeat { machine, name } => {
+                let was_lost = self.lost_keys.get_mut(machine).is_some_and(|keys| keys.remove(&raw.key));
+                units::heartbeat_event(&change, machine, name, was_lost)
+            }
+            TimelineKey::MachineInfo(id) => {
+                let event = machines::machine_info_event(
+                    &change,
+                    id,
+                    self.agents.get(id),
+                    self.rebooting.contains(id),
+                );
+                self.note_machine_info(id, &change.new);
+                event
+            }
             TimelineKey::MachineSettings(id) => machines::machine_settings_event(&change, id),
             TimelineKey::RebootRequest(id) => {
                 machines::reboot_request_event(&change, id, self.unanswered.contains(id))
@@ -141,9 +206,11 @@ impl JournalInterpreter {
             }
             (EventKind::MachineUncordoned, _) => drop(self.restricted.remove(id)),
             (EventKind::MachineLost, _) if self.rebooting.contains(id) => {
-                event.text = format!("{} went offline for its reboot", hostname_or_id(&self.hostnames, id));
+                event.text =
+                    format!("{} is unreachable during its reboot", hostname_or_id(&self.hostnames, id));
                 (event.severity, event.state) = (Severity::Info, Some(State::Rebooting));
             }
+            (EventKind::UnitLost, _) if self.rebooting.contains(id) => event.severity = Severity::Info,
             _ => {}
         }
         if event.state == Some(State::Up) {

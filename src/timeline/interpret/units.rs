@@ -1,11 +1,9 @@
-//! Events of unit records, placements, unit states, updates and heartbeats.
+//! Events of unit records, placements, jobs, updates and heartbeats.
 
 use serde_json::Value;
 
 use super::change::{RecordChange, str_or_empty};
 use crate::ids::UnitName;
-use crate::model::ActiveState;
-use crate::model::records::unit::describe_exit;
 use crate::timeline::event::{EventKind, State, TimelineEvent};
 
 pub(super) fn unit_record_events(change: &RecordChange, unit: &str) -> Vec<TimelineEvent> {
@@ -59,6 +57,15 @@ pub(super) fn unit_record_events(change: &RecordChange, unit: &str) -> Vec<Timel
     events
 }
 
+pub(super) fn preemption_event(change: &RecordChange, unit: &str) -> Option<TimelineEvent> {
+    let preempted = &change.new["preempted"];
+    let machine = preempted["machine"].as_str().filter(|_| change.is_field_changed("preempted"))?;
+    let text =
+        format!("{unit} was preempted on {} by {}", change.hostname(machine), str_or_empty(&preempted["by"]));
+    let event = change.event(EventKind::UnitPreempted, text).with_unit(unit).into_warning();
+    Some(TimelineEvent { from_machine: Some(machine.into()), ..event.with_state(State::Pending) })
+}
+
 pub(super) fn placement_event(change: &RecordChange, unit: &str) -> Option<TimelineEvent> {
     let RecordChange { old, new, .. } = change;
     if !new.is_object() {
@@ -76,18 +83,9 @@ pub(super) fn placement_event(change: &RecordChange, unit: &str) -> Option<Timel
         from_machine: from.filter(|_| from != to).map(String::from),
         ..change.event(kind, format!("{unit} {what}")).with_unit(unit)
     };
-    if let Some(machine) =
-        new["preempted"]["machine"].as_str().filter(|_| change.is_field_changed("preempted"))
-    {
-        let what = format!(
-            "was preempted on {} by {}",
-            change.hostname(machine),
-            str_or_empty(&new["preempted"]["by"])
-        );
-        return Some(event(EventKind::UnitPreempted, what).into_warning().with_state(State::Pending));
-    }
     let placed = match (from, to) {
         (None, None) if !change.is_field_changed("reason") => return None,
+        (_, None) if preemption_event(change, unit).is_some() => return None,
         (_, None) => {
             event(EventKind::UnitPending, "cannot be placed".into()).into_warning().with_state(State::Pending)
         }
@@ -107,70 +105,18 @@ pub(super) fn placement_event(change: &RecordChange, unit: &str) -> Option<Timel
     Some(placed.with_reason(&reason))
 }
 
-/// Returns the state that a machine reports for a unit; `None` if the unit is stopping or its state is unknown.
-fn reported_state(report: &Value) -> Option<State> {
-    let has_failed = !matches!(str_or_empty(&report["result"]), "" | "success");
-    let active = ActiveState::from(str_or_empty(&report["active"]));
-    match active {
-        _ if report["refused"] == true => Some(State::Failed),
-        _ if report["finished"] == true => Some(State::Finished),
-        _ if active.is_running() => Some(State::Running),
-        ActiveState::Failed => Some(State::Failed),
-        ActiveState::Activating if has_failed && str_or_empty(&report["sub"]).starts_with("auto-restart") => {
-            Some(State::Failed)
-        }
-        ActiveState::Activating => Some(State::Starting),
-        _ if !str_or_empty(&report["problem"]).is_empty() => Some(State::Failed),
-        ActiveState::Inactive => Some(State::Stopped),
-        _ => None,
-    }
-}
-
-fn failure_reason(report: &Value) -> String {
-    let (result, status) = (str_or_empty(&report["result"]), report["exit"].as_i64());
-    if let Some(exit) = status.and_then(|status| describe_exit(result, status)) {
-        return exit;
-    }
-    match (result, status) {
-        ("oom-kill", _) => "out of memory".into(),
-        ("watchdog", _) => "watchdog timeout".into(),
-        ("" | "success", _) => str_or_empty(&report["problem"]).into(),
-        (result, Some(status)) if status != 0 => format!("{result}, last exit status {status}"),
-        (result, _) => result.into(),
-    }
-}
-
-pub(super) fn unit_state_event(change: &RecordChange, machine: &str, unit: &str) -> Option<TimelineEvent> {
-    // The report of an adopted unit nests the unit state in the field `state`.
-    let [old, new] = [&change.old, &change.new].map(|report| report.get("state").unwrap_or(report));
-    let host = change.hostname(machine);
-    let event = |kind, verb: &str| {
-        change.event(kind, format!("{unit} {verb} on {host}")).with_unit(unit).with_machine(machine)
+/// Returns the event for a run of a job that no user has just asked for.
+pub(super) fn job_event(change: &RecordChange, unit: &str) -> Option<TimelineEvent> {
+    let [old, run] = [&change.old, &change.new].map(|placement| &placement["job"]["current"]);
+    let machine = run["machine"].as_str().filter(|_| run["number"] != old["number"])?;
+    let reason = match () {
+        () if !run["retry"].is_null() => "its last run failed",
+        () if !run["run_now"].is_null() => return None,
+        () => "its schedule says so",
     };
-    if !new["lost"].is_null() && new["lost"] != old["lost"] {
-        return Some(event(EventKind::HeartbeatLost, "lost its heartbeat").into_error());
-    }
-    let before = reported_state(old);
-    let was_up = matches!(before, Some(State::Running | State::Starting))
-        || ActiveState::from(str_or_empty(&old["active"])).is_stopping();
-    let after = if change.raw.is_removal() { State::Stopped } else { reported_state(new)? };
-    // A quick restart may show only as a new process id or start time, without a change of state.
-    let is_new_run = |field: &str| !old[field].is_null() && !new[field].is_null() && old[field] != new[field];
-    let is_repeat = before == Some(after);
-    let event = match after {
-        State::Running if !is_repeat => event(EventKind::UnitStarted, "started"),
-        State::Running if is_new_run("main_pid") => event(EventKind::UnitStarted, "restarted"),
-        State::Starting if !is_repeat => event(EventKind::UnitStarting, "began to start"),
-        State::Finished if !is_repeat || is_new_run("since") => event(EventKind::UnitFinished, "finished"),
-        State::Failed if !is_repeat || is_new_run("since") || failure_reason(old) != failure_reason(new) => {
-            let verb = if new["refused"] == true { "was refused" } else { "failed" };
-            event(EventKind::UnitFailed, verb).with_reason(&failure_reason(new)).into_error()
-        }
-        State::Stopped if was_up => event(EventKind::UnitStopped, "stopped"),
-        State::Stopped if before == Some(State::Failed) => event(EventKind::UnitStopped, "was cleared"),
-        _ => return None,
-    };
-    Some(event.with_state(after))
+    let event =
+        change.event(EventKind::JobTriggered, format!("{unit} is due on {}", change.hostname(machine)));
+    Some(event.with_unit(unit).with_machine(machine).with_reason(reason))
 }
 
 pub(super) fn rolling_update_event(change: &RecordChange, unit: &str) -> Option<TimelineEvent> {
@@ -190,6 +136,9 @@ pub(super) fn rolling_update_event(change: &RecordChange, unit: &str) -> Option<
         }
         "canary" => event(EventKind::UpdateProgress, "reached its canaries"),
         "done" => event(EventKind::UpdateDone, "was completed"),
+        "reverting" if old["phase"] == "failed" && !change.is_field_changed("target") => {
+            event(EventKind::UpdateProgress, "began to roll back")
+        }
         "failed" | "reverting" => event(EventKind::UpdateFailed, "failed").with_reason(failure).into_error(),
         "reverted" if old["phase"] == "reverting" => {
             event(EventKind::UpdateRolledBack, "was rolled back").into_warning()
@@ -201,7 +150,13 @@ pub(super) fn rolling_update_event(change: &RecordChange, unit: &str) -> Option<
     })
 }
 
-pub(super) fn heartbeat_event(change: &RecordChange, machine: &str, name: &str) -> Option<TimelineEvent> {
+/// `was_lost` means that the key has last vanished with its machine's registration, not because of the unit.
+pub(super) fn heartbeat_event(
+    change: &RecordChange,
+    machine: &str,
+    name: &str,
+    was_lost: bool,
+) -> Option<TimelineEvent> {
     let host = change.hostname(machine);
     let event = match change.raw.action.as_str() {
         "expire" => change
@@ -209,6 +164,9 @@ pub(super) fn heartbeat_event(change: &RecordChange, machine: &str, name: &str) 
             .into_error(),
         _ if change.raw.is_removal() => {
             change.event(EventKind::HeartbeatStopped, format!("{name} ended its heartbeat on {host}"))
+        }
+        _ if change.is_new() && was_lost => {
+            change.event(EventKind::HeartbeatUp, format!("{name} has a heartbeat on {host} again"))
         }
         _ if change.is_new() => {
             change.event(EventKind::HeartbeatUp, format!("{name} began its heartbeat on {host}"))

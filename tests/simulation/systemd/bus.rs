@@ -23,6 +23,8 @@ use crate::process::Process;
 use crate::world::{World, after, millis, now, with};
 
 const SIGNAL_CAPACITY: usize = 256;
+/// Time after which the agent repeats a status query that has failed.
+const STATUS_RETRY_DELAY: Duration = millis(2000);
 const COMMAND_POLL_INTERVAL: Duration = millis(250);
 
 type Reply<'a, T> = BoxFuture<'a, Result<T, BusError>>;
@@ -61,6 +63,7 @@ impl World {
         bus.signals.clear();
         bus.job_waiters.clear();
         self.history.note_interrupted_calls(number);
+        self.history.timeline.note_blind_agent(number, STATUS_RETRY_DELAY);
         self.systemd(number, |manager| {
             manager.units.values_mut().for_each(|unit| unit.is_referenced = false)
         });
@@ -94,6 +97,9 @@ impl Connection {
             })
         };
         let fault = with(|world| world.intercept(format!("{} systemd {what}", self.process)));
+        if let Some(CallFault::DelayRequest(delay) | CallFault::DelayReply(delay)) = fault {
+            with(|world| world.history.timeline.note_blind_agent(self.number, delay + STATUS_RETRY_DELAY));
+        }
         sleep(with(|world| world.request_delay(fault.as_ref()))).await;
         check(matches!(fault, Some(CallFault::LoseRequest)))?;
         let result = with(act);
@@ -284,6 +290,7 @@ impl ServiceManager for Connection {
     }
 
     fn brief_status<'a>(&'a self, units: &'a [UnitName]) -> Reply<'a, Vec<UnitStatus>> {
+        with(|world| world.history.timeline.note_removal(self.number, units));
         let brief = |UnitStatus { name, load, active, sub, .. }| UnitStatus {
             load,
             active,

@@ -16,9 +16,10 @@ use std::time::Duration;
 use muster::ids::UnitName;
 use muster::model::options::partition::LEASE_GUARD_SERVICE;
 use muster::systemd::journal::{LoggedEvent, LoggedEventKind};
-use muster::systemd::{JobResult, UnitChange, UnitStatus};
+use muster::systemd::{Invocation, JobResult, UnitChange, UnitStatus};
 
 use crate::process::Process;
+use crate::timeline::Transition;
 use crate::world::{World, after, now};
 pub use jobs::{JobKind, Origin};
 pub use service::State;
@@ -53,6 +54,11 @@ pub struct Unit {
     pub main_pid: Option<u32>,
     has_main_exited: bool,
     since_us: u64,
+    /// Number of the current or last invocation, and of the last one that became active; 0 if there was none.
+    invocation: u64,
+    activated_invocation: u64,
+    activated_us: u64,
+    is_stopped_by_agent: bool,
     /// Identifies the current stay in `state`, so that earlier timers have no effect.
     serial: u64,
     watchdog_pings: u64,
@@ -83,6 +89,7 @@ enum Effect {
     Spawn(UnitName, Process, u64),
     Entered(UnitName, State),
     Event(UnitName, UnitEvent, Box<Spec>),
+    Transition(UnitName, Transition, u64),
     JobEnded(UnitName, u64, JobResult),
 }
 
@@ -180,6 +187,10 @@ impl Manager {
             active: active.into(),
             sub: sub.into(),
             since_us: unit.since_us,
+            invocation: Some(Invocation {
+                id: if unit.invocation == 0 { String::new() } else { unit.invocation.to_string() },
+                activated_us: unit.activated_us,
+            }),
             ..UnitStatus::not_found(name.clone())
         };
         let status = status.with_queued_job(
@@ -200,6 +211,20 @@ impl Manager {
             failed_condition: if is_refused { "ExecCondition=" } else { "" }.into(),
             ..status
         }
+    }
+
+    /// Returns whether the unit's status still reveals a transition of this invocation.
+    pub fn shows(&self, name: &UnitName, transition: Transition, invocation: u64) -> bool {
+        self.units.get(name).is_some_and(|unit| match transition {
+            Transition::Activated => unit.activated_invocation == invocation,
+            Transition::Failed => unit.invocation == invocation && unit.failure.is_some(),
+            _ => unit.invocation == invocation,
+        })
+    }
+
+    fn note_transition(&mut self, name: &UnitName, transition: Transition) {
+        let invocation = self.load(name).invocation;
+        self.effects.push(Effect::Transition(name.clone(), transition, invocation));
     }
 
     fn log(&mut self, unit: &UnitName, kind: LoggedEventKind) {
@@ -242,6 +267,9 @@ impl World {
                     self.send_signal(number, UnitChange::Unit(unit), None);
                 }
                 Effect::Event(unit, event, spec) => self.check_unit_event(number, &unit, event, &spec),
+                Effect::Transition(unit, transition, invocation) => {
+                    self.note_transition(number, unit, transition, invocation)
+                }
                 Effect::JobEnded(unit, id, result) => {
                     self.send_signal(number, UnitChange::Unit(unit), Some((id, result)))
                 }

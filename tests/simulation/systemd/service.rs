@@ -9,6 +9,7 @@ use muster::systemd::journal::LoggedEventKind;
 use super::spec::{Program, Span};
 use super::{Effect, JobKind, Manager, Origin, UnitEvent};
 use crate::process::{Process, Role};
+use crate::timeline::Transition;
 
 const SIGKILL: i32 = 9;
 const SIGTERM: i32 = 15;
@@ -72,7 +73,9 @@ impl Manager {
         let is_starting =
             unit.state.is_down() && matches!(state, State::Condition | State::StartPre | State::Start);
         let was_up = !unit.state.is_down() && unit.state != State::Stopping;
+        let before = unit.state;
         (unit.state, unit.serial, unit.since_us, unit.is_healthy) = (state, serial, wall_us, false);
+        self.note_state_change(name, before);
         self.effects.push(Effect::Entered(name.clone(), state));
         if is_stopped || is_starting {
             self.log(name, if is_stopped { LoggedEventKind::Stopped } else { LoggedEventKind::Starting });
@@ -81,6 +84,30 @@ impl Manager {
         if was_up && state.is_down() {
             self.stop_bound_units(name);
         }
+    }
+
+    /// Updates the unit's invocation after it has left the state `before`.
+    fn note_state_change(&mut self, name: &UnitName, before: State) {
+        let is_idle = |state: State| state.is_down() || state == State::AutoRestart;
+        let (unit, mut transitions) = (self.load(name), Vec::new());
+        if is_idle(before) && !is_idle(unit.state) {
+            (unit.invocation, unit.is_stopped_by_agent) = (unit.serial, false);
+            transitions.push(Transition::Began);
+        }
+        if !before.is_active() && unit.state.is_active() {
+            (unit.activated_invocation, unit.activated_us) = (unit.invocation, unit.since_us);
+            transitions.push(Transition::Activated);
+        }
+        if !is_idle(before) && is_idle(unit.state) {
+            let has_succeeded = unit.spec.is_oneshot && unit.has_main_exited && unit.failure.is_none();
+            transitions.push(match unit.state {
+                State::Failed if unit.exit_status == SIGTERM => Transition::Terminated,
+                State::Failed => Transition::Failed,
+                _ if has_succeeded && !unit.is_stopped_by_agent => Transition::Succeeded,
+                _ => Transition::Stopped,
+            });
+        }
+        transitions.into_iter().for_each(|transition| self.note_transition(name, transition));
     }
 
     fn stop_bound_units(&mut self, name: &UnitName) {
@@ -241,6 +268,7 @@ impl Manager {
         if state == State::Stopping {
             return;
         }
+        unit.is_stopped_by_agent = origin == Origin::Agent;
         self.report(name, UnitEvent::Stopping { origin, was_healthy });
         let Some(program) = program else { return self.enter(name, State::Dead) };
         self.enter(name, State::Stopping);

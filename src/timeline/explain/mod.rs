@@ -1,5 +1,8 @@
 //! Finds the present state of a unit or machine in its events, and follows that state back to its causes.
 
+mod causes;
+mod notes;
+
 use std::collections::BTreeMap;
 
 use super::event::EventKind::{self, *};
@@ -9,21 +12,10 @@ use crate::model::journal::split_instance_name;
 /// Maximum length of a chain of causes. The chain of a unit in a restart loop would otherwise be endless.
 const MAX_CAUSES: usize = 8;
 
-/// Events by which a user, an update or a condition makes a unit start.
-const START_REQUEST_EVENTS: [EventKind; 7] = [
-    ConditionMet,
-    UnitSubmitted,
-    UnitChanged,
-    StartRequested,
-    RestartRequested,
-    UpdateFailed,
-    UpdateRolledBack,
-];
-
 const PLACEMENT_EVENTS: [EventKind; 4] = [UnitPlaced, UnitMoved, UnitPending, UnitPreempted];
 
-const UNIT_STATE_EVENTS: [EventKind; 6] =
-    [UnitStarting, UnitStarted, UnitStopped, UnitFinished, UnitFailed, UnitLost];
+const UNIT_STATE_EVENTS: [EventKind; 8] =
+    [UnitReported, UnitBlocked, UnitStarting, UnitStarted, UnitStopped, UnitFinished, UnitFailed, UnitLost];
 
 const REBOOT_EVENTS: [EventKind; 6] =
     [RebootRequested, RebootProgress, RebootStarted, RebootStuck, RebootDone, RebootCancelled];
@@ -72,9 +64,12 @@ pub(super) fn explain(subject: &ExplanationSubject, name: &str, events: &[Timeli
         }
         oldest = causes.iter().copied().min().unwrap_or(0);
         (explanation.state, explanation.since, explanation.summary) =
-            (Some(state), Some(events[at].time), summary);
+            (Some(state), Some(events[at].true_time()), summary);
         explanation.causes = causes.iter().map(|at| event_to_cause(&events[*at])).collect();
-        explanation.notes.extend(history.describe_pending_request(at));
+        explanation.notes = history.unit_notes(at);
+        if events[at].kind == MachineLost {
+            history.explain_machine_loss(at, name, &mut explanation);
+        }
         // Mention the last change of a failed unit's file. Repeated failures and moves can hide it from the causes.
         if state == State::Failed
             && let Some(change) = history.last_unit_event(at, &[UnitChanged])
@@ -180,8 +175,10 @@ impl<'a> EventHistory<'a> {
     fn current_state_event(&self, placement: Option<usize>) -> Option<usize> {
         if let Some(machine) = placement.and_then(|at| self.events[at].machine.as_deref()) {
             // Ignore a stop or loss that precedes the current placement on this machine.
-            let is_current =
-                |at: &usize| Some(*at) > placement || !self.has_kind(*at, &[UnitStopped, UnitLost]);
+            let is_current = |at: &usize| {
+                Some(*at) > placement
+                    || !matches!(self.events[*at].state, Some(State::Stopped | State::Unknown))
+            };
             return self
                 .last_unit_event_on_machine(self.events.len(), Some(machine), &UNIT_STATE_EVENTS)
                 .filter(is_current);
@@ -218,7 +215,7 @@ impl<'a> EventHistory<'a> {
         if let Some(waiting) = self.waiting_state(placement.or(report)) {
             return Some(waiting);
         }
-        let Some(at) = report else {
+        let Some(at) = report.map(|at| self.beginning_of_state(at)) else {
             let is_wanted = request.is_some_and(|at| self.has_kind(at, &[StartRequested]));
             return match is_wanted {
                 true => own_cause(placement.max(request)?, State::Pending, "is waiting to start"),
@@ -227,6 +224,16 @@ impl<'a> EventHistory<'a> {
         };
         let event = &self.events[at];
         let (state, host) = (event.state?, machine_name_of(event));
+        let health = self.last_unit_event_on_machine(
+            end,
+            event.machine.as_deref(),
+            &[UnitUnhealthy, UnitHealthy, HeartbeatUp],
+        );
+        if let Some(check) =
+            health.filter(|it| *it > at && self.has_kind(*it, &[UnitUnhealthy]) && state == State::Running)
+        {
+            return own_cause(check, state, &format!("runs on {host} but fails its health check"));
+        }
         let heartbeat =
             self.last_unit_event_on_machine(end, event.machine.as_deref(), &[HeartbeatUp, HeartbeatLost]);
         if let Some(lost) =
@@ -235,6 +242,9 @@ impl<'a> EventHistory<'a> {
             return own_cause(lost, state, &format!("runs on {host} without a heartbeat"));
         }
         let summary = match state {
+            State::Failed if event.kind == UnitBlocked => {
+                return own_cause(at, state, &format!("is blocked on {host}"));
+            }
             State::Failed => return own_cause(at, state, &format!("is failed on {host}")),
             State::Running => format!("{unit} runs on {host}"),
             State::Starting => format!("{unit} is starting on {host}"),
@@ -270,14 +280,19 @@ impl<'a> EventHistory<'a> {
         })
     }
 
-    /// Returns a note if the unit was asked to start or stop after the event at index `at` and has not done so yet.
-    fn describe_pending_request(&self, at: usize) -> Option<String> {
-        let request = self
-            .last_unit_event(self.events.len(), &[StartRequested, StopRequested])
-            .filter(|it| *it > at)?;
-        let is_running = self.events[at].state == Some(State::Running);
-        (is_running == self.has_kind(request, &[StopRequested]))
-            .then(|| format!("since then, {}", event_to_cause(&self.events[request]).text))
+    /// Returns the index of the event with which the state at index `at` began. A machine that registers again only
+    /// repeats that state.
+    fn beginning_of_state(&self, at: usize) -> usize {
+        let event = &self.events[at];
+        let is_repeat =
+            |it: &TimelineEvent| it.kind == UnitLost || it.kind == UnitReported && it.state == event.state;
+        let is_change = |it: &TimelineEvent| {
+            UNIT_STATE_EVENTS.contains(&it.kind)
+                && it.unit == event.unit
+                && it.machine == event.machine
+                && !is_repeat(it)
+        };
+        self.last_matching(at + 1, is_change).filter(|it| self.events[*it].state == event.state).unwrap_or(at)
     }
 
     fn machine_state(&self, id: &str, name: &str) -> Option<ExplainedState> {
@@ -300,122 +315,6 @@ impl<'a> EventHistory<'a> {
             _ => (presence.or(reboot)?, State::Up, "is up"),
         };
         Some(ExplainedState { at, state, summary: format!("{name} {what}"), causes: vec![at] })
-    }
-
-    /// Returns the indexes of the events that directly caused the event at index `at`. The search for earlier causes
-    /// continues from the last element.
-    fn causes_of(&self, at: usize) -> Vec<usize> {
-        let event = &self.events[at];
-        let machine = event.machine.as_deref();
-        let cause = match event.kind {
-            UnitStarting | UnitStarted | UnitFinished | UnitFailed => self.cause_of_start(at),
-            UnitStopped => {
-                let kinds = [
-                    StopRequested,
-                    RestartRequested,
-                    UnitRemoved,
-                    UnitChanged,
-                    UnitPreempted,
-                    UnitMoved,
-                    UnitPending,
-                ];
-                let started = self.last_unit_event_on_machine(at, machine, &[UnitStarted]);
-                self.last_unit_event(at, &kinds).filter(|cause| Some(*cause) > started)
-            }
-            UnitLost => self.last_machine_event(at, machine, &[MachineLost]),
-            UnitPlaced | UnitMoved | UnitPending => return self.causes_of_placement(at),
-            UpdateRolledBack => self.last_unit_event(at, &[UpdateFailed, UnitChanged]),
-            UpdateFailed => self.last_unit_event(at, &[UnitChanged]),
-            MachineLost | AgentStopped => {
-                let earlier = self.last_machine_event(at, machine, &[MachineUp, RebootDone, RebootCancelled]);
-                let reboot =
-                    self.last_machine_event(at, machine, &[RebootStarted]).filter(|it| Some(*it) > earlier);
-                reboot.or(self
-                    .last_machine_event(at, machine, &[AgentStopped])
-                    .filter(|it| Some(*it) > earlier))
-            }
-            MachineUp => {
-                let earlier = self.last_machine_event(at, machine, &[MachineUp, RebootCancelled]);
-                let reboot =
-                    self.last_machine_event(at, machine, &[RebootStarted]).filter(|it| Some(*it) > earlier);
-                reboot.or(self
-                    .last_machine_event(at, machine, &[MachineLost, AgentStopped])
-                    .filter(|it| Some(*it) > earlier))
-            }
-            RebootStuck | RebootDone => self.last_machine_event(at, machine, &[RebootStarted]),
-            RebootStarted | RebootProgress => self
-                .last_machine_event(at, machine, &[RebootRequested, RebootDone, RebootCancelled])
-                .filter(|it| self.has_kind(*it, &[RebootRequested])),
-            _ => None,
-        };
-        cause.into_iter().collect()
-    }
-
-    /// Returns the position of the event that caused the unit start reported at position `at`.
-    fn cause_of_start(&self, at: usize) -> Option<usize> {
-        let machine = self.events[at].machine.as_deref();
-        let placed = self.last_unit_event_on_machine(at, machine, &[UnitPlaced, UnitMoved]);
-        let requested = self.last_unit_event(at, &START_REQUEST_EVENTS);
-        let booted = self.last_machine_event(at, machine, &[MachineUp]);
-        let broke = self.last_unit_event_on_machine(at, machine, &[UnitFailed, HeartbeatLost]);
-        let broke = broke.filter(|_| !self.has_kind(at, &[UnitFailed]));
-        let cause = placed.max(requested).max(booted).max(broke)?;
-        // If the unit has already started once since the cause, that cause does not explain this restart.
-        let is_answered = self.has_kind(at, &[UnitStarted])
-            && self.last_unit_event_on_machine(at, machine, &[UnitStarted]) > Some(cause);
-        (!is_answered).then_some(cause)
-    }
-
-    /// Returns the events that caused the placement event at position `at`, based on the scheduler's stated reason.
-    fn causes_of_placement(&self, at: usize) -> Vec<usize> {
-        let event = &self.events[at];
-        let reason = event.reason.as_deref().unwrap_or_default();
-        let says = |phrases: &[&str]| phrases.iter().any(|phrase| reason.contains(phrase));
-        let from = event.from_machine.as_deref();
-        let of_source = |kinds: &[EventKind]| self.last_machine_event(at, from, kinds);
-        let evicted = match () {
-            () if says(&["is absent", "is unreachable"]) => of_source(&[MachineLost]),
-            () if says(&["heartbeat lost on"]) => self.last_unit_event(at, &[HeartbeatLost]),
-            () if says(&["failed on", "refused by"]) => self.last_unit_event(at, &[UnitFailed]),
-            () if says(&["about to reboot"]) => of_source(&[RebootProgress, RebootStarted]),
-            () if says(&["drained"]) => of_source(&[MachineDrained]),
-            () if says(&["stopped agent"]) => of_source(&[AgentStopped]),
-            () if says(&["leaving the cluster", "lacks"]) => of_source(&[MachineChanged]),
-            () => None,
-        };
-        let mut causes = Vec::new();
-        let earlier = self.last_unit_event(at, &[UnitPending, UnitPreempted, UnitPlaced, UnitMoved]);
-        let waited = earlier.filter(|it| self.has_kind(*it, &[UnitPending, UnitPreempted]));
-        if event.kind == UnitPending && says(&["cordoned", "drained"]) {
-            causes = self.cordons_and_drains_in_reason(at, reason);
-            causes.retain(|cause| Some(*cause) != evicted);
-        } else if waited.is_some() {
-            let freed = self.last_machine_event(
-                at,
-                event.machine.as_deref(),
-                &[MachineUncordoned, MachineUp, MachineChanged],
-            );
-            causes.extend(freed.filter(|it| Some(*it) > waited));
-        }
-        let requested = self.last_unit_event(at, &START_REQUEST_EVENTS).filter(|it| Some(*it) > earlier);
-        causes.extend(evicted.or(requested.max(waited)));
-        causes
-    }
-
-    /// Returns the indexes of the events that cordoned or drained a machine named in the scheduler's `reason`. Includes
-    /// only cordons and drains that were still in effect at index `at`.
-    fn cordons_and_drains_in_reason(&self, at: usize, reason: &str) -> Vec<usize> {
-        let is_named = |event: &TimelineEvent| {
-            reason.split([' ', ',', ';', '(']).any(|word| word == machine_name_of(event))
-        };
-        let changes = self.events[..at].iter().enumerate();
-        let changes =
-            changes.filter(|(_, event)| CORDON_AND_DRAIN_EVENTS.contains(&event.kind) && is_named(event));
-        let newest: BTreeMap<_, _> = changes.map(|(at, event)| (&event.machine, at)).collect();
-        let mut causes: Vec<usize> =
-            newest.into_values().filter(|it| !self.has_kind(*it, &[MachineUncordoned])).collect();
-        causes.sort_unstable_by(|a, b| b.cmp(a));
-        causes
     }
 }
 

@@ -1,0 +1,58 @@
+//! Facts that belong to an explanation without being causes.
+
+use super::{EventHistory, event_to_cause, machine_name_of};
+use crate::timeline::event::EventKind::*;
+use crate::timeline::event::{Explanation, State, TimelineEvent};
+
+impl EventHistory<'_> {
+    /// Returns the notes on a unit whose state began with the event at index `at`.
+    pub(super) fn unit_notes(&self, at: usize) -> Vec<String> {
+        let (end, event) = (self.events.len(), &self.events[at]);
+        let mut notes = Vec::new();
+        if let Some(request) =
+            self.last_unit_event(end, &[StartRequested, StopRequested]).filter(|it| *it > at)
+            && (event.state == Some(State::Running)) == self.has_kind(request, &[StopRequested])
+        {
+            notes.push(format!("since then, {}", event_to_cause(&self.events[request]).text));
+        }
+        if self.last_unit_event_on_machine(end, event.machine.as_deref(), &[UnitLost]) > Some(at) {
+            notes.push(format!("since then, {} was unreachable for a time", machine_name_of(event)));
+        }
+        let duplicate = self.last_unit_event(end, &[UnitDuplicated]).filter(|it| *it > at);
+        notes.extend(duplicate.map(|it| self.events[it].text.clone()));
+        let calm = self.last_unit_event(end, &[UnitFinished, UnitStopped, UnitChanged, UnitSubmitted]);
+        let is_failure = |it: &&TimelineEvent| {
+            it.kind == UnitFailed && it.machine == event.machine && self.concerns_unit(it)
+        };
+        let failures = self.events[calm.unwrap_or(0)..].iter().filter(is_failure).count();
+        if failures > 1 {
+            notes.push(format!(
+                "its last {failures} runs that ended on {} have failed",
+                machine_name_of(event)
+            ));
+        }
+        notes
+    }
+
+    /// Says how the loss of a machine at index `at` was noticed, and what its store member reveals about the cause.
+    pub(super) fn explain_machine_loss(&self, at: usize, name: &str, explanation: &mut Explanation) {
+        let is_announced = explanation.causes.len() > 1;
+        if let Some(loss) = explanation.causes.first_mut() {
+            let detail = if is_announced { "" } else { ", without announcing a stop or reboot" };
+            loss.text = format!("the agent of {name} stopped renewing its registration{detail}");
+        }
+        let is_of_member = |it: &TimelineEvent| {
+            matches!(it.kind, MemberDown | MemberUp) && it.hostname.as_deref() == Some(name)
+        };
+        let online = self.last_machine_event(at, self.events[at].machine.as_deref(), &[MachineUp]);
+        let member = self.last_matching(self.events.len(), is_of_member).filter(|it| Some(*it) > online);
+        explanation.notes.extend(member.map(|it| self.events[it].text.clone()));
+        let check = format!("run `systemctl status muster-agent` on {name}");
+        explanation.notes.push(match is_announced {
+            true => check,
+            false => format!(
+                "a power loss, a network failure and a dead agent look alike until {name} returns, so its units may still run; {check}"
+            ),
+        });
+    }
+}

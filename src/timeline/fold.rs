@@ -1,0 +1,76 @@
+//! Folds the events that repeat, such as those of a crash loop, so that they do not bury the others.
+
+use std::collections::BTreeMap;
+
+use jiff::SignedDuration;
+
+use super::event::EventKind::{self, *};
+use super::event::{Repeats, TimelineEvent};
+
+/// Shortest series that is folded.
+const MIN_REPEATS: usize = 3;
+
+/// A longer pause between two equal events begins a new series.
+const MAX_PAUSE: SignedDuration = SignedDuration::from_hours(2);
+
+/// Any other event of a unit, such as a request or a move, ends the series of that unit.
+const REPEATING_KINDS: [EventKind; 18] = [
+    UnitStarting,
+    UnitStarted,
+    UnitStopped,
+    UnitFinished,
+    UnitFailed,
+    UnitReported,
+    UnitBlocked,
+    UnitUnhealthy,
+    UnitHealthy,
+    UnitRestarting,
+    UnitPending,
+    UnitWaiting,
+    JobTriggered,
+    HeartbeatUp,
+    HeartbeatLost,
+    HeartbeatStopped,
+    MemberDown,
+    MemberUp,
+];
+
+/// Replaces each series of equal events with its newest one. `events` is oldest first.
+pub fn fold_repeats(events: Vec<TimelineEvent>) -> Vec<TimelineEvent> {
+    let mut all_series: Vec<Vec<usize>> = Vec::new();
+    let mut open_by_unit: BTreeMap<Option<&str>, BTreeMap<_, usize>> = BTreeMap::new();
+    for (at, event) in events.iter().enumerate() {
+        let unit = event.unit.as_deref();
+        if !REPEATING_KINDS.contains(&event.kind) {
+            open_by_unit.remove(&unit);
+            all_series.push(vec![at]);
+            continue;
+        }
+        // The text of an event that was reported late ends with its age.
+        let age = event.occurred.and_then(|_| event.text.rsplit_once(" ("));
+        let key = (age.map_or(event.text.as_str(), |(text, _)| text), &event.user, event.severity);
+        let open = open_by_unit.entry(unit).or_default();
+        let is_recent = |series: &usize| {
+            all_series[*series]
+                .last()
+                .is_some_and(|last| event.time.duration_since(events[*last].time) <= MAX_PAUSE)
+        };
+        if let Some(series) = open.get(&key).copied().filter(is_recent) {
+            all_series[series].push(at);
+        } else {
+            open.insert(key, all_series.len());
+            all_series.push(vec![at]);
+        }
+    }
+    let mut kept = BTreeMap::new();
+    for series in all_series {
+        match series[..] {
+            [first, .., last] if series.len() >= MIN_REPEATS => {
+                kept.insert(last, Some(Repeats { count: series.len(), since: events[first].true_time() }));
+            }
+            _ => kept.extend(series.iter().map(|at| (*at, None))),
+        }
+    }
+    let events = events.into_iter().enumerate();
+    events.filter_map(|(at, event)| Some(TimelineEvent { repeats: kept.remove(&at)?, ..event })).collect()
+}
