@@ -121,7 +121,7 @@ const WALL_CLOCK_APIS: [&str; 7] = [
 ];
 
 /// External crates, each with the only path prefix below `src` that may use it.
-const CONFINED_CRATES: [(&str, &str); 14] = [
+const CONFINED_CRATES: [(&str, &str); 15] = [
     ("openraft", "raft/"),
     ("sled", "raft/"),
     ("warp", "store/http/"),
@@ -134,6 +134,7 @@ const CONFINED_CRATES: [(&str, &str); 14] = [
     ("tokio_rustls", "trust/"),
     ("rustls_native_certs", "trust/"),
     ("rcgen", "trust/"),
+    ("aws_lc_rs", "trust/"),
     ("x509_parser", "trust/"),
     ("dns_lookup", "trust/"),
 ];

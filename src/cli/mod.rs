@@ -77,6 +77,7 @@ enum Command {
     Watchdog(watchdog::Args),
     Unit(unit::Args),
     Apply(unit::apply::Args),
+    Secret(commands::secret::Args),
     Run(run::Args),
     Ssh(ssh::Args),
     /// List and manage the cluster's machines
@@ -213,6 +214,7 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Watchdog(args) => watchdog::run(args, context),
         Command::Unit(args) => unit::run(args, context),
         Command::Apply(args) => unit::apply::run(&args, context),
+        Command::Secret(args) => commands::secret::run(args, context),
         Command::Run(args) => run::run(args, context),
         Command::Ssh(args) => ssh::run(&args, context),
         Command::Machine(args) => machine::run(args, context),

@@ -10,6 +10,7 @@ use super::error::ClientError;
 use super::request::{EndpointRequest, HttpReply};
 use crate::config::ClientSettings;
 use crate::model::journal::JOURNAL_PATH;
+use crate::model::records::secret::SECRETS_PATH;
 use crate::trust;
 use crate::util::text::percent_decode;
 
@@ -69,6 +70,7 @@ impl Client {
             Some(key) if is_read => format!("read {}", percent_decode(key)),
             Some(key) => format!("write {}", percent_decode(key)),
             None if request.path == JOURNAL_PATH => "read the journal of these keys".into(),
+            None if request.path.starts_with(SECRETS_PATH) => "use secrets".into(),
             None => format!("{} {}, which requires the root role", request.method, request.path),
         };
         let (user, advice) = match &self.user_name {

@@ -1,8 +1,8 @@
 //! Tells from a key which record it holds.
 
-use crate::ids::{AdmissionId, MachineId, UnitName};
+use crate::ids::{AdmissionId, MachineId, SecretName, UnitName};
 use crate::model::records::run::{self, RunId, RunKeyKind};
-use crate::model::records::{adoption, budget, certificate, store_nodes, update};
+use crate::model::records::{adoption, budget, certificate, secret, store_nodes, update};
 use crate::model::{self, CA_RECORD_KEY, MachineKey, REBALANCE_REQUEST_KEY};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,6 +16,7 @@ pub enum RecordKey {
     AdoptionReport((MachineId, UnitName)),
     Machine(MachineId),
     Settings(MachineId),
+    Secret(SecretName),
     RefusedMachine(MachineId),
     LeaseGuard(MachineId),
     RebalanceRequest,
@@ -62,6 +63,7 @@ impl RecordKey {
                 .or_else(|| run::parse_failure_notice_key(key).map(Self::RunFailureNotice)),
             "settings" => adoption::parse_record_key(key)
                 .map(Self::Adoption)
+                .or_else(|| secret::parse_record_key(key).map(Self::Secret))
                 .or_else(|| model::parse_machine_settings_key(key).map(Self::Settings)),
             "refused" => model::parse_refused_machine_key(key).map(Self::RefusedMachine),
             "guards" => model::parse_lease_guard_key(key).map(Self::LeaseGuard),

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use super::record_key::RecordKey;
 use super::table::{Invalid, Row, Table, set_entry};
 use crate::config::{ClientApi, RebootPolicy};
-use crate::ids::{AdmissionId, MachineId, UnitName};
+use crate::ids::{AdmissionId, MachineId, SecretName, UnitName};
 use crate::model::records::adoption::{AdoptedUnit, AdoptedUnitReport, AdoptionRecord};
 use crate::model::records::budget::{Budget, MaxUnavailable};
 use crate::model::records::certificate::{AdmissionRecord, AuthorityRecord, RevocationRecord};
@@ -15,6 +15,7 @@ use crate::model::records::machine::{MachineInfo, MachineSettings, RefusedMachin
 use crate::model::records::patch;
 use crate::model::records::reboot::{HandledTriggers, RebootPause, RebootRecord, RebootRequest, RebootdInfo};
 use crate::model::records::run::{ExecutionRecord, RunAssignment, RunId, RunRecord};
+use crate::model::records::secret::SecretRecord;
 use crate::model::records::store_nodes::StoreNodes;
 use crate::model::records::unit::{AssignmentRecord, PlacementRecord, UnitRecord, UnitState};
 use crate::model::records::update::{UpdateProgress, parse_progress_key};
@@ -33,6 +34,7 @@ pub struct Snapshot {
     pub adoption_reports: Table<(MachineId, UnitName), AdoptedUnitReport>,
     pub machines: Table<MachineId, MachineInfo>,
     pub settings: Table<MachineId, MachineSettings>,
+    pub secrets: Table<SecretName, SecretRecord>,
     /// Machines that were refused for a duplicate id, by that id and their key.
     pub refused_machines: Table<(MachineId, String), RefusedMachineRecord>,
     /// Reboots of all groups, by machine and key.
@@ -74,6 +76,7 @@ pub struct Changes {
     pub has_adoptions: bool,
     /// The list of [`EnrolledMachines`](super::EnrolledMachines) may have changed.
     pub has_certificates: bool,
+    pub has_secrets: bool,
 }
 
 impl Changes {
@@ -118,6 +121,7 @@ impl Snapshot {
             RecordKey::Settings(id) => self.settings.set(id, key, file),
             RecordKey::RefusedMachine(id) => self.refused_machines.set(&(id.clone(), key.into()), key, file),
             RecordKey::Reboot(id) => self.reboots.set(&(id.clone(), key.into()), key, file),
+            RecordKey::Secret(name) => self.secrets.set(name, key, file),
             RecordKey::Budget(name) => self.budgets.set(name, key, file),
             RecordKey::RunAssignment(name) => self.run_assignments.set(name, key, file),
             RecordKey::Admission(id) => self.admissions.set(id, key, file),
@@ -177,6 +181,7 @@ impl Snapshot {
                 changes.machines.extend([id])
             }
             Some(RecordKey::RebootdInfo) if self.admissions.is_empty() => changes.has_certificates = true,
+            Some(RecordKey::Secret(_)) => changes.has_secrets = true,
             Some(RecordKey::Reboot(id)) => changes.reboots.extend([id]),
             Some(RecordKey::Adoption(_) | RecordKey::AdoptionReport(_)) => changes.has_adoptions = true,
             Some(RecordKey::Admission(_) | RecordKey::Revocation(_)) => changes.has_certificates = true,
@@ -197,6 +202,7 @@ impl Snapshot {
             reboots: self.reboots.names().map(|(id, _)| id.clone()).collect(),
             has_adoptions: true,
             has_certificates: true,
+            has_secrets: true,
         }
     }
 

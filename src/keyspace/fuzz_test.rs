@@ -190,6 +190,7 @@ fn encode_backup(keyspace: &Keyspace, summary: &BackupSummary) -> Vec<u8> {
         member_id: 2,
         created_unix_nanos: WALL_NANOS,
         version: summary.info.version.clone(),
+        secret_keys: Vec::new(),
     };
     let (mut writer, begin) = BackupEncoder::begin(&info, CURRENT_VERSION).expect("a short version");
     let mut file = begin.to_vec();

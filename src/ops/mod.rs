@@ -5,6 +5,7 @@
 //! - [`MachineChange`] changes a machine's settings, and [`removal`] deletes what a lost machine has left.
 //! - [`adoption`], [`budget`] and [`run`] change adopted units, disruption budgets and `muster run` commands.
 //! - [`UpdateChange`] pauses and resumes rolling updates, and [`reboot`] requests and cancels reboots.
+//! - [`secret`] sets secrets and updates their units.
 //! - [`preview`] runs the scheduler's planner on a changed copy of the cluster state.
 
 pub mod adoption;
@@ -21,6 +22,7 @@ pub mod reboot;
 pub mod reboot_policy;
 pub mod removal;
 pub mod run;
+pub mod secret;
 mod unit;
 
 pub use adoption::{release_adopted_units, require_not_adopted};
@@ -31,6 +33,7 @@ pub use unit::change::{ChangeRequest, Replaces, UnitCommand, UnitEffect};
 pub use unit::files::{ParsedUnit, parse_unit, read_stored_unit_file};
 pub use unit::history::{current_revision, current_user_at_host, read_revision, revisions};
 pub use unit::job::{require_job, run_now_change};
+pub use unit::pinning::{find_revision, is_stored_file, text_with_stored_versions};
 pub use unit::plan::Plan;
 pub use unit::records::{UnitRecords, is_cluster_unit, read_record, require_record};
 pub use unit::rollback::rollback_change;

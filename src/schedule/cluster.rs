@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::secret_access::{SecretAccess, SecretRecords};
 use crate::cluster::{Changes, Row, Snapshot, expand_units, set_entry};
 use crate::ids::{MachineId, UnitName};
 use crate::model::ActiveState;
@@ -26,6 +27,7 @@ pub struct ClusterState {
     pub units: BTreeMap<UnitName, UnitRecord>,
     /// Adopted units, which the cluster only observes. They count in disruption budgets, but do not affect placement.
     pub adopted: Vec<AdoptedUnit>,
+    pub secrets: SecretRecords,
     /// The current placements.
     pub placements: BTreeMap<UnitName, PlacementRecord>,
     /// Progress of each template's latest update.
@@ -98,6 +100,7 @@ pub struct MachineState {
     pub allocatable: Option<ResourceAmounts>,
     /// Podman's Quadlet generator is installed.
     pub has_quadlet: bool,
+    pub secrets: SecretAccess,
     /// The machine accepts no new units.
     pub cordon: bool,
     /// The agent has stopped or is still registering, so it cannot start units.
@@ -193,6 +196,10 @@ impl ClusterState {
         let mut units =
             snapshot.refresh_units(changes, &mut self.units, &mut self.placements, &mut self.updates);
         let mut machines: BTreeSet<_> = changes.machines.union(&changes.reboots).collect();
+        if changes.has_secrets {
+            self.secrets = snapshot.secrets.to_map().into();
+            machines.extend(snapshot.machines.names());
+        }
         machines.retain(|id| self.refresh_machine(snapshot, id));
         if !machines.is_empty() {
             let placed = self
@@ -228,7 +235,7 @@ impl ClusterState {
             will_reboot: reboots().any(RebootRecord::evicts_units),
             will_shut_down: reboots()
                 .any(|it| matches!(it.phase, RebootPhase::Draining | RebootPhase::Leaving)),
-            ..MachineState::new(info, &snapshot.effective_settings(id).unwrap_or_default())
+            ..MachineState::new(info, &snapshot.effective_settings(id).unwrap_or_default(), &self.secrets)
         });
         // An invalid record counts as a reboot in progress.
         let is_rebooting = snapshot
@@ -372,7 +379,7 @@ impl ClusterState {
 
 impl MachineState {
     /// Combines a machine's own info with the settings made by users.
-    pub fn new(info: &MachineInfo, settings: &MachineSettings) -> Self {
+    pub fn new(info: &MachineInfo, settings: &MachineSettings, secrets: &SecretRecords) -> Self {
         Self {
             hostname: info.hostname.clone(),
             agent_session: info.agent_session(),
@@ -380,6 +387,7 @@ impl MachineState {
             addresses: info.addresses.clone(),
             allocatable: info.resources.allocatable,
             has_quadlet: info.podman.is_some(),
+            secrets: SecretAccess { labels: settings.metadata.clone(), records: secrets.clone() },
             cordon: settings.cordon,
             agent_stopped: info.agent_stopped || info.registering,
             leaving: info.leaving,
@@ -404,8 +412,11 @@ mod tests {
             [("", false), (r#","registering":true"#, true), (r#","agent_stopped":true"#, true)]
         {
             let text = format!(r#"{{"id":"m1","hostname":"one","boot_id":"b"{word}}}"#);
-            let machine =
-                MachineState::new(&serde_json::from_str(&text).unwrap(), &MachineSettings::default());
+            let machine = MachineState::new(
+                &serde_json::from_str(&text).unwrap(),
+                &MachineSettings::default(),
+                &SecretRecords::default(),
+            );
             assert_eq!(machine.agent_stopped, stopped, "{text}");
         }
     }

@@ -47,7 +47,7 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
         machine_id, machine_metadata, machine_of, conflicts, replaces, global, affinity, ..
     } = options;
     let has_none = machine_id.is_none() && machine_metadata.is_empty() && machine_of.is_empty();
-    let has_none = has_none && !options.quadlet;
+    let has_none = has_none && !options.quadlet && options.secrets.is_empty();
     has_none && conflicts.is_empty() && replaces.is_empty() && !global && affinity.is_none()
 }
 

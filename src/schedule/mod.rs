@@ -27,6 +27,7 @@ mod placement;
 pub mod plan;
 pub mod planner;
 pub mod reachability;
+pub mod secret_access;
 pub mod workloads;
 
 pub use cluster::{ClusterState, MachineState};

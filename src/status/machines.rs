@@ -89,9 +89,10 @@ pub fn claimed_amounts(view: &ClusterView) -> BTreeMap<MachineId, ResourceAmount
     let mut cluster = ClusterState::default();
     // Copy only the units with claims, unless one is global: all machines and units decide where that one runs.
     let units: BTreeSet<_> = if claiming.iter().any(|(_, record)| record.options.global) {
+        cluster.secrets = view.snapshot.secrets.to_map().into();
         for (id, info) in &view.machines {
             let settings = view.settings.get(id).cloned().unwrap_or_default();
-            cluster.machines.insert(id.clone(), MachineState::new(info, &settings));
+            cluster.machines.insert(id.clone(), MachineState::new(info, &settings, &cluster.secrets));
         }
         view.units.keys().collect()
     } else {

@@ -20,6 +20,7 @@ pub mod problems;
 pub mod progress;
 pub mod report;
 pub mod run_now;
+pub mod secrets;
 mod unit_rows;
 pub mod update_status;
 mod view;

@@ -4,7 +4,7 @@
 //!
 //! - `node` starts and stops the node, and finds or creates its cluster.
 //! - `http` is the client API; `v3` has the services of etcd's v3 API.
-//! - `access` hashes passwords, writes the audit log and issues certificates.
+//! - `access` hashes passwords, writes the audit log, keeps secrets and issues certificates.
 //! - `backup` and `members` save the data and change the membership.
 //! - `write` batches commands into Raft log entries, and passes applied entries on.
 //! - `read` serves local and linearizable reads.
@@ -51,6 +51,7 @@ pub use watch::hub::{Subscription, WatchMode, WatchRequest};
 pub use write::pending::ProposalResult;
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, RwLockReadGuard};
 use std::time::{Duration, Instant};
@@ -108,6 +109,7 @@ pub struct Store {
     /// Wakes waiting tasks once this member has published its name and client URLs.
     published_notify: Notify,
     ca_files: AuthorityFiles,
+    secret_key_file: Option<PathBuf>,
     v3_settings: V3Settings,
     v3: v3::V3NodeState,
     client_api: ClientApiSettings,
@@ -116,6 +118,7 @@ pub struct Store {
 struct StoreOptions {
     name: String,
     authority: AuthorityFiles,
+    secret_key_file: Option<PathBuf>,
     audit: AuditScope,
     v3_settings: V3Settings,
     max_watchers: u64,
@@ -129,6 +132,7 @@ impl StoreOptions {
         Self {
             name: name.clone(),
             authority: authority.clone(),
+            secret_key_file: settings.secret_key_file.clone(),
             audit: *audit,
             v3_settings: settings.v3,
             tokens,
@@ -155,7 +159,8 @@ impl Store {
         runtimes: RuntimeHandles,
         stop: &CancellationToken,
     ) -> io::Result<Arc<Self>> {
-        let StoreOptions { v3_settings, name, authority, audit, max_watchers, tokens, client_api } = options;
+        let StoreOptions { v3_settings, name, authority, audit, max_watchers, tokens, client_api, .. } =
+            options;
         let commands = batcher::CommandQueue::start(node.clone(), feed.pending.clone());
         let (reads, read_queue) = mpsc::channel(read_barrier::MAX_QUEUED_READS);
         node.spawn_supervised("the read batcher", read_barrier::run(node.clone(), read_queue));
@@ -187,6 +192,7 @@ impl Store {
             published: AtomicBool::new(false),
             published_notify: Notify::new(),
             ca_files: authority,
+            secret_key_file: options.secret_key_file,
             v3_settings,
             v3: v3::V3NodeState::new(max_watchers),
             client_api,
@@ -200,6 +206,8 @@ impl Store {
             "empty directory cleanup",
             empty_dir_cleanup::run_cleanup_loop(store.clone(), stop.clone()),
         );
+        let cleanup = access::secrets::cleanup::run_cleanup_loop(store.clone(), stop.clone());
+        store.node.spawn_supervised("the cleanup of secrets", cleanup);
         let compaction = compaction::run_compaction_loops(store.clone(), stop.clone());
         store.node.spawn_supervised("automatic compaction", compaction);
         Ok(store)

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`authority`] | the cluster's certificate authority, keys and subjects |
 //! | [`jwt`] | JSON Web Tokens for v3 logins |
+//! | [`secret_key`] | encryption of secrets |
 //! | [`token`] | join tokens |
 //! | `tls` | TLS for all listeners and clients |
 
@@ -15,6 +16,7 @@ pub mod fingerprint;
 pub mod fuzz_test;
 pub mod jwt;
 mod pem;
+pub mod secret_key;
 mod tls;
 pub mod token;
 

@@ -21,6 +21,7 @@ const COMPOSITE_COMMANDS: &[(&str, &str)] = &[
     ("machine", "unit"),         // lists and drains a machine's units
     ("member", "lock"),          // restarts under a lock
     ("restore", "backup"),       // verifies and describes the backup
+    ("secret", "unit"),          // waits for the updates of units
     ("status", "heartbeat machine reboot unit"), // shows their tables
 ];
 

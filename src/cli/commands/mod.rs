@@ -17,6 +17,7 @@ pub(super) mod patch;
 pub(super) mod reboot;
 pub(super) mod restore;
 pub(super) mod run;
+pub(super) mod secret;
 pub(super) mod ssh;
 pub(super) mod status;
 pub(super) mod timeline;

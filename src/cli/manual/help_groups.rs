@@ -10,7 +10,7 @@ const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
             "install",
         ],
     ),
-    ("Units and machines", &["unit", "apply", "machine", "heartbeat", "wait", "run", "ssh"]),
+    ("Units and machines", &["unit", "apply", "secret", "machine", "heartbeat", "wait", "run", "ssh"]),
     ("Reboots", &["reboot", "patch", "budget"]),
     ("Store", &["kv", "lock", "elect", "member", "user", "role", "backup", "restore"]),
     ("Services started by systemd", &["store", "agent", "rebootd", "dns", "guard", "watchdog"]),

@@ -56,6 +56,7 @@ topics! {
     "recipes", "recipes";
     "resources", "resources";
     "runs", "run";
+    "secrets", "secrets";
     "security", "security";
     "services", "services";
     "settings", "settings";

@@ -55,9 +55,13 @@ pub struct RestoreUpload {
 
 impl Client {
     /// Starts downloading a full backup from the first endpoint that serves one.
-    pub async fn download_backup(&self) -> Result<BackupDownload, BackupTransferError> {
+    pub async fn download_backup(
+        &self,
+        with_secret_key: bool,
+    ) -> Result<BackupDownload, BackupTransferError> {
         self.require_v2()?;
-        let request = EndpointRequest::get("/muster/v1/backup");
+        let query = if with_secret_key { "secret-key=true" } else { "" }.into();
+        let request = EndpointRequest { query, ..EndpointRequest::get("/muster/v1/backup") };
         let mut attempts = Vec::new();
         for position in self.endpoints.failover_order() {
             let endpoint = self.endpoints.url(position);

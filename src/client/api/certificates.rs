@@ -84,7 +84,7 @@ impl Client {
 }
 
 /// Builds a request with `body` encoded as JSON. The body may contain secrets, so it is never written to the debug log.
-fn request_with_secret_body(method: Method, path: &str, body: &impl Serialize) -> EndpointRequest {
+pub(super) fn request_with_secret_body(method: Method, path: &str, body: &impl Serialize) -> EndpointRequest {
     // Serializing a struct of strings cannot fail.
     let raw_body = Some(serde_json::to_vec(body).unwrap_or_default().into());
     EndpointRequest { raw_body, ..EndpointRequest::without_body(method, path) }

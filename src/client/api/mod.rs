@@ -18,3 +18,4 @@ mod permissions;
 pub mod probe;
 pub mod prometheus;
 pub mod record;
+mod secrets;

@@ -189,6 +189,9 @@ declare_store_settings! {
         #[arg(value_name = "SECONDS")]
         auth_token_ttl: u64 = "300", "Time after which an unused simple token expires", etcd: Number;
 
+        #[arg(value_name = "FILE")]
+        secret_key_file: PathBuf, "Key for secrets in a cluster without the built-in CA; the same on all members";
+
         #[arg(num_args = 0, default_missing_value = "true")]
         insecure: bool,
             "Use plain HTTP for addresses without a scheme (ETCD_ADDR), even if certificates are configured";

@@ -77,6 +77,7 @@ pub struct StoreSettings {
     /// TLS for `https` peer listeners and for connections to peers.
     pub peer_tls: Option<ListenerTls>,
     pub authority: AuthorityFiles,
+    pub secret_key_file: Option<PathBuf>,
 }
 
 /// Minimum election timeout, in heartbeat intervals. With a shorter timeout, one late packet could start an election.
@@ -153,6 +154,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
             tls,
             peer_tls,
             authority: f.authority.unwrap_or_default().into(),
+            secret_key_file: f.secret_key_file,
         })
     }
 }

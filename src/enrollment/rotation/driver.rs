@@ -12,8 +12,10 @@ use crate::model::records::certificate::{
     self, ADMISSION_TTL_SECONDS, AuthorityRecord, CA_RECORD_KEY, REVOCATION_REASON_NOT_ROTATED,
     RevocationRecord, RotationStage,
 };
+use crate::model::records::secret::SECRETS_DIR;
 use crate::trust::authority::{AuthorityError, CertificateAuthority, PrivateKey, pair_cas_with_keys};
 use crate::trust::fingerprint::Fingerprint;
+use crate::trust::secret_key::SecretKey;
 
 /// Drives a CA rotation from a store member.
 #[derive(Debug)]
@@ -85,11 +87,24 @@ impl CaRotation {
         let Some(progress) = RotationProgress::from_status(&status) else { return Ok(None) };
         if progress.pending.is_empty() {
             if progress.stage == RotationStage::Renew {
+                self.reencrypt_secrets().await?;
                 self.revoke_excluded_certificates(&status, now).await?;
             }
             self.write_ca_record(&status, &ca_record_after_stage(&status.ca_record, progress.stage)?).await?;
         }
         Ok(Some(progress))
+    }
+
+    /// Moves the secrets to the key of the new CA, before the next stage destroys the old one.
+    async fn reencrypt_secrets(&self) -> Result<(), EnrollmentError> {
+        if !self.client.read_tree(SECRETS_DIR).await?.files.is_empty() {
+            // The member that serves the request may lack the old key. If all do, the rotation must still end.
+            let keys = self.directory.load_ca_keys().unwrap_or_default();
+            self.client
+                .reencrypt_secrets(&Vec::from_iter(keys.iter().filter_map(SecretKey::from_ca_key)))
+                .await?;
+        }
+        Ok(())
     }
 
     /// Revokes the certificates of machines and users that were excluded from the CA rotation and have no certificate

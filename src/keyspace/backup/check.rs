@@ -23,6 +23,7 @@ pub struct BackupValidator {
     ancestors: Vec<Key>,
     last_key: Option<Key>,
     has_auth: bool,
+    has_secrets: bool,
     access: BackupAccessControl,
     counts: KeyCounts,
     v3: V3RecordValidator,
@@ -51,6 +52,13 @@ pub struct BackupAccessControl {
 #[error("{0}")]
 pub struct InvalidRecordError(&'static str);
 
+impl TreeNode {
+    /// Returns whether the node holds the ciphertext of a secret.
+    pub fn is_secret(&self) -> bool {
+        !self.is_dir() && self.key.is_below(b"/muster/secrets")
+    }
+}
+
 impl BackupValidator {
     /// Returns the store index at which the backup was taken, or `None` if its header record has not been read yet.
     pub fn index(&self) -> Option<u64> {
@@ -65,6 +73,10 @@ impl BackupValidator {
 
     pub fn counts(&self) -> KeyCounts {
         self.counts
+    }
+
+    pub fn has_secrets(&self) -> bool {
+        self.has_secrets
     }
 
     pub fn access(&self) -> BackupAccessControl {
@@ -141,6 +153,7 @@ impl BackupValidator {
         if self.ancestors.last().map_or(&[][..], Key::as_bytes) != parent {
             return Err(InvalidRecordError("a key has no parent directory"));
         }
+        self.has_secrets |= node.is_secret();
         match node.kind {
             NodeKind::File(_) => self.counts.keys += 1,
             NodeKind::Dir => {

@@ -61,6 +61,9 @@ pub struct BackupInfo {
     pub created_unix_nanos: i64,
     /// Muster release that wrote the backup.
     pub version: String,
+    /// Keys that decrypt the backup's secrets. They are no records, so a restore never writes them to the log.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secret_keys: Vec<[u8; 32]>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,6 +77,7 @@ pub struct BackupSummary {
     /// Revision, key count and lease count of the v3 keyspace; `None` if the cluster never used the v3 API.
     pub v3: Option<V3Counts>,
     pub access: BackupAccessControl,
+    pub has_secrets: bool,
     /// File size.
     pub bytes: u64,
     /// The SHA-256 of the whole file, as `sha256sum` prints it.
@@ -316,6 +320,7 @@ impl BackupReader {
             counts: validator.counts(),
             v3: validator.v3_counts(),
             access: validator.access(),
+            has_secrets: validator.has_secrets(),
             bytes,
             sha256,
             chunks,
@@ -415,7 +420,13 @@ mod tests {
     }
 
     fn write(keyspace: &Keyspace) -> Vec<u8> {
-        let info = BackupInfo { cluster_id: 1, member_id: 2, created_unix_nanos: 3, version: "4".into() };
+        let info = BackupInfo {
+            cluster_id: 1,
+            member_id: 2,
+            created_unix_nanos: 3,
+            version: "4".into(),
+            secret_keys: Vec::new(),
+        };
         let (mut writer, output) = BackupEncoder::begin(&info, CURRENT_VERSION).unwrap();
         let mut bytes = output.to_vec();
         let snapshot = keyspace.snapshot();

@@ -49,7 +49,13 @@ fn value(keyspace: &Keyspace, path: &str) -> Option<String> {
 
 /// Returns the chunks and checksum of a backup taken at cluster time `seconds`.
 fn backup(keyspace: &Keyspace, seconds: i64) -> (Vec<Vec<u8>>, Digest) {
-    let info = BackupInfo { cluster_id: 1, member_id: 1, created_unix_nanos: 0, version: String::new() };
+    let info = BackupInfo {
+        cluster_id: 1,
+        member_id: 1,
+        created_unix_nanos: 0,
+        version: String::new(),
+        secret_keys: Vec::new(),
+    };
     let (mut writer, first) = BackupEncoder::begin(&info, MIN_VERSION).unwrap();
     let mut reader = BackupReader::default();
     let mut chunks = Vec::new();

@@ -12,6 +12,7 @@ pub mod machine;
 pub mod patch;
 pub mod reboot;
 pub mod run;
+pub mod secret;
 pub mod store_nodes;
 pub mod token;
 pub mod unit;

@@ -12,7 +12,7 @@ use super::preview::load_cluster;
 use super::unit::admission::{ChangeOrigin, require_allowed_names, require_one_schedule};
 use super::unit::plan::Plan;
 use super::unit::records::edit_record;
-use super::{OpsError, read_stored_unit_file};
+use super::{OpsError, read_stored_unit_file, text_with_stored_versions};
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::schedule::budget::{BudgetError, budget_slots_for_stop, read_budgets, reserve_slots};
@@ -156,7 +156,7 @@ pub async fn mark_folder_units(
 }
 
 /// Returns the units whose local file differs from the stored one only in line endings or a byte order mark. Version
-/// control can introduce such differences, and they must not restart a unit.
+/// control can introduce such differences, and they must not restart a unit. Neither must a newer version of a secret.
 async fn units_equal_after_normalizing(
     client: &Client,
     folder: &UnitFolder,
@@ -166,13 +166,13 @@ async fn units_equal_after_normalizing(
     for (unit, file) in &folder.files {
         let stored = stored_record(view, unit).filter(|stored| stored.hash != file.parsed.record.hash);
         let Some(stored) = stored else { continue };
+        let local = text_with_stored_versions(&file.parsed, stored);
         let text = match read_stored_unit_file(client, unit, &stored.hash).await {
             // Treat the unit as changed if its stored file is missing, so that the update writes the file again.
             Err(OpsError::Corrupt(_)) => continue,
             text => text?,
         };
-        let [stored, local] =
-            [&text, &file.parsed.text].map(|text| text.trim_start_matches('\u{feff}').lines());
+        let [stored, local] = [&text, &local].map(|text| text.trim_start_matches('\u{feff}').lines());
         if stored.eq(local) {
             same.insert(unit.clone());
         }

@@ -266,7 +266,7 @@ impl UnitEffect {
         !self.surplus.is_empty() && self.new_file().is_some_and(|it| it.record.options.replicas.is_none())
     }
 
-    pub(super) fn starts_rolling_update(&self) -> bool {
+    pub fn starts_rolling_update(&self) -> bool {
         self.replaces_file() && self.after.as_ref().is_some_and(|it| it.update.is_some())
     }
 

@@ -2,7 +2,8 @@
 //!
 //! - `change` decides, without I/O, what a change makes of a record and which copies it takes down.
 //! - `admission` has the rules that depend on the rest of the cluster.
-//! - `plan` applies both and the disruption budgets; `preview` describes the result, and `write` stores it.
+//! - `pinning` records the versions of secrets in a unit's text.
+//! - `plan` applies these and the disruption budgets; `preview` describes the result, and `write` stores it.
 //! - `records`, `files`, `history` and `update` keep records, unit files, revisions and rolling updates.
 
 pub(super) mod admission;
@@ -10,6 +11,7 @@ pub(super) mod change;
 pub(super) mod files;
 pub(super) mod history;
 pub(super) mod job;
+pub(super) mod pinning;
 pub(super) mod plan;
 mod preview;
 pub(super) mod records;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::admission::{ChangeOrigin, admit, admit_file};
 use super::change::{ChangeRequest, UnitEffect, WriteContext};
+use super::pinning::SecretPinner;
 use super::records::UnitRecords;
 use super::write::UnitWriter;
 use crate::client::Client;
@@ -42,8 +43,9 @@ impl Plan {
         let records = UnitRecords::read(client, &units).await?;
         units.retain(|unit| !records.contains(unit));
         require_not_adopted(client, &units).await?;
+        let mut refusals = pin_secrets(client, &records, &mut changes).await?;
         let checks = changes.iter().map(|change| check_change(client, &records, change, &caller)).collect();
-        let (mut effects, mut refusals) = (Vec::new(), Vec::new());
+        let mut effects = Vec::new();
         for (outcome, change) in run_concurrently(checks).await.into_iter().zip(&changes) {
             match outcome {
                 Ok(effect) => effects.push(effect),
@@ -113,6 +115,26 @@ impl Plan {
     pub async fn apply_one(self, client: &Client) -> Result<UnitEffect, OpsError> {
         self.apply(client).await?.into_iter().next().expect("the plan has a change").1
     }
+}
+
+/// Removes the changes whose secrets cannot be pinned, and returns their refusals.
+async fn pin_secrets(
+    client: &Client,
+    records: &UnitRecords,
+    changes: &mut Vec<ChangeRequest>,
+) -> Result<Vec<(UnitName, OpsError)>, OpsError> {
+    let (mut pinner, mut refusals) = (SecretPinner::new(client), Vec::new());
+    for ChangeRequest { unit, file, .. } in changes.iter_mut() {
+        let Some(file) = file else { continue };
+        // The check of the change reports an invalid record.
+        match pinner.pin(unit, file, records.get(unit).ok().flatten().as_ref()).await {
+            Ok(()) => {}
+            Err(error @ OpsError::Store(_)) => return Err(error),
+            Err(error) => refusals.push((unit.clone(), error)),
+        }
+    }
+    changes.retain(|change| refusals.iter().all(|(unit, _)| *unit != change.unit));
+    Ok(refusals)
 }
 
 async fn check_change(

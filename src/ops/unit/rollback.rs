@@ -1,6 +1,7 @@
 //! Turns an earlier revision of a unit file into a change.
 
 use super::history::{current_revision, read_revision};
+use super::pinning::SecretPinner;
 use super::records::require_record;
 use crate::client::Client;
 use crate::ids::UnitName;
@@ -23,6 +24,8 @@ pub async fn rollback_change(
         Err(OpsError::UnknownRevision(reason)) if to.is_none() => return Err(OpsError::Refused(reason)),
         text => parse_unit(unit, text?)?,
     };
+    // The earlier file gets the newest secrets, because an old password may have been revoked.
+    SecretPinner::new(client).pin(unit, &mut file, None).await?;
     // If the earlier file has no `Update=`, keep the current policy, so that the rollback is a rolling update too.
     let options = &mut file.record.options;
     if options.update.is_none() && options.replicas.is_some() {

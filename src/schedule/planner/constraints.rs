@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::{MachineId, UnitName};
+use crate::ids::{MachineId, SecretName, UnitName};
 use crate::model::lookup;
 use crate::model::options::resources::Resource;
 use crate::model::options::{UnitOptions, UnitPatterns};
 
 use crate::schedule::cluster::{ClusterState, MachineState};
+use crate::schedule::secret_access::SecretObstacle;
 
 /// A unit's options with their patterns compiled.
 #[derive(Clone, Debug)]
@@ -38,6 +39,8 @@ pub enum UnmetConstraint {
     },
     /// The unit is a Quadlet file, and the machine lacks podman's Quadlet generator.
     MissingQuadlet,
+    /// The machine cannot fetch one of the unit's secrets.
+    Secret(SecretName, SecretObstacle),
     /// The unit conflicts with a unit on the machine. Either of the two may declare the `Conflicts=`.
     Conflict {
         with: UnitName,
@@ -92,7 +95,7 @@ pub fn unschedulable_reason(machine: &MachineState) -> Option<UnmetConstraint> {
         .or(machine.agent_stopped.then_some(UnmetConstraint::AgentStopped))
 }
 
-/// Checks `MachineID=`, `MachineMetadata=` and the need for Quadlet, which do not depend on other units.
+/// Checks `MachineID=`, `MachineMetadata=`, secrets and the need for Quadlet, which do not depend on other units.
 pub fn unmet_machine_constraint(
     options: &UnitOptions,
     id: &MachineId,
@@ -110,6 +113,11 @@ pub fn unmet_machine_constraint(
     lacking
         .map(|(key, values)| missing_metadata_reason(key, values))
         .or(lacks_quadlet.then_some(UnmetConstraint::MissingQuadlet))
+        .or_else(|| {
+            options.secrets.iter().find_map(|(name, version)| {
+                Some(UnmetConstraint::Secret(name.clone(), machine.secrets.obstacle(id, name, *version)?))
+            })
+        })
 }
 
 pub(in crate::schedule) fn missing_metadata_reason(key: &str, values: &[String]) -> UnmetConstraint {

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::constraints::UnmetConstraint;
+use crate::model::records::secret::lost_key_message;
 use crate::model::records::unit::Preemption;
 use crate::schedule::cluster::{ClusterState, MachineState};
+use crate::schedule::secret_access::SecretObstacle;
 
 /// Maximum number of machines that an explanation lists by name. Further machines are only counted, as in "and 5 more".
 const MAX_LISTED_MACHINES: usize = 8;
@@ -116,13 +118,13 @@ fn describe_constraint(
     is_everywhere: bool,
 ) -> (bool, String) {
     let several = count > 1;
-    let machines = format_names(hostnames, count);
+    let (machines, are) = (format_names(hostnames, count), pluralize(several, "is", "are"));
     let text = match constraint {
         UnmetConstraint::OtherMachine { wanted } if is_everywhere => {
             return (true, format!("no present machine matches {wanted}"));
         }
         UnmetConstraint::OtherMachine { wanted } => {
-            format!("{machines} {} not {wanted}", pluralize(several, "is", "are"))
+            format!("{machines} {are} not {wanted}")
         }
         UnmetConstraint::MissingMetadata { wanted } if is_everywhere => {
             return (true, format!("no machine has {wanted}"));
@@ -136,6 +138,8 @@ fn describe_constraint(
         UnmetConstraint::MissingQuadlet => {
             format!("{machines} {} podman with Quadlet", pluralize(several, "lacks", "lack"))
         }
+        UnmetConstraint::Secret(name, SecretObstacle::KeyLost) => return (true, lost_key_message(name)),
+        UnmetConstraint::Secret(name, _) => format!("{machines} {are} not selected for secret {name}"),
         UnmetConstraint::Conflict { with, stopped } => {
             let freed = if *stopped {
                 " (not started; run `muster unit unload` on it to free the machine)"
@@ -168,11 +172,11 @@ fn describe_constraint(
         UnmetConstraint::Leaving => {
             format!("{machines} {} the cluster", pluralize(several, "is leaving", "are leaving"))
         }
-        UnmetConstraint::Drained => format!("{machines} {} drained", pluralize(several, "is", "are")),
+        UnmetConstraint::Drained => format!("{machines} {are} drained"),
         UnmetConstraint::Rebooting => {
-            format!("{machines} {} about to reboot", pluralize(several, "is", "are"))
+            format!("{machines} {are} about to reboot")
         }
-        UnmetConstraint::Cordoned => format!("{machines} {} cordoned", pluralize(several, "is", "are")),
+        UnmetConstraint::Cordoned => format!("{machines} {are} cordoned"),
     };
     (false, text)
 }

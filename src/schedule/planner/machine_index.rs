@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::machine_set::MachineSet;
-use crate::ids::MachineId;
+use crate::ids::{MachineId, SecretName};
 use crate::model::lookup;
 use crate::schedule::cluster::MachineState;
 use crate::schedule::planner::constraints::{self, UnmetConstraint};
+use crate::schedule::secret_access::SecretObstacle;
 
 #[derive(Default)]
 pub struct MachineIndex<'a> {
@@ -57,6 +58,15 @@ impl<'a> MachineIndex<'a> {
 
     pub fn index_of(&self, id: &MachineId) -> Option<usize> {
         self.ids.binary_search(&id).ok()
+    }
+
+    pub fn secret_obstacle(
+        &self,
+        machine: usize,
+        name: &SecretName,
+        version: Option<u64>,
+    ) -> Option<SecretObstacle> {
+        self.states[machine].secrets.obstacle(self.ids[machine], name, version)
     }
 
     /// Returns the registered machines among `ids`.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::machine_set::MachineSet;
 use super::state::Planner;
-use crate::ids::{MachineId, UnitName};
+use crate::ids::{MachineId, SecretName, UnitName};
 use crate::model::options::resources::Resource;
 use crate::model::records::unit::DesiredUnitState;
 use crate::schedule::finished;
@@ -20,6 +20,7 @@ pub(super) enum PlacementRule<'a> {
     MachineId(&'a str),
     Metadata(&'a str, &'a [String]),
     Quadlet,
+    Secret(&'a SecretName, Option<u64>),
     Conflicts,
     MaxPerMachine(u32),
     MachineOf(&'a UnitName),
@@ -165,6 +166,12 @@ impl<'a> Planner<'a> {
         if options.quadlet {
             outcome.keep_only(PlacementRule::Quadlet, &self.machines.with_quadlet);
         }
+        for (name, version) in &options.secrets {
+            let is_denied =
+                |machine: &usize| self.machines.secret_obstacle(*machine, name, *version).is_some();
+            let denied = outcome.allowed.iter().filter(is_denied).collect();
+            outcome.exclude(PlacementRule::Secret(name, *version), &denied);
+        }
         let mut conflicting = self.conflicts.machines_excluding_unit(unit);
         conflicting.insert_all(&self.conflicts.machines_excluded_by_unit(unit));
         outcome.exclude(PlacementRule::Conflicts, &conflicting);
@@ -247,6 +254,9 @@ impl<'a> Planner<'a> {
             PlacementRule::MachineId(name) => UnmetConstraint::OtherMachine { wanted: name.into() },
             PlacementRule::Metadata(key, values) => constraints::missing_metadata_reason(key, values),
             PlacementRule::Quadlet => UnmetConstraint::MissingQuadlet,
+            PlacementRule::Secret(name, version) => {
+                UnmetConstraint::Secret(name.clone(), self.machines.secret_obstacle(machine, name, version)?)
+            }
             PlacementRule::Conflicts => {
                 let other = self.units_by_machine[machine]
                     .iter()

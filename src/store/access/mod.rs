@@ -1,8 +1,9 @@
-//! Passwords, the audit log and the issuing of certificates.
+//! Passwords, the audit log, secrets and the issuing of certificates.
 
 pub(super) mod admission;
 pub mod audit;
 pub(super) mod passwords;
+pub(super) mod secrets;
 
 use hyper::HeaderMap;
 

@@ -15,6 +15,7 @@ use crate::keyspace::{Command, KeyspaceSnapshot, RestoreStep};
 use crate::raft::drop_in_background;
 use crate::store::read::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
 use crate::store::{Consistency, ProposalResult, Store, StoreError};
+use crate::trust::secret_key::SecretKey;
 
 /// Maximum number of backups that one node streams at a time. The limit bounds memory use, because each backup holds a
 /// snapshot of the keyspace.
@@ -103,6 +104,10 @@ impl LiveBackup {
         self.index
     }
 
+    pub fn include_secret_keys(&mut self, keys: &[SecretKey]) {
+        self.info.secret_keys = keys.iter().map(|key| key.0).collect();
+    }
+
     /// Starts encoding in the background, at the rate at which the stream is read.
     pub fn into_stream(self) -> BackupStream {
         let (sender, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
@@ -160,6 +165,7 @@ impl Store {
             member_id: identity.member,
             created_unix_nanos: wall_nanos(),
             version: env!("CARGO_PKG_VERSION").into(),
+            secret_keys: Vec::new(),
         };
         let (index, version) = (snapshot.index(), snapshot.version());
         Ok(LiveBackup {

@@ -115,8 +115,10 @@ pub async fn run_audited(
     handler: impl Future<Output = Response>,
 ) -> Response {
     // Record the user as author only for actions whose handlers authenticate the user before they propose a command.
-    let is_attributed =
-        matches!(audit_action_for_path(head.path), "user" | "role" | "access control" | "member" | "restore");
+    let is_attributed = matches!(
+        audit_action_for_path(head.path),
+        "user" | "role" | "access control" | "member" | "restore" | "secret"
+    );
     let requester = claimed_user(head);
     let author = requester.0.clone().filter(|_| is_attributed && api.store.auth().borrow().is_enabled());
     run_audited_for_user(api, head, requester, with_author(author, handler)).await
@@ -144,7 +146,7 @@ async fn run_audited_for_user(
     // Every machine sends this request periodically, so it is audited only if TTL refreshes are audited too.
     let is_routine = head.path == b"/muster/v1/certificates";
     // Audit these reads too: a backup holds all data, and the CA key allows any impersonation.
-    let reads_secrets = matches!(action, "backup" | "authority's key");
+    let reads_secrets = matches!(action, "backup" | "authority's key" | "secret");
     if is_read && !reads_secrets || !api.store.audit().should_log(is_routine) {
         return handler.await;
     }
@@ -159,6 +161,7 @@ async fn run_audited_for_user(
     let response = handler.await;
     let outcome = match response.status() {
         StatusCode::UNAUTHORIZED => AuditOutcome::Denied,
+        StatusCode::FORBIDDEN if matches!(action, "secret" | "secret key") => AuditOutcome::Denied,
         status if status.is_success() => AuditOutcome::Done,
         status if status.is_server_error() => AuditOutcome::Unknown,
         _ => AuditOutcome::Refused,
@@ -175,7 +178,9 @@ async fn run_audited_for_user(
 
 /// Returns the audit action for a URL path.
 fn audit_action_for_path(path: &[u8]) -> &'static str {
-    let subjects: [(&[u8], &str); 10] = [
+    let subjects: [(&[u8], &str); 12] = [
+        (b"/muster/v1/secrets/", "secret"),
+        (b"/muster/v1/secret-keys", "secret key"),
         (b"/muster/v1/authority/key", "authority's key"),
         (b"/v2/auth/users", "user"),
         (b"/v2/auth/roles", "role"),

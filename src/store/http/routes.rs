@@ -14,7 +14,7 @@ use warp::{Filter, Rejection};
 use super::body::BodyStream;
 use super::go_compat::path::percent_decode;
 use super::handlers::{
-    admin, admission, auth, backup, bulk_writes, discovery, info, journal, members, probes, rights,
+    admin, admission, auth, backup, bulk_writes, discovery, info, journal, members, probes, rights, secrets,
     statistics,
 };
 use super::head::RequestHead;
@@ -181,6 +181,9 @@ fn muster_routes(api: &Arc<HandlerContext>) -> RouteFilter {
 
 async fn handle_muster_api(request: &RoutedRequest, body: impl BodyStream) -> Response {
     let (api, head) = (&request.api, request.head());
+    if secrets::is_secret_endpoint(head) {
+        return Box::pin(secrets::handle(api, head, body)).await;
+    }
     let Some(head) = head.strip_prefix(b"/muster/v1") else { return not_found() };
     if admission::is_certificate_endpoint(head.path) {
         return admission::handle(api, head, body).await;

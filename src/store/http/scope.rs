@@ -33,7 +33,7 @@ impl ListenerScope {
 /// Returns whether `enable_v2 = false` closes the canonical `path`. `/v2/members` stays open, because nodes join through
 /// it; it holds no keys, and changes need the same rights as in v3.
 pub(super) fn belongs_to_v2_api(path: &[u8]) -> bool {
-    starts_with_any(path, &["/v2", "/new", "/muster/v1/writes", "/muster/v1/journal"])
+    starts_with_any(path, &["/v2", "/new", "/muster/v1/writes", "/muster/v1/journal", "/muster/v1/secret"])
         && !path.starts_with(b"/v2/members")
 }
 

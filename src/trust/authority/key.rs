@@ -37,6 +37,10 @@ impl PrivateKey {
         key_id(self.0.public_key_raw())
     }
 
+    pub(in crate::trust) fn der(&self) -> &[u8] {
+        self.0.serialized_der()
+    }
+
     /// Returns the secret key as PKCS#8 PEM.
     pub fn to_pem(&self) -> String {
         self.0.serialize_pem()

@@ -115,12 +115,15 @@ async fn changed_file(
         return Ok(None);
     }
     let file = ops::parse_unit(unit, entity::format_options(options).map_err(AgentApiError::bad_request)?)?;
-    let before = match stored {
+    let (before, after) = match stored {
         None => return Ok(Some(file)),
         Some(stored) if stored.hash == file.record.hash => return Ok(None),
-        Some(stored) => ops::read_stored_unit_file(client, unit, &stored.hash).await?,
+        Some(stored) => (
+            ops::read_stored_unit_file(client, unit, &stored.hash).await?,
+            ops::text_with_stored_versions(&file, stored),
+        ),
     };
-    Ok((entity::parse_options(&before) != entity::parse_options(&file.text)).then_some(file))
+    Ok((entity::parse_options(&before) != entity::parse_options(&after)).then_some(file))
 }
 
 /// Deletes a unit, which also stops it.

@@ -12,10 +12,13 @@ use std::time::{Duration, Instant};
 use crate::cli::terminal::say;
 use crate::cli::{Context, Failure, block_on};
 use crate::client::{BackupDownload, BackupTransferError, Client};
+use crate::config::StoreFragment;
+use crate::enrollment::EnrollmentDir;
 use crate::store::backup::file::open_backup;
 use crate::store::{
     self, BackupError, BackupReader, BackupSummary, KeyCounts, OfflineBackupError, read_backup,
 };
+use crate::trust::secret_key::SecretKey;
 
 /// Back up all keys of the running cluster to a file, or verify a backup.
 ///
@@ -32,12 +35,16 @@ pub struct Args {
     #[arg(long)]
     force: bool,
 
+    /// Omit the key of the secrets; only a cluster that has the key can then read them
+    #[arg(long)]
+    no_secret_key: bool,
+
     /// Read a stopped node's data directory instead of contacting a server; the disk may be full or read-only
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
     /// Verify this backup offline and print its summary
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "force", "data_dir"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "force", "data_dir", "no_secret_key"])]
     verify: Option<PathBuf>,
 }
 
@@ -50,10 +57,12 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
     let path = args.file.ok_or_else(|| Failure::usage("missing output file for the backup"))?;
     let mut target = BackupTarget::open(&path, args.force)?;
     let result = match &args.data_dir {
-        Some(directory) => write_backup_from_data_dir(directory, |chunk| target.write(chunk)),
-        None => {
-            create_client(context).and_then(|client| block_on(download_with_failover(&client, &mut target)))
+        Some(directory) => {
+            let keys = if args.no_secret_key { Vec::new() } else { local_secret_keys(context) };
+            write_backup_from_data_dir(directory, &keys, |chunk| target.write(chunk))
         }
+        None => create_client(context)
+            .and_then(|client| block_on(download_with_failover(&client, &mut target, !args.no_secret_key))),
     };
     let summary = match result {
         Ok(summary) => summary,
@@ -64,6 +73,9 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
     };
     let on_stdout = target.is_stdout();
     target.finish()?;
+    if summary.has_secrets && summary.info.secret_keys.is_empty() && !args.no_secret_key {
+        errln!("muster: warning: the key of the secrets was not available; see `muster help secrets`");
+    }
     let text = render_summary(&path, &summary, context.output)?;
     if on_stdout {
         err!("{text}");
@@ -71,6 +83,14 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
         say::print_formatted(context.output, &text)?;
     }
     Ok(())
+}
+
+/// Returns the keys for secrets that this user can read on this member. The caller warns if a needed one is missing.
+fn local_secret_keys(context: &Context) -> Vec<SecretKey> {
+    let file = context.section::<StoreFragment>().ok().and_then(|store| store.secret_key_file);
+    let configured = file.and_then(|path| SecretKey::from_file_content(&std::fs::read(path).ok()?));
+    let ca_keys = EnrollmentDir::system().and_then(|directory| directory.load_ca_keys()).unwrap_or_default();
+    configured.into_iter().chain(ca_keys.iter().filter_map(SecretKey::from_ca_key)).collect()
 }
 
 /// Reads and validates a whole backup file.
@@ -94,11 +114,12 @@ fn create_client(context: &Context) -> Result<Client, Failure> {
 async fn download_with_failover(
     client: &Client,
     target: &mut BackupTarget,
+    with_secret_key: bool,
 ) -> Result<BackupSummary, Failure> {
     let max_attempts = client.endpoints().len();
     let mut attempts = 0;
     loop {
-        let mut download = client.download_backup().await?;
+        let mut download = client.download_backup(with_secret_key).await?;
         attempts += 1;
         let failure = match receive_backup(&mut download, target).await? {
             Ok(summary) => return Ok(summary),
@@ -142,10 +163,11 @@ async fn receive_backup(
 /// Writes a backup from the data directory of a stopped node.
 pub(in crate::cli) fn write_backup_from_data_dir(
     directory: &Path,
+    secret_keys: &[SecretKey],
     mut write: impl FnMut(&[u8]) -> Result<(), Failure>,
 ) -> Result<BackupSummary, Failure> {
     let mut reader = BackupReader::default();
-    store::backup_data_dir(directory, |chunk| {
+    store::backup_data_dir(directory, secret_keys, |chunk| {
         reader.push(chunk);
         verify_available_chunks(&mut reader)?;
         write(chunk)

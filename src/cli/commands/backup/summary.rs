@@ -25,6 +25,9 @@ struct BackupSummaryJson<'a> {
     #[serde(rename = "taken")]
     created_at: String,
     version: &'a str,
+    /// Absent if the backup has no secrets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    secret_key: Option<bool>,
 }
 
 /// Returns the lines about the backup's v3 data; none if it has no such data.
@@ -48,6 +51,7 @@ pub fn render_summary(path: &Path, summary: &BackupSummary, format: Format) -> R
         .map_or_else(|_| "-".into(), |t| t.to_string());
     let (checksum, file) = (to_hex(sha256), display_name(path));
     let (cluster, member) = (format!("{:x}", info.cluster_id), format!("{:x}", info.member_id));
+    let secret_key = summary.has_secrets.then_some(!info.secret_keys.is_empty());
     match format {
         Format::Json => {
             let (index, counts, bytes, version) = (*index, *counts, *bytes, &*info.version);
@@ -62,6 +66,7 @@ pub fn render_summary(path: &Path, summary: &BackupSummary, format: Format) -> R
                 member,
                 created_at: taken,
                 version,
+                secret_key,
             };
             serde_json::to_string(&document).map(|text| text + "\n").map_err(Failure::new)
         }
@@ -70,6 +75,11 @@ pub fn render_summary(path: &Path, summary: &BackupSummary, format: Format) -> R
             let mut text =
                 format!("File: {file}\nIndex: {index}\nKeys: {keys}\nBytes: {bytes}\nSHA-256: {checksum}\n");
             text += &render_v3_counts(summary);
+            text += match secret_key {
+                Some(true) => "Secret key: included; this file reveals all secrets (see --no-secret-key)\n",
+                Some(false) => "Secret key: not included\n",
+                None => "",
+            };
             if format == Format::Extended {
                 text += &format!("Directories: {directories}\nExpiring: {expiring}\n");
                 text += &format!(
@@ -89,7 +99,13 @@ mod tests {
 
     #[test]
     fn summary_renders_as_json_and_text() {
-        let info = BackupInfo { cluster_id: 10, member_id: 11, created_unix_nanos: 0, version: "1.2".into() };
+        let info = BackupInfo {
+            cluster_id: 10,
+            member_id: 11,
+            created_unix_nanos: 0,
+            version: "1.2".into(),
+            secret_keys: Vec::new(),
+        };
         let counts = KeyCounts { keys: 1, directories: 2, expiring: 3 };
         let (sha256, chain) = ([7; 32], [0; 32]);
         let needs = crate::format::CURRENT_VERSION;
@@ -100,6 +116,7 @@ mod tests {
             counts,
             v3: None,
             access: Default::default(),
+            has_secrets: false,
             bytes: 5,
             sha256,
             chunks: 1,

@@ -6,6 +6,8 @@ use crate::client::{Client, MemberInfo};
 use crate::cluster::MachineLookup;
 use crate::enrollment::certificates::revoke_machine;
 use crate::ops::removal::{delete_machine, revoked_machines, store_member_record};
+use crate::status::ClusterView;
+use crate::status::secrets::secrets_exposed_to;
 
 /// Removes a machine from the cluster, whether it is online or not. `text` is its host name or ID.
 ///
@@ -21,6 +23,7 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     // Remove the store member before revoking its certificates. The removal may need that member's vote for a quorum,
     // and a revoked member cannot vote.
     let node_entry = store_member_record(client, &id).await?;
+    let exposed = secrets_exposed_to(&ClusterView::load(client).await?, &id, node_entry.is_some());
     let members = if node_entry.is_some() { client.members().await? } else { Vec::new() };
     let is_its_member = |member: &MemberInfo| {
         node_entry.as_ref().is_some_and(|node_entry| member.peer_urls.contains(&node_entry.peer_url))
@@ -47,6 +50,10 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
             "{name}: this former store member has a copy of the CA key; run `muster cert rotate-ca` on a store member \
              now to replace the key"
         );
+    }
+    if !exposed.is_empty() {
+        let secrets = Vec::from_iter(exposed.iter().map(ToString::to_string)).join(", ");
+        outln!("{name}: could read these secrets; rotate them with `muster secret set`: {secrets}");
     }
     delete_machine(client, &id, &name, |notice| errln!("{notice}")).await?;
     if let (Some(error), Some(member)) = (removal_error, member) {

@@ -9,6 +9,7 @@ use tokio_util::bytes::Bytes;
 use super::super::backup::{
     ProgressLine, display_name, render_key_count, render_summary, render_v3_counts, verify_backup_file,
 };
+use super::secrets::restore_secrets;
 use super::warnings::warn_of_open_apis;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::{BackupTransferError, Client, RestoreUpload};
@@ -34,13 +35,18 @@ pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<
     if !is_confirmed {
         confirm_restore(path, &summary, &client)?;
     }
-    let index = block_on(async {
+    let (index, secrets) = block_on(async {
         let index = upload_and_commit(path, &summary, &client).await?;
+        let secrets = if summary.has_secrets {
+            restore_secrets(&client, path, &summary).await.map(drop)
+        } else {
+            Ok(())
+        };
         // A cluster with its own CA keeps access control on, whatever the backup says. If in doubt, warn.
         if summary.access.is_v2_enabled || !client.is_auth_enabled().await.unwrap_or(false) {
             warn_of_open_apis(&summary);
         }
-        Ok(index)
+        Ok((index, secrets))
     })?;
     let counts = summary.counts;
     let sha256 = to_hex(&summary.sha256);
@@ -60,7 +66,7 @@ pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<
             out!("{}", render_v3_counts(&summary));
         }
     }
-    Ok(())
+    secrets
 }
 
 /// Prompts for confirmation. Fails if standard input is not a terminal.

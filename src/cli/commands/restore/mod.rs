@@ -2,6 +2,7 @@
 
 mod cluster;
 mod data_dir;
+mod secrets;
 pub(in crate::cli) mod warnings;
 
 use std::path::PathBuf;
@@ -31,6 +32,10 @@ pub struct Args {
     /// Accept an etcd database without a checksum, as copied from etcd's data directory
     #[arg(long)]
     skip_hash_check: bool,
+
+    /// Replace no keys; use the backup's secret key to make the cluster's secrets readable
+    #[arg(long, conflicts_with = "data_dir")]
+    only_secret_key: bool,
 
     #[command(flatten)]
     new: NewMemberArgs,
@@ -80,7 +85,9 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
     if source.is_from_etcd() {
         errln!("muster: {} is a snapshot of etcd; it holds v3 data and no v2 keys", args.file.display());
     }
-    if args.new.data_dir.is_some() {
+    if args.only_secret_key {
+        secrets::run(&source.path, context)
+    } else if args.new.data_dir.is_some() {
         data_dir::run(&source.path, args.new, context)
     } else {
         cluster::run(&source.path, args.yes, context)

@@ -24,6 +24,11 @@ pub(super) fn warn_of_open_apis(summary: &BackupSummary) {
 
 pub(in crate::cli) fn warn_about_new_cluster(summary: &BackupSummary, revision_bump: u64) {
     warn_of_open_apis(summary);
+    if summary.has_secrets {
+        errln!(
+            "muster: the backup has secrets; once the cluster runs, run `muster restore --only-secret-key` with this file"
+        );
+    }
     if let (Some(v3), 0) = (summary.v3, revision_bump) {
         errln!(
             "muster: a client that has seen a revision after {} will miss writes; restart such clients, or restore \

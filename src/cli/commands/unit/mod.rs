@@ -23,7 +23,9 @@ mod wait;
 pub(in crate::cli) use drain::drain;
 pub(in crate::cli) use list::{COLUMNS, row_cells, simple_table as table};
 pub(in crate::cli) use preview::DryRunArgs;
+pub(super) use update_watch::wait_for_states_and_updates;
 pub(in crate::cli) use verify::verify_unit_texts;
+pub(super) use wait::DEFAULT_TIMEOUT;
 
 use std::time::Duration;
 
@@ -177,18 +179,18 @@ struct UnitActionArgs {
 
 // Without `--wait`, a command uses the default timeout and fails at once if a unit cannot be placed.
 #[derive(clap::Args, Clone, Copy, Debug)]
-struct WaitArgs {
+pub(super) struct WaitArgs {
     /// Do not wait for the result
     #[arg(long)]
     no_block: bool,
 
     /// How long to wait, such as 5m [default: 90s]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", conflicts_with = "no_block")]
-    wait: Option<Duration>,
+    pub wait: Option<Duration>,
 
     /// Proceed even if a budget would be exceeded
     #[arg(long)]
-    force: bool,
+    pub force: bool,
 }
 
 #[derive(clap::Args, Debug)]
@@ -306,7 +308,7 @@ fn unit_names(arguments: &[String]) -> Result<Vec<UnitName>, Failure> {
 }
 
 /// Joins failures into one with the highest exit status. Returns `Ok` if there are none.
-fn combine_failures(failures: Vec<Failure>) -> Result<(), Failure> {
+pub(super) fn combine_failures(failures: Vec<Failure>) -> Result<(), Failure> {
     let Some(code) = failures.iter().map(|failure| failure.code).max() else { return Ok(()) };
     let lines: Vec<&str> = failures.iter().map(|failure| failure.message.as_str()).collect();
     Err(Failure { code, message: lines.join("\nmuster: "), fault: failures.iter().find_map(|it| it.fault) })

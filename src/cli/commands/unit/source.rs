@@ -12,7 +12,7 @@ use crate::model::unitfile;
 use crate::model::unitfile::quadlet::{self, CONTAINER_SUFFIX, QuadletFiles};
 use crate::ops::{
     ChangeRequest, OpsError, ParsedUnit, Replaces, UnitCommand, parse_unit, read_record,
-    read_stored_unit_file, require_allowed_names,
+    read_stored_unit_file, require_allowed_names, text_with_stored_versions,
 };
 
 /// Reads and validates the file that `argument` names, if it exists.
@@ -60,7 +60,10 @@ pub(super) async fn differs_from_stored(
     let Some(local) = read_local_unit(argument, unit)?.filter(|it| it.record.hash != stored.hash) else {
         return Ok(false);
     };
-    Ok(!unitfile::is_equivalent(&local.text, &read_stored_unit_file(client, unit, &stored.hash).await?))
+    Ok(!unitfile::is_equivalent(
+        &text_with_stored_versions(&local, stored),
+        &read_stored_unit_file(client, unit, &stored.hash).await?,
+    ))
 }
 
 /// Returns the change that submits the service of a timer, or of a socket with `Accept=yes`, if it is not stored yet.

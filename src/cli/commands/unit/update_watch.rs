@@ -18,7 +18,7 @@ use crate::status::{ClusterView, LiveClusterView};
 
 /// Like [`wait::wait_for_unit_states`], but if the command started a rolling update of a template, prints the progress
 /// of that update until it ends. Does nothing with `--no-block`.
-pub(super) async fn wait_for_states_and_updates(
+pub(in crate::cli::commands) async fn wait_for_states_and_updates(
     client: &Client,
     goals: Vec<(UnitName, AwaitedUnitState)>,
     wait_args: WaitArgs,

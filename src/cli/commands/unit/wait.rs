@@ -17,7 +17,7 @@ use crate::status::{ClusterView, LiveClusterView};
 /// Exit status after Ctrl-C, as shells report it.
 pub(super) const INTERRUPTED_EXIT_STATUS: u8 = 130;
 
-pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(90);
+pub(in crate::cli::commands) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Waits until every unit has reached the state given for it in `goals`, and prints a line whenever one does.
 ///

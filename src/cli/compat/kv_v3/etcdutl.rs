@@ -35,7 +35,7 @@ fn run(path: &str, args: V3CommandArgs) -> Result<(), Failure> {
         "" => Err(Failure::new(format!("required flag(s) {name:?} not set"))),
         value => Ok(Path::new(value)),
     };
-    let read_data_dir = || write_backup_from_data_dir(directory("data-dir")?, |_| Ok(()));
+    let read_data_dir = || write_backup_from_data_dir(directory("data-dir")?, &[], |_| Ok(()));
     snapshot::reject_wal_flags(&args)?;
     match path {
         "snapshot status" => snapshot::print_status(&args, printer, MessageStyle::Etcdctl)?,

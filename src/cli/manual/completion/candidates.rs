@@ -10,11 +10,12 @@ use clap_complete::engine::{ArgValueCompleter, CompletionCandidate, PathComplete
 
 use crate::cli::{Cli, Context, Failure, GlobalArgs, block_on};
 use crate::client::{Client, GetOptions};
-use crate::cluster::MachineLookup;
+use crate::cluster::{MachineLookup, Snapshot};
 use crate::heartbeat::list::list_heartbeats;
 use crate::ids::UnitName;
 use crate::model::records::adoption::{self, ADOPTED_UNITS_DIR};
 use crate::model::records::budget::BUDGETS_DIR;
+use crate::model::records::secret::SECRETS_DIR;
 use crate::model::{self, UNITS_DIR};
 use crate::schedule::budget;
 
@@ -45,6 +46,7 @@ fn with_value_completer(argument: Arg, takes_files: bool) -> Arg {
         "MEMBER" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_member_names)),
         "USER" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_user_names)),
         "ROLE" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_role_names)),
+        "SECRET" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_secret_names)),
         "BUDGET" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_budget_names)),
         "HEARTBEAT" => {
             ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_heartbeat_names))
@@ -123,6 +125,15 @@ async fn fetch_role_names(client: &Client) -> Result<Vec<String>, Failure> {
 async fn fetch_heartbeat_names(client: &Client) -> Result<Vec<String>, Failure> {
     let heartbeats = list_heartbeats(client, None).await?.heartbeats;
     Ok(BTreeSet::from_iter(heartbeats.into_iter().map(|it| it.name.to_string())).into_iter().collect())
+}
+
+async fn fetch_secret_names(client: &Client) -> Result<Vec<String>, Failure> {
+    let secrets = Snapshot::load(client, &[SECRETS_DIR]).await?.secrets;
+    Ok(secrets
+        .all_valid()
+        .filter(|(_, it)| it.newest().is_some())
+        .map(|(name, _)| name.to_string())
+        .collect())
 }
 
 async fn fetch_budget_names(client: &Client) -> Result<Vec<String>, Failure> {

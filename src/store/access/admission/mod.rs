@@ -9,3 +9,4 @@ mod renew;
 mod users;
 
 pub use error::AdmissionError;
+pub(super) use records::{MAX_CAS_ATTEMPTS, StoredRecord, decode_record, parse_record_key};

@@ -1,5 +1,7 @@
 //! Access to the JSON records that the store itself keeps in the keyspace.
 
+use std::sync::Arc;
+
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -8,10 +10,10 @@ use crate::clock::NANOS_PER_SECOND;
 use crate::keyspace::{Command, CommandError, CompareCondition, Key, KeyError, TreeNode, Ttl, WriteContent};
 use crate::store::{Consistency, Store, StoreError};
 
-pub(super) const MAX_CAS_ATTEMPTS: usize = 32;
+pub(in crate::store::access) const MAX_CAS_ATTEMPTS: usize = 32;
 
 /// A JSON record read from the keyspace, with the metadata needed to update it by compare-and-swap.
-pub(super) struct StoredRecord<T> {
+pub(in crate::store::access) struct StoredRecord<T> {
     pub value: T,
     /// Store index of the last modification.
     pub modified_index: u64,
@@ -29,7 +31,7 @@ impl<T> StoredRecord<T> {
 
 impl Store {
     /// Reads a record from the local state. Fails if it exists but cannot be parsed.
-    pub(super) fn read_record<T: DeserializeOwned>(
+    pub(in crate::store::access) fn read_record<T: DeserializeOwned>(
         &self,
         key: &str,
     ) -> Result<Option<StoredRecord<T>>, AdmissionError> {
@@ -47,24 +49,24 @@ impl Store {
     }
 
     /// Returns all records below `directory`, recursively, with their keys. Skips records that cannot be parsed.
-    pub(super) fn read_records_recursively<T: DeserializeOwned>(&self, directory: &str) -> Vec<(String, T)> {
-        let nodes: Vec<_> = {
-            let replica = self.node().state().read();
-            replica
-                .keyspace
-                .descendants(directory.as_bytes())
-                .filter(|node| !node.is_dir())
-                .cloned()
-                .collect()
-        };
+    pub(in crate::store::access) fn read_records_recursively<T: DeserializeOwned>(
+        &self,
+        directory: &str,
+    ) -> Vec<(String, T)> {
+        let nodes = self.files_below(directory);
         let record = |node: &TreeNode| {
             Some((String::from_utf8_lossy(node.key.as_bytes()).into(), decode_record(node).ok()?))
         };
         nodes.iter().filter_map(|node| record(node)).collect()
     }
 
+    pub(in crate::store::access) fn files_below(&self, directory: &str) -> Vec<Arc<TreeNode>> {
+        let replica = self.node().state().read();
+        replica.keyspace.descendants(directory.as_bytes()).filter(|node| !node.is_dir()).cloned().collect()
+    }
+
     /// Writes a record unconditionally, with a TTL of `ttl_seconds`.
-    pub(super) async fn write_record(
+    pub(in crate::store::access) async fn write_record(
         &self,
         key: &str,
         value: &impl Serialize,
@@ -80,7 +82,9 @@ impl Store {
 
     /// Applies `change` to a record by compare-and-swap, retrying on conflict. Resets the TTL to `ttl_seconds` if given.
     /// Does nothing if the record is missing.
-    pub(super) async fn update_record<T: Serialize + DeserializeOwned + Clone + PartialEq>(
+    pub(in crate::store::access) async fn update_record<
+        T: Serialize + DeserializeOwned + Clone + PartialEq,
+    >(
         &self,
         key: &str,
         ttl_seconds: Option<u64>,
@@ -103,7 +107,11 @@ impl Store {
     }
 
     /// Creates a permanent record. Returns false if the key exists.
-    pub(super) async fn create_record(&self, key: &str, value: &impl Serialize) -> Result<bool, StoreError> {
+    pub(in crate::store::access) async fn create_record(
+        &self,
+        key: &str,
+        value: &impl Serialize,
+    ) -> Result<bool, StoreError> {
         let content = WriteContent { value: encode_record(value).into(), ttl: None, refresh: false };
         match self.propose(Command::Create { key: parse_record_key(key), dir: false, content }).await {
             Ok(_) => Ok(true),
@@ -113,7 +121,7 @@ impl Store {
     }
 
     /// Writes `record` back with its remaining TTL. Returns false if the stored record has changed since it was read.
-    pub(super) async fn replace_record<T: Serialize>(
+    pub(in crate::store::access) async fn replace_record<T: Serialize>(
         &self,
         key: &str,
         record: &StoredRecord<T>,
@@ -135,7 +143,9 @@ impl Store {
     }
 }
 
-fn decode_record<T: DeserializeOwned>(node: &TreeNode) -> Result<T, AdmissionError> {
+pub(in crate::store::access) fn decode_record<T: DeserializeOwned>(
+    node: &TreeNode,
+) -> Result<T, AdmissionError> {
     let key = || String::from_utf8_lossy(node.key.as_bytes()).into();
     serde_json::from_slice(node.value()).map_err(|cause| AdmissionError::Record { key: key(), cause })
 }
@@ -146,6 +156,6 @@ fn encode_record(value: &impl Serialize) -> Vec<u8> {
 }
 
 /// Parses a record key. Cannot fail, because these keys consist of constants, hashes and ids.
-fn parse_record_key(key: &str) -> Key {
+pub(in crate::store::access) fn parse_record_key(key: &str) -> Key {
     Key::parse(key.as_bytes()).expect("record keys are valid")
 }

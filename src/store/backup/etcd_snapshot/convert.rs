@@ -161,6 +161,7 @@ fn import_auth_data(database: &BoltFile, import: &mut V3Importer) -> io::Result<
 /// import separately and derives the cluster id from the checksum of its file.
 fn write_import_as_backup(import: &V3Importer, output: &mut impl Write) -> io::Result<()> {
     let info = BackupInfo {
+        secret_keys: Vec::new(),
         cluster_id: 0,
         member_id: 0,
         created_unix_nanos: 0,

@@ -139,7 +139,7 @@ fn json_response(reply: &impl Serialize) -> Response {
     with_caching_disabled(json(StatusCode::OK, serde_json::to_vec(reply).unwrap_or_default().into()))
 }
 
-fn with_caching_disabled(mut response: Response) -> Response {
+pub(super) fn with_caching_disabled(mut response: Response) -> Response {
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }

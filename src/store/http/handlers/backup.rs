@@ -7,6 +7,7 @@ use warp::http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use warp::http::{HeaderMap, Method, StatusCode};
 use warp::reply::Response;
 
+use super::secrets::require_private_connection;
 use crate::format::{MIN_VERSION, Version};
 use crate::keyspace::backup::{Digest, MAX_FRAME_BYTES};
 use crate::keyspace::{CommandError, KeyError, RestoreError, RestoreStep};
@@ -29,7 +30,7 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
     }
     let parts: Vec<&str> = path.split('/').skip(1).collect();
     let step = match parts.as_slice() {
-        ["backup"] if *method == Method::GET => return stream_backup(api).await,
+        ["backup"] if *method == Method::GET => return stream_backup(api, head).await,
         ["backup"] => return method_not_allowed("GET"),
         ["restore", id] => parse_restore_begin_or_abort(method, id, query),
         ["restore", id, "commit"] => parse_restore_commit(method, id, query),
@@ -45,12 +46,24 @@ pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl Body
 /// Result of parsing a restore request: the requested step, or an HTTP error response.
 type ParsedRestoreStep = Result<RestoreStep, Box<Response>>;
 
-async fn stream_backup(api: &HandlerContext) -> Response {
-    let backup = match api.store.start_backup().await {
+async fn stream_backup(api: &HandlerContext, head: RequestHead<'_>) -> Response {
+    let mut backup = match api.store.start_backup().await {
         Ok(backup) => backup,
         Err(error @ LiveBackupError::Busy) => return error_response(StatusCode::SERVICE_UNAVAILABLE, &error),
         Err(LiveBackupError::Store(error)) => return store_error_response(&error),
     };
+    if head.query == "secret-key=true" {
+        let keys = api.store.secret_keys_for_backup().await;
+        match keys.and_then(|keys| {
+            if keys.is_empty() { Ok(keys) } else { require_private_connection(head).map(|()| keys) }
+        }) {
+            Ok(keys) => backup.include_secret_keys(&keys),
+            Err(error) => {
+                let reason = format!("{error}; --no-secret-key makes a backup without the key");
+                return error_response(StatusCode::SERVICE_UNAVAILABLE, &reason);
+            }
+        }
+    }
     let index = backup.index();
     let stop = api.stop.clone();
     // End an aborted stream with an error, so that the client does not take it for complete.

@@ -14,5 +14,6 @@ pub mod members;
 pub mod params;
 pub mod probes;
 pub mod rights;
+pub mod secrets;
 pub mod statistics;
 pub mod watch;

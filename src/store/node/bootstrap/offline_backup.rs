@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 
 use crate::clock::wall_nanos;
 use crate::config::StoreSettings;
-use crate::keyspace::Keyspace;
 use crate::keyspace::backup::{BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary};
 use crate::keyspace::v3::V3View;
+use crate::keyspace::{Keyspace, KeyspaceRecord};
 use crate::raft;
 use crate::raft::{MemberIdentity, Peer};
 use crate::store::{cluster_id, member_id};
+use crate::trust::secret_key::SecretKey;
 use crate::util::text::to_hex;
 
 const READ_BUFFER_BYTES: usize = 1 << 20;
@@ -66,21 +67,25 @@ pub fn read_backup<E: From<OfflineBackupError>>(
 }
 
 /// Encodes a stopped node's data as a backup and passes the bytes to `on_chunk`. Includes log entries that may not have been
-/// committed.
+/// committed. `secret_keys` are included if there are secrets.
 ///
 /// # Errors
 /// `ReadDataDir` if the directory is in use or unreadable, or the error of `on_chunk`.
 pub fn backup_data_dir<E: From<OfflineBackupError>>(
     data_dir: &Path,
+    secret_keys: &[SecretKey],
     mut on_chunk: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let unreadable = |cause| OfflineBackupError::ReadDataDir { folder: data_dir.into(), cause };
     let (MemberIdentity { member, cluster }, snapshot) = raft::read_keyspace(data_dir).map_err(unreadable)?;
+    let has_secrets =
+        snapshot.backup_records(0).any(|it| matches!(it, KeyspaceRecord::Node(node) if node.is_secret()));
     let info = BackupInfo {
         cluster_id: cluster,
         member_id: member,
         created_unix_nanos: wall_nanos(),
         version: env!("CARGO_PKG_VERSION").into(),
+        secret_keys: secret_keys.iter().filter(|_| has_secrets).map(|key| key.0).collect(),
     };
     let (mut writer, first) =
         BackupEncoder::begin(&info, snapshot.version()).map_err(OfflineBackupError::from)?;

@@ -22,7 +22,7 @@ pub(super) async fn update(
 ) -> Result<(), Failure> {
     let template = unit_name(argument)?;
     let record = ops::require_template(client, &template).await?;
-    if let Some(text) = changed_local_file(argument, &template, &record)? {
+    if let Some(text) = changed_local_file(client, argument, &template, &record).await? {
         if text.record.options.update.is_none() {
             return Err(Failure::new(format!(
                 "{template}: the new unit file has no Update= in [X-Muster]; add Update=rolling, or run `muster unit \
@@ -50,18 +50,21 @@ pub(super) async fn update(
 /// Returns the template's local unit file if it differs from the stored one. A local file that equals an earlier
 /// revision is probably outdated, and submitting it would roll the template back. Such a file is ignored unless
 /// `argument` is its exact path.
-fn changed_local_file(
+async fn changed_local_file(
+    client: &Client,
     argument: &str,
     template: &UnitName,
     record: &UnitRecord,
 ) -> Result<Option<ParsedUnit>, Failure> {
-    let local = source::read_local_unit(argument, template)?.filter(|text| text.record.hash != record.hash);
+    let local =
+        source::read_local_unit(argument, template)?.filter(|text| !ops::is_stored_file(text, record));
     let Some(text) = local else { return Ok(None) };
-    let earlier = record.history.iter().rfind(|revision| revision.hash == text.record.hash);
-    match earlier.filter(|_| !Path::new(argument).is_file()) {
+    if Path::new(argument).is_file() {
+        return Ok(Some(text));
+    }
+    match ops::find_revision(client, template, record, &text).await? {
         None => Ok(Some(text)),
-        Some(earlier) => {
-            let number = earlier.revision;
+        Some(number) => {
             errln!(
                 "muster: {template}: the local file holds the earlier revision {number}; give its full name to submit it"
             );

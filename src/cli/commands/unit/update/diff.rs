@@ -37,7 +37,10 @@ pub(super) async fn print_diff(
     let local = if to.is_none() { source::read_local_unit(argument, unit)? } else { None };
     let (old, new) = match local {
         Some(local) => {
-            let new = LabeledText { label: format!("{unit} (local file)"), text: local.text };
+            let new = LabeledText {
+                label: format!("{unit} (local file)"),
+                text: ops::text_with_stored_versions(&local, &record),
+            };
             (revision(from.unwrap_or(ops::current_revision(&record))).await?, new)
         }
         None => {

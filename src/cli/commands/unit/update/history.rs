@@ -88,6 +88,11 @@ pub(super) async fn roll_back(
     let unit = unit_name(argument)?;
     let (change, number) = ops::rollback_change(client, &unit, to).await?;
     let effect = apply_change(client, change, wait_args.force).await?;
+    if effect.after.as_ref().is_some_and(|it| !it.options.secrets.is_empty()) {
+        errln!(
+            "muster: a rollback keeps the newest secrets; run `muster secret set` to return to an old value"
+        );
+    }
     if !effect.replaces_file() {
         outln!("{unit}: the current unit file is already that of revision {number}");
         return Ok(());

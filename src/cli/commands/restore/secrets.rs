@@ -1,0 +1,47 @@
+//! Makes the restored secrets readable with the cluster's own key.
+
+use std::path::Path;
+
+use super::super::backup::verify_backup_file;
+use crate::cli::{Context, Failure, Format, block_on};
+use crate::client::Client;
+use crate::model::records::secret::ReencryptResponse;
+use crate::store::BackupSummary;
+use crate::trust::secret_key::SecretKey;
+
+/// Runs `muster restore --only-secret-key`. Fails if a secret stays unreadable.
+pub(super) fn run(path: &Path, context: &Context) -> Result<(), Failure> {
+    let (client, summary) = (Client::new(&context.client_settings()?)?, verify_backup_file(path)?);
+    let response = block_on(restore_secrets(&client, path, &summary))?;
+    if context.output == Format::Json {
+        jsonln!(serde_json::to_string(&response)?);
+    }
+    if response.lost.is_empty() { Ok(()) } else { Err(Failure::new("")) }
+}
+
+/// Passes the backup's key, if it has one, to a member, and reports on standard error which secrets are readable.
+pub(super) async fn restore_secrets(
+    client: &Client,
+    path: &Path,
+    summary: &BackupSummary,
+) -> Result<ReencryptResponse, Failure> {
+    let keys = Vec::from_iter(summary.info.secret_keys.iter().copied().map(SecretKey));
+    let response = client.reencrypt_secrets(&keys).await.map_err(|error| {
+        Failure::new(format!(
+            "the secrets may not be readable yet: {error}; then run `muster restore --only-secret-key {}`",
+            path.display()
+        ))
+    })?;
+    errln!(
+        "muster: {} of {} secret(s) are readable",
+        response.readable,
+        response.readable + response.lost.len()
+    );
+    if !response.lost.is_empty() {
+        errln!(
+            "muster: neither the backup nor the cluster has the key of these secrets: {}; their units stay pending until you run `muster secret set` for each",
+            Vec::from_iter(response.lost.iter().map(ToString::to_string)).join(", ")
+        );
+    }
+    Ok(response)
+}

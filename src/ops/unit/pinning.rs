@@ -1,0 +1,137 @@
+//! Records in a unit's text which version of each secret the unit gets.
+//!
+//! A file that equals the stored one keeps the stored versions, so that submitting it again changes nothing. Any other
+//! file gets the newest versions, whatever its text names.
+
+use std::collections::BTreeMap;
+
+use super::files::{ParsedUnit, parse_unit};
+use super::history::read_revision;
+use crate::client::Client;
+use crate::cluster::Snapshot;
+use crate::ids::{SecretName, UnitName};
+use crate::model::options::credentials::{CredentialOptions, SecretShape};
+use crate::model::records::secret::{SECRETS_DIR, SecretRecord, is_reserved};
+use crate::model::records::unit::UnitRecord;
+use crate::model::unitfile::{self, secret_versions};
+use crate::ops::OpsError;
+
+/// The cluster's secrets, read at most once, and only for a unit that has any.
+pub struct SecretPinner<'a> {
+    client: &'a Client,
+    snapshot: Option<Snapshot>,
+}
+
+impl<'a> SecretPinner<'a> {
+    pub fn new(client: &'a Client) -> Self {
+        Self { client, snapshot: None }
+    }
+
+    /// Pins the secrets of `file`, which is to replace that of `stored`. Pinning the result again changes nothing.
+    pub async fn pin(
+        &mut self,
+        unit: &UnitName,
+        file: &mut ParsedUnit,
+        stored: Option<&UnitRecord>,
+    ) -> Result<(), OpsError> {
+        let mut records = BTreeMap::new();
+        for name in file.record.options.secrets.keys() {
+            records.insert(name.clone(), self.require_secret(unit, name).await?);
+        }
+        let mut versions: BTreeMap<_, _> =
+            records.iter().map(|(name, it)| (name.clone(), it.version)).collect();
+        if let Some(stored) = stored.filter(|_| pinned_versions(&file.record) != versions) {
+            let kept = pinned_versions(stored);
+            let all_exist = records
+                .iter()
+                .all(|(name, it)| kept.get(name).is_some_and(|number| it.versions.contains_key(number)));
+            if all_exist && is_stored_file(file, stored) {
+                versions = kept;
+            }
+        }
+        if !versions.is_empty() {
+            check_values(unit, &file.text, |name| {
+                Some(records.get(name)?.versions.get(versions.get(name)?)?.shape)
+            })?;
+        }
+        let text = secret_versions::pin(&file.text, &versions);
+        if text != file.text {
+            // A rollback may have given the record an update policy that the text lacks.
+            let policy = file.record.options.update.clone();
+            *file = parse_unit(unit, text)?;
+            file.record.options.update = policy;
+        }
+        Ok(())
+    }
+
+    async fn require_secret(&mut self, unit: &UnitName, name: &SecretName) -> Result<SecretRecord, OpsError> {
+        if is_reserved(name) {
+            return Err(OpsError::refused(
+                unit,
+                format!("secret {name} is reserved for a notification channel"),
+            ));
+        }
+        let snapshot = match &mut self.snapshot {
+            Some(snapshot) => snapshot,
+            empty => empty.insert(Snapshot::load(self.client, &[SECRETS_DIR]).await?),
+        };
+        if let Some(invalid) = snapshot.secrets.invalid(name) {
+            return Err(OpsError::Corrupt(invalid.to_string()));
+        }
+        if let Some(record) = snapshot.secrets.valid(name).filter(|it| it.newest().is_some()) {
+            return Ok(record.clone());
+        }
+        let reason = match self.client.secrets_unsupported_reason().await {
+            Some(error) => format!("cannot use secret {name}: {error}"),
+            None => format!("secret {name} does not exist; run `muster secret set {name}`"),
+        };
+        Err(OpsError::refused(unit, reason))
+    }
+}
+
+fn pinned_versions(record: &UnitRecord) -> BTreeMap<SecretName, u64> {
+    record.options.secrets.iter().filter_map(|(name, version)| Some((name.clone(), (*version)?))).collect()
+}
+
+/// Returns whether `file` is the file of `stored`, apart from the versions of secrets.
+pub fn is_stored_file(file: &ParsedUnit, stored: &UnitRecord) -> bool {
+    unitfile::hash(&text_with_stored_versions(file, stored)) == stored.hash
+}
+
+/// Returns the text of `file` with the versions of secrets that `stored` has, for a comparison with the stored text.
+pub fn text_with_stored_versions(file: &ParsedUnit, stored: &UnitRecord) -> String {
+    let mut versions = pinned_versions(stored);
+    versions.retain(|name, _| file.record.options.secrets.contains_key(name));
+    secret_versions::pin(&file.text, &versions)
+}
+
+/// Returns the latest revision in the history of `stored` that has `file`, with any versions of secrets.
+pub async fn find_revision(
+    client: &Client,
+    unit: &UnitName,
+    stored: &UnitRecord,
+    file: &ParsedUnit,
+) -> Result<Option<u64>, OpsError> {
+    let (has_secrets, text) = (!file.record.options.secrets.is_empty(), secret_versions::unpin(&file.text));
+    for entry in stored.history.iter().rev() {
+        if entry.hash == file.record.hash
+            || has_secrets
+                && secret_versions::unpin(&read_revision(client, unit, stored, entry.revision).await?)
+                    .trim_end()
+                    == text.trim_end()
+        {
+            return Ok(Some(entry.revision));
+        }
+    }
+    Ok(None)
+}
+
+/// Fails if systemd or podman could not pass values of these shapes to the unit.
+pub(in crate::ops) fn check_values(
+    unit: &UnitName,
+    text: &str,
+    shape: impl Fn(&SecretName) -> Option<SecretShape>,
+) -> Result<(), OpsError> {
+    let options = CredentialOptions::of_unit_file(text).map_err(|error| OpsError::refused(unit, error))?;
+    options.check_values(shape).map_err(|reason| OpsError::refused(unit, reason))
+}
