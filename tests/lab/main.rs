@@ -48,6 +48,7 @@ mod restore;
 mod rollout;
 mod runs;
 mod safety;
+mod secrets;
 mod soft_reboot;
 mod systemd;
 mod timeline;

@@ -110,11 +110,13 @@ fn replicas_are_updated_without_a_failed_request() {
     step!(destroy_removes_all_versions(&one));
 }
 
-fn rolling_update_loses_no_request(lab: &Lab) {
+/// Sends requests to `service` through HAProxy while `action` runs. Returns each answer's status and body, and the
+/// action's result.
+pub fn answers_during<T>(lab: &Lab, service: &str, action: impl FnOnce() -> T) -> (Vec<(u16, String)>, T) {
     let directory = TempDir::new().expect("create a directory");
     let path = |name: &str| directory.path().join(name).display().to_string();
     let template = path("haproxy.cfg.j2");
-    fs::write(&template, HAPROXY_TEMPLATE).expect("write the template");
+    fs::write(&template, HAPROXY_TEMPLATE.replace("web", service)).expect("write the template");
     let first = lab.exec(&[binary(), "heartbeat", "render", &template, "--once"]).output().expect("render");
     assert!(first.status.success(), "{first:?}");
     let _proxy =
@@ -124,25 +126,29 @@ fn rolling_update_loses_no_request(lab: &Lab) {
     let reload = format!("kill -USR2 $(cat {})", path("pid"));
     let _render = HostProcess::start(lab, &[binary(), "heartbeat", "render", &template, "--exec", &reload]);
 
-    let (one, is_done, began) = (lab.machine(1), AtomicBool::new(false), Instant::now());
-    write_unit(&one, &server("v2"), "MaxUnavailable=2\nUpdateDrain=8s");
-    assert_prints(&one, &["diff", FILE], 2, "+ExecStart=/usr/local/bin/web 808%i v2");
-    let (answers, (status, text)) = thread::scope(|scope| {
+    let (is_done, began) = (AtomicBool::new(false), Instant::now());
+    thread::scope(|scope| {
         let client = scope.spawn(|| {
             let mut answers = Vec::new();
             while !is_done.load(Ordering::Relaxed) && began.elapsed() < TIMEOUT {
-                answers.push(get());
+                // A reload of HAProxy itself may reset a connection. A stopped copy that is still listed gives 502 or 503.
+                answers.extend(get());
                 thread::sleep(REQUEST_INTERVAL);
             }
             answers
         });
-        let result = unit(&one, &["update", FILE, "--watch"]);
+        let result = action();
         is_done.store(true, Ordering::Relaxed);
         (client.join().expect("the client"), result)
-    });
+    })
+}
+
+fn rolling_update_loses_no_request(lab: &Lab) {
+    let one = lab.machine(1);
+    write_unit(&one, &server("v2"), "MaxUnavailable=2\nUpdateDrain=8s");
+    assert_prints(&one, &["diff", FILE], 2, "+ExecStart=/usr/local/bin/web 808%i v2");
+    let (answers, (status, text)) = answers_during(lab, "web", || unit(&one, &["update", FILE, "--watch"]));
     assert!(status == 0 && text.ends_with("web@.service: updated to revision 2\n"), "{text}");
-    // A reload of HAProxy itself may reset a connection. A stopped copy that is still listed gives 502 or 503.
-    let answers: Vec<(u16, String)> = answers.into_iter().flatten().collect();
     let failed = answers.iter().filter(|(status, _)| *status != 200).count();
     assert_eq!(failed, 0, "of {} requests", answers.len());
     assert!(["v1", "v2"].iter().all(|version| answers.iter().any(|(_, text)| text == version)));

@@ -34,6 +34,7 @@ mod members;
 mod metrics;
 mod permissions;
 mod scale;
+mod secrets;
 mod sessions;
 mod tls;
 mod tls_conformance;

@@ -11,6 +11,7 @@ use crate::cli::Failure;
 use crate::cli::arguments::unit_name;
 use crate::cli::temp_dir::PrivateTempDir;
 use crate::client::Client;
+use crate::model::unitfile::secret_versions;
 use crate::ops::{self, ChangeRequest};
 
 /// Variables that select the editor, in order of precedence. `FALLBACK_EDITORS` applies if none is set.
@@ -23,7 +24,7 @@ pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -
     ops::require_not_adopted(client, std::slice::from_ref(&unit)).await?;
     let stored = ops::read_record(client, &unit).await?;
     let record = stored.ok_or_else(|| source::unknown_unit_error(&unit))?.record;
-    let before = ops::read_stored_unit_file(client, &unit, &record.hash).await?;
+    let before = secret_versions::unpin(&ops::read_stored_unit_file(client, &unit, &record.hash).await?);
     let directory = PrivateTempDir::new()?;
     let path = directory.write(&unit, &before)?;
     let text = loop {
