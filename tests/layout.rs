@@ -281,7 +281,7 @@ const OUTPUT_WRITERS: [&str; 4] = [
 ];
 
 /// Files that print unfiltered text other than JSON: values that programs read, and cursor movements.
-const VERBATIM_WRITERS: [&str; 11] = [
+const VERBATIM_WRITERS: [&str; 12] = [
     "cli/manual/completion/mod.rs",
     "cli/compat/fleetctl/lists.rs",
     "cli/commands/heartbeat/ls.rs",
@@ -289,6 +289,7 @@ const VERBATIM_WRITERS: [&str; 11] = [
     "cli/commands/kv/output.rs",
     "cli/compat/kv_v3/output.rs",
     "cli/commands/lock/observe.rs",
+    "cli/commands/secret/mod.rs",
     "cli/terminal/say.rs",
     "cli/terminal/screen.rs",
     "cli/commands/unit/show.rs",

@@ -39,6 +39,7 @@ pub fn repair_advice(key: &str, api: ClientApi) -> String {
         Some(Unit(_)) => ("the unit is left unchanged", restore),
         Some(Placement(_)) => ("the unit is left unchanged", remove),
         Some(Settings(_)) => ("the machine counts as cordoned", remove),
+        Some(Secret(_)) => ("no machine can fetch the secret", restore),
         Some(Machine(_)) => ("the machine counts as unreachable", restart("muster-agent")),
         Some(State(_) | AdoptionReport(_)) => ("the unit does not count as running", restart("muster-agent")),
         Some(Assignment(_) | RunAssignment(_)) => ("the machine cannot follow it", restore),

@@ -111,7 +111,6 @@ impl TryFrom<StoreFragment> for StoreSettings {
         };
         check_self_in_initial_cluster(&name, &advertise_peer, &initial_cluster)?;
         let (join, credentials) = f.join.map(join::parse_join_urls).transpose()?.unzip();
-        let read_replica = validate_read_replica(f.read_replica, join.is_some())?;
         let tls = listener_tls(f.tls, ListenerKind::Clients, &data_dir, &listen_client)?;
         let peer_tls = listener_tls(f.peer_tls, ListenerKind::Peers, &data_dir, &listen_peer)?;
         let peer_tls = peer_tls.map(|tls| with_required_peer_domain(tls, f.discovery_srv));
@@ -139,10 +138,10 @@ impl TryFrom<StoreFragment> for StoreSettings {
             journal_omit_values: parse_omitted_prefixes(f.journal_omit_values.as_deref())?,
             max_connections: parse_max_connections(f.max_connections)?,
             max_watchers: nonzero_or_default("max_watchers", f.max_watchers)?,
+            read_replica: validate_read_replica(f.read_replica, join.is_some())?,
             join_urls: join,
             join_credentials: credentials.flatten(),
             join_tls: peer_tls.as_ref().map(client_tls_for_join).unwrap_or_default(),
-            read_replica,
             force_new_cluster: f.force_new_cluster.unwrap_or_default(),
             audit: f.audit.unwrap_or_default(),
             dashboard: f.dashboard.unwrap_or(true),

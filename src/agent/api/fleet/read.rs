@@ -12,6 +12,7 @@ use crate::cluster::{Snapshot, expand_units, machine_infos};
 use crate::ids::{MachineId, UnitName};
 use crate::model::records::machine::effective_metadata;
 use crate::model::records::unit::{self, DesiredUnitState, UnitRecord};
+use crate::model::unitfile::secret_versions;
 use crate::model::{
     self, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNIT_FILES_DIR, UNITS_DIR, replicas,
 };
@@ -54,7 +55,8 @@ fn to_fleet_unit(snapshot: &Snapshot, records: &UnitRecords, name: &UnitName, te
         desired_state: Some(record.desired.to_string()),
         machine_id: placed_on(snapshot, name).filter(|_| !record.options.global).cloned(),
         name: Some(name.to_string()),
-        options: Some(parse_options(text)),
+        // fleetctl compares these options with the local file, which has no versions of secrets.
+        options: Some(parse_options(&secret_versions::unpin(text))),
     }
 }
 

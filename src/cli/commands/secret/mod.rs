@@ -2,6 +2,8 @@
 
 mod set;
 
+use std::io::IsTerminal;
+
 use clap::Subcommand;
 use serde_json::json;
 
@@ -78,7 +80,7 @@ async fn print_value(
         return Ok(());
     }
     say::print_binary_data(&value.0)?;
-    if std::io::IsTerminal::is_terminal(&std::io::stdout()) && !value.0.ends_with(b"\n") {
+    if std::io::stdout().is_terminal() && !value.0.ends_with(b"\n") {
         outln!();
     }
     Ok(())
