@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::model::options::credentials::CredentialOptions;
 use crate::model::unitfile;
 
 /// Endings of the names of variables that usually hold a password.
@@ -34,7 +35,9 @@ pub fn password_warnings(text: &str) -> Vec<String> {
     if values("SetCredential").any(|value| !value.is_empty()) {
         warnings.push("every machine and viewer can read the value of SetCredential=; store it with `muster secret set` and use Secret=".into());
     }
-    let assignments = values("Environment").flat_map(str::split_whitespace);
+    let files = CredentialOptions::of_unit_file(text).unwrap_or_default().files;
+    let lines = files.values().flat_map(|content| content.trim_start_matches('\u{feff}').lines());
+    let assignments = values("Environment").flat_map(str::split_whitespace).chain(lines);
     let names: BTreeSet<&str> = assignments.filter_map(password_variable).collect();
     if !names.is_empty() {
         let verb = if names.len() == 1 { "looks like a password" } else { "look like passwords" };
