@@ -2,40 +2,40 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::rows::{DashboardProblem, MachineRow, Table, UnitTableRow, machine_row, unit_row};
-use crate::cluster::RecordKey;
+use super::rows::{MachineRow, Table, UnitTableRow, machine_row, unit_row};
+use crate::clock::wall_time;
+use crate::cluster::set_entry;
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::heartbeat::parse_heartbeat_key;
-use crate::status::invalid_records::invalid_record_problems;
 use crate::status::machines::claimed_amounts;
-use crate::status::{self, ClusterView, ViewUpdate, problems};
+use crate::status::problems::{Problem, ProblemKind, unit_problems};
+use crate::status::{self, ClusterView, ViewUpdate};
 
-/// The rows that may have changed, and all problems. `None` removes a row.
+/// The rows that may have changed. `None` removes a row.
 pub struct ClusterRows {
     pub machines: Table<Option<MachineRow>>,
     pub units: Table<Option<UnitTableRow>>,
-    pub problems: Vec<DashboardProblem>,
 }
 
-/// The share of one unit row in the machine rows and the problems.
+/// The share of one unit row in the machine rows.
 struct RowSummary {
     machine: Option<MachineId>,
     needs_attention: bool,
-    is_only_stored: bool,
 }
 
 /// Remembers enough of the rows already computed to leave the unchanged ones alone.
 #[derive(Default)]
 pub struct ClusterRowBuilder {
     units: BTreeMap<UnitName, Vec<RowSummary>>,
+    problems: BTreeMap<UnitName, Vec<Problem>>,
     machines: BTreeSet<MachineId>,
     claimed: BTreeMap<MachineId, ResourceAmounts>,
 }
 
 impl ClusterRowBuilder {
-    /// Returns `None` if only heartbeats have changed. `is_timer_due` adds the rows that depend on the time: those of
-    /// jobs, and of units whose wait for a condition may have become too long.
+    /// Returns `None` if at most heartbeats have changed. `is_timer_due` adds the rows that depend on the time: those of
+    /// jobs, and of units that wait for a condition or have a problem.
     pub fn changed_rows(&mut self, update: ViewUpdate, is_timer_due: bool) -> Option<ClusterRows> {
         let ViewUpdate { view, changes, affected_units: mut units } = update;
         if !changes.has_reloaded
@@ -44,14 +44,15 @@ impl ClusterRowBuilder {
         {
             return None;
         }
-        let mut machines = BTreeSet::new();
-        if changes.concern_machines() {
+        let concerns_all = changes.has_reloaded || changes.concern_machines();
+        let mut machines = &changes.reboots & &self.machines;
+        if concerns_all {
             let listed = view.machines.keys().chain(view.absent_machines.keys()).cloned().collect();
             machines = &std::mem::replace(&mut self.machines, listed) | &self.machines;
             units.extend(view.adopted.iter().map(|adopted| adopted.unit.clone()));
         }
         // The note of any unit can name a machine or a timer, and that of a replica describes its template's update.
-        if changes.concern_machines() || changes.definitions.iter().any(|unit| unit.suffix() == "timer") {
+        if concerns_all || changes.definitions.iter().any(|unit| unit.suffix() == "timer") {
             units.extend(self.units.keys().cloned());
         }
         for template in changes.definitions.union(&changes.updates).filter(|unit| unit.is_template()) {
@@ -69,12 +70,27 @@ impl ClusterRowBuilder {
                 view.placements.iter().filter(|(_, it)| it.job.is_some()).map(|(unit, _)| unit.clone()),
             );
         }
+        // A reboot makes problems planned, and a waiting unit takes its cause from another unit.
+        for (unit, problems) in &self.problems {
+            if is_timer_due
+                || !changes.reboots.is_empty()
+                || problems.iter().any(|it| it.kind == ProblemKind::UnitWaiting)
+            {
+                units.insert(unit.clone());
+            }
+        }
+        // A template's row counts its updated replicas.
+        units.extend(Vec::from_iter(units.iter().filter_map(UnitName::template)));
+        let now = wall_time();
+        for unit in &units {
+            set_entry(
+                &mut self.problems,
+                unit,
+                Some(unit_problems(&view, unit, now)).filter(|it| !it.is_empty()),
+            );
+        }
         let units = self.unit_rows(&view, &units, &mut machines);
-        Some(ClusterRows {
-            units,
-            machines: self.machine_rows(&view, machines),
-            problems: self.problems(&view),
-        })
+        Some(ClusterRows { units, machines: self.machine_rows(&view, machines) })
     }
 
     /// Adds the machines of the old and new rows to `machines`.
@@ -96,11 +112,7 @@ impl ClusterRowBuilder {
         }
         for row in status::rows_of_units(view, units, true) {
             let (id, needs_attention) = (row_id(&row.unit, &row.machine), row.needs_attention(view));
-            let summary = RowSummary {
-                machine: row.machine.clone(),
-                needs_attention,
-                is_only_stored: row.is_only_stored(),
-            };
+            let summary = RowSummary { machine: row.machine.clone(), needs_attention };
             self.units.entry(row.unit.clone()).or_default().push(summary);
             rows.insert(id.clone(), Some(unit_row(view, id, row, needs_attention)));
         }
@@ -127,54 +139,7 @@ impl ClusterRowBuilder {
         machines.iter().map(|id| (id.to_string(), self.machines.contains(id).then(|| row(id)))).collect()
     }
 
-    fn problems(&self, view: &ClusterView) -> Vec<DashboardProblem> {
-        let (mut not_running, mut total) = (Vec::new(), 0);
-        for (unit, rows) in &self.units {
-            not_running.extend(rows.iter().filter(|row| row.needs_attention).map(|_| unit.to_string()));
-            total += rows.iter().filter(|row| row.needs_attention || !row.is_only_stored).count();
-        }
-        let problem =
-            |kind, advice, text: Option<String>| Some(DashboardProblem { kind, text: text?, advice });
-        let others = [
-            problem(
-                "unit",
-                "Restore a newer backup, or submit the units again.",
-                problems::unknown_units_problem(view),
-            ),
-            problem(
-                "machine",
-                "Check the machine and its `muster-agent.service`. If it is gone for good, run `muster machine remove`.",
-                problems::unavailable_machines_problem(view),
-            ),
-            problem(
-                "unit",
-                "Open the unit to see the reason and its logs.",
-                problems::format_units_not_running(not_running, total),
-            ),
-        ];
-        let invalid = invalid_record_problems(&view.snapshot).into_iter();
-        invalid
-            .map(|(record, text)| problem(problem_kind(record), "", Some(text)))
-            .chain(others)
-            .flatten()
-            .collect()
-    }
-}
-
-/// Returns the kind of problem for an invalid record, which selects the page that the problem links to.
-fn problem_kind(record: Option<RecordKey>) -> &'static str {
-    use RecordKey::*;
-    match record {
-        Some(Machine(_) | Settings(_) | RefusedMachine(_)) => "machine",
-        Some(
-            Unit(_) | Placement(_) | Update(_) | State(_) | Assignment(_) | Adoption(_) | AdoptionReport(_),
-        ) => "unit",
-        Some(Reboot(_) | RebootRequest | RebootPause | RebootShare | RebootdInfo | HandledTriggers) => {
-            "reboot"
-        }
-        Some(RebootPolicy | PatchOrder | PatchSchedule | PatchProgress | PatchReport | PatchPackages) => {
-            "reboot"
-        }
-        _ => "store",
+    pub fn unit_problems(&self) -> impl Iterator<Item = &Problem> {
+        self.problems.values().flatten()
     }
 }

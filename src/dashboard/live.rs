@@ -1,22 +1,25 @@
 //! Mirrors the cluster and computes its tables, once for all open pages.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout};
 use tokio_util::bytes::Bytes;
 
 use super::account::StoreConnection;
 use super::cluster_rows::ClusterRowBuilder;
 use super::history;
-use super::rows::{self, DashboardProblem, Table};
+use super::rows::{self, Table};
+use super::summary::PolledState;
 use super::tables::{DashboardTables, TableUpdate};
 use crate::client::{Client, Mirror};
-use crate::cluster::Mirrors;
+use crate::clock::wall_time;
+use crate::cluster::{Mirrors, Snapshot};
+use crate::config::ClientSettings;
 use crate::model::records::reboot::{RebootGroup, parse_group_from_key};
 use crate::model::tree::DirectoryTree;
 use crate::model::{LOCKSMITH_DIR, MACHINES_DIR, REBOOT_DIR};
@@ -24,15 +27,20 @@ use crate::reboot::RebootError;
 use crate::reboot::overview::RebootGroupStatus;
 use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
 use crate::status::members::has_quorum;
-use crate::status::{ALL_RECORDS, LiveClusterView};
+use crate::status::problems::StoreHealth;
+use crate::status::{ALL_RECORDS, ClusterView, LiveClusterView, ViewUpdate};
 
 /// Maximum number of updates queued for a dashboard page. A page that falls further behind gets a full snapshot.
-const MAX_QUEUED_DELTAS: usize = 16;
+const MAX_QUEUED_DELTAS: usize = 64;
 /// Minimum time between two recomputations of the dashboard's tables, so that a burst of changes becomes one update.
 const MIN_TABLE_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which some unit rows are recomputed even if nothing has changed, because they contain relative times such
 /// as "next run in 5m".
 const UNIT_ROW_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval at which the problems are listed again, because some begin by the passing of time alone.
+const PROBLEM_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+const STALE_READ_TIMEOUT: Duration = Duration::from_secs(3);
+const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the reboot locks are polled. Only the root user may watch these keys, so other users need polling.
 const REBOOT_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -53,6 +61,7 @@ struct TablePublisher {
     tables: Mutex<(DashboardTables, Option<Bytes>)>,
     deltas: broadcast::Sender<Bytes>,
     is_ready: watch::Sender<bool>,
+    polled: watch::Sender<PolledState>,
 }
 
 /// Encodes a server-sent event. JSON has no raw line breaks, so the data is one line.
@@ -63,6 +72,14 @@ pub fn encode_event(name: &str, data: &impl Serialize) -> Bytes {
 impl TablePublisher {
     fn tables(&self) -> MutexGuard<'_, (DashboardTables, Option<Bytes>)> {
         self.tables.lock().expect("dashboard tables lock poisoned")
+    }
+
+    /// Stores the result of a poll. A new value wakes the task that lists the problems.
+    fn report<T: PartialEq>(&self, field: impl FnOnce(&mut PolledState) -> &mut T, value: T) {
+        self.polled.send_if_modified(|state| {
+            let field = field(state);
+            std::mem::replace(field, value) != *field
+        });
     }
 
     fn publish(&self, update: TableUpdate) {
@@ -80,21 +97,24 @@ impl TablePublisher {
 }
 
 impl LiveClusterState {
-    pub fn start(connection: StoreConnection) -> Self {
+    pub fn start(connection: StoreConnection, tls: ClientSettings) -> Self {
         let publisher = Arc::new(TablePublisher {
             tables: Mutex::default(),
             deltas: broadcast::Sender::new(MAX_QUEUED_DELTAS),
             is_ready: watch::Sender::new(false),
+            polled: watch::Sender::default(),
         });
         let (client, mut tasks) = (connection.client(), JoinSet::new());
         let live = LiveClusterView::with_directories(client, ALL_RECORDS);
         tasks.spawn(publish_reboot_tables(client.clone(), live.mirrors().clone(), publisher.clone()));
-        tasks.spawn(publish_cluster_tables(live, publisher.clone()));
+        tasks.spawn(publish_cluster_tables(client.clone(), live, publisher.clone()));
+        tasks.spawn(poll_certificates(client.clone(), tls, publisher.clone()));
         tasks.spawn(poll_members(client.clone(), publisher.clone()));
         tasks.spawn(poll_quorum(client.clone(), publisher.clone()));
         let events = publisher.clone();
         tasks.spawn(history::follow_timeline(client.clone(), move |new| {
-            events.publish(TableUpdate::Events(new))
+            events.report(|it| &mut it.events_error, new.as_ref().err().cloned());
+            events.publish(TableUpdate::Events(new.unwrap_or_default()));
         }));
         Self { publisher, _tasks: tasks, _connection: connection }
     }
@@ -113,22 +133,47 @@ impl LiveClusterState {
     }
 }
 
-async fn publish_cluster_tables(mut live: LiveClusterView, publisher: Arc<TablePublisher>) {
+/// Reads one member's copy of the records, for a page that is opened while the store has no quorum.
+async fn read_without_quorum(client: &Client) -> Option<Snapshot> {
+    let client = client.with_stale_reads();
+    timeout(STALE_READ_TIMEOUT, Snapshot::load_permitted(&client, ALL_RECORDS)).await.ok()?.ok()
+}
+
+fn complete_update(snapshot: Snapshot) -> ViewUpdate {
+    let (changes, mut view) = (snapshot.as_changes(), ClusterView { snapshot, ..ClusterView::default() });
+    ViewUpdate { affected_units: view.refresh(&changes), changes, view: view.into() }
+}
+
+async fn publish_cluster_tables(client: Client, mut live: LiveClusterView, publisher: Arc<TablePublisher>) {
     let (mut builder, mut refresh_at) = (ClusterRowBuilder::default(), Instant::now());
+    let (mut polls, mut is_loaded) = (publisher.polled.subscribe(), false);
     loop {
-        let _ = timeout_at(refresh_at.into(), live.changed()).await.is_ok();
+        let polled = polls.borrow_and_update().clone();
+        let stale = match !is_loaded && polled.quorum_error().is_some() {
+            true => Box::pin(read_without_quorum(&client)).await,
+            false => None,
+        };
         let (computed_at, publisher) = (Instant::now(), publisher.clone());
         let are_notes_old = refresh_at <= computed_at;
         if are_notes_old {
             refresh_at = computed_at + UNIT_ROW_REFRESH_INTERVAL;
         }
         let compute = move || {
-            if let Some(rows) = live.update().and_then(|update| builder.changed_rows(update, are_notes_old)) {
-                publisher.publish(TableUpdate::Cluster(rows));
-            }
-            (live, builder)
+            let update = live.update();
+            let view = update.as_ref().map(|update| update.view.clone());
+            let update = update.or_else(|| stale.map(complete_update));
+            let is_loaded = is_loaded || update.is_some();
+            let rows = update.and_then(|update| builder.changed_rows(update, are_notes_old));
+            let summary = polled.summarize(
+                view.as_deref(),
+                builder.unit_problems().cloned().collect(),
+                is_loaded,
+                wall_time(),
+            );
+            publisher.publish(TableUpdate::Cluster(rows, summary));
+            (live, builder, is_loaded)
         };
-        (live, builder) = match tokio::task::spawn_blocking(compute).await {
+        (live, builder, is_loaded) = match tokio::task::spawn_blocking(compute).await {
             Ok(state) => state,
             Err(error) => {
                 return tracing::error!(%error, "cannot compute the dashboard's tables; open pages show old data");
@@ -136,6 +181,11 @@ async fn publish_cluster_tables(mut live: LiveClusterView, publisher: Arc<TableP
         };
         // Sleeping for half the computation time limits this loop to two thirds of one thread.
         sleep((computed_at.elapsed() / 2).max(MIN_TABLE_UPDATE_INTERVAL)).await;
+        tokio::select! {
+            () = live.changed() => {}
+            _ = polls.changed() => {}
+            () = sleep(PROBLEM_REFRESH_INTERVAL) => {}
+        }
     }
 }
 
@@ -149,15 +199,13 @@ async fn publish_reboot_tables(client: Client, mirrors: Mirrors, publisher: Arc<
     loop {
         if let Some(tree) = records.read(|tree| Arc::new(tree.clone())) {
             match Box::pin(read_reboot_groups(&client, tree, machines)).await {
-                Ok(groups) => {
-                    let (groups, problems) = rows::reboot_rows(groups);
-                    publisher.publish(TableUpdate::Reboots(groups, problems));
-                }
                 // Ignore an unavailable store here, because `poll_quorum` already reports it.
                 Err(RebootError::Store { cause, .. }) if cause.is_unavailable() => {}
-                Err(error) => {
-                    let problem = DashboardProblem { kind: "reboot", text: error.to_string(), advice: "" };
-                    publisher.publish(TableUpdate::Reboots(Table::new(), vec![problem]));
+                result => {
+                    let groups = result.map_err(|error| error.to_string());
+                    publisher
+                        .publish(TableUpdate::Reboots(rows::reboot_rows(groups.clone().unwrap_or_default())));
+                    publisher.report(|it| &mut it.reboots, Some(groups));
                 }
             }
         }
@@ -194,17 +242,37 @@ async fn read_reboot_groups(
 
 async fn poll_members(client: Client, publisher: Arc<TablePublisher>) {
     loop {
-        let update = match client.member_statuses().await {
-            Ok(Some(statuses)) => rows::member_rows(&statuses),
+        let (members, health) = match client.member_statuses().await {
+            Ok(Some(statuses)) => (rows::member_rows(&statuses), Ok(StoreHealth::from_statuses(&statuses))),
             // etcd does not report the state of its members.
-            Ok(None) => Default::default(),
-            Err(error) => {
-                let text = format!("cannot read the members: {error}");
-                (Table::new(), vec![DashboardProblem { kind: "member", text, advice: "" }])
-            }
+            Ok(None) => (Table::new(), Ok(StoreHealth::default())),
+            Err(error) => (Table::new(), Err(format!("cannot read the members: {error}"))),
         };
-        publisher.publish(TableUpdate::Members(update.0, update.1));
+        publisher.publish(TableUpdate::Members(members));
+        publisher.report(|it| &mut it.members, Some(health));
         sleep(MEMBER_POLL_INTERVAL).await;
+    }
+}
+
+/// Reads the certificates that the members present. `tls` is needed, because a node's own `client` has no TLS.
+async fn poll_certificates(client: Client, tls: ClientSettings, publisher: Arc<TablePublisher>) {
+    loop {
+        let mut certificates = BTreeMap::new();
+        for member in client.members().await.unwrap_or_default() {
+            let url = member
+                .client_urls
+                .iter()
+                .find(|url| url.starts_with("https"))
+                .and_then(|url| url.parse().ok());
+            if let Some(url) = url
+                && let Ok(prober) = Client::new(&tls)
+                && let Some(certificate) = prober.server_certificate(&url).await
+            {
+                certificates.insert(member.id, (certificate.not_before, certificate.not_after));
+            }
+        }
+        publisher.report(|it| &mut it.certificates, certificates);
+        sleep(CERTIFICATE_POLL_INTERVAL).await;
     }
 }
 
@@ -219,7 +287,7 @@ async fn poll_quorum(client: Client, publisher: Arc<TablePublisher>) {
                 Some("the store has no quorum: too few members are running or can reach each other".into())
             }
         };
-        publisher.publish(TableUpdate::Quorum(error));
+        publisher.report(|it| &mut it.quorum, Some(error.map_or(Ok(()), Err)));
         sleep(MEMBER_POLL_INTERVAL).await;
     }
 }

@@ -3,8 +3,8 @@
 //! A store node and `muster ui` both serve it. It is a client of the store and acts with the signed-in user's rights.
 //!
 //! - `request_check` refuses cross-site requests; `sign_in` and `sessions` find the user's `account`.
-//! - `live` mirrors the cluster once for all open pages. `rows` turns that state into rows, and `tables` computes the
-//!   deltas that `stream` sends. The mirror runs only while a page is open.
+//! - `live` mirrors the cluster once for all open pages. `rows` turns that state into rows and `summary` into
+//!   problems. `tables` computes the deltas that `stream` sends. The mirror runs only while a page is open.
 //! - `polling` serves a stream in short requests to a browser that has no connection to spare.
 //! - `details`, `usage`, `keys`, `history`, `logs` and `actions` answer single requests.
 
@@ -24,6 +24,7 @@ mod rows;
 mod sessions;
 mod sign_in;
 mod stream;
+mod summary;
 mod tables;
 mod usage;
 

@@ -1,4 +1,4 @@
-//! Turns the cluster's state into the rows and problems that the page shows.
+//! Turns the cluster's state into the rows that the page shows.
 
 use std::collections::BTreeMap;
 
@@ -8,24 +8,19 @@ use crate::client::MemberStatuses;
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::machine::effective_metadata;
-use crate::model::records::unit::DesiredUnitState;
+use crate::model::records::unit::{DesiredUnitState, UnitState};
 use crate::model::{RecordTime, replicas};
 use crate::reboot::overview::{MachineRebootStatus, PatchSummary, RebootGroupStatus};
+use crate::status::conditions::condition_state;
+use crate::status::job_status::{is_healthy_job, is_job};
 use crate::status::machines::{machine_needs_attention, machine_note};
 use crate::status::members::MemberRow;
-use crate::status::problems::unhealthy_members_problem;
-use crate::status::{ClusterView, UnitRow, problems};
-use crate::timeline::{EventKind, Severity, State, TimelineEvent};
+use crate::status::update_status::{UpdateState, UpdateStatus};
+use crate::status::{ClusterView, UnitRow};
+use crate::timeline::{EventKind, Repeats, Severity, State, TimelineEvent};
 
 /// Rows by their id.
 pub type Table<T> = BTreeMap<String, T>;
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct DashboardProblem {
-    pub kind: &'static str,
-    pub text: String,
-    pub advice: &'static str,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -68,6 +63,12 @@ pub struct UnitTableRow {
     since: Option<String>,
     note: String,
     attention: bool,
+    state: String,
+    healthy: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    update: Option<Box<UpdateStatus>>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    global: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     replicas: Option<u32>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -96,12 +97,14 @@ pub struct EventRow {
     unit: Option<String>,
     machine: Option<String>,
     user: Option<String>,
+    repeats: Option<Repeats>,
     state: Option<&'static str>,
 }
 
 impl From<TimelineEvent> for EventRow {
     fn from(event: TimelineEvent) -> Self {
-        let TimelineEvent { index, time, kind, severity, text, unit, machine, user, state, .. } = event;
+        let TimelineEvent { index, time, kind, severity, text, unit, machine, user, state, repeats, .. } =
+            event;
         // The timeline's state bars use the same state names as the unit and machine tables.
         let state = state.map(|state| match state {
             State::Pending => "pending",
@@ -115,17 +118,46 @@ impl From<TimelineEvent> for EventRow {
             State::Rebooting => "rebooting",
             State::Unknown | State::Unreachable => "unreachable",
         });
-        Self { index, time: format!("{time:.3}"), kind, level: severity, text, unit, machine, user, state }
+        Self {
+            index,
+            time: format!("{time:.3}"),
+            kind,
+            level: severity,
+            text,
+            unit,
+            machine,
+            user,
+            repeats,
+            state,
+        }
     }
 }
 
 pub fn unit_row(view: &ClusterView, id: String, row: UnitRow, attention: bool) -> UnitTableRow {
     let note = row.note_with_exit_status();
+    let conditions = row.machine.as_ref().and_then(|id| condition_state(view, &row.unit, id));
+    let is_waiting = row.desired == Some(DesiredUnitState::Launched)
+        && conditions.is_some_and(|it| it.waits_for.is_some())
+        && row.state.as_ref().is_none_or(|state| state.active.is_inactive());
+    let state = if is_waiting { "waiting" } else { row.state_word() }.to_string();
+    let is_working = match is_job(view, &row.unit) {
+        true => is_healthy_job(view, &row.unit),
+        false => {
+            let is_ready =
+                |it: &UnitState| it.finished || it.active.is_running() && it.failing_check.is_none();
+            row.state.as_ref().is_some_and(is_ready) || view.is_finished(&row.unit)
+        }
+    };
+    let update = row.unit.is_template().then(|| UpdateStatus::latest_for_template(view, &row.unit)).flatten();
     let (active, sub, since) =
         row.state.map(|state| (state.active.to_string(), state.sub, state.since)).unwrap_or_default();
     UnitTableRow {
         id,
         replicas: view.units.get(&row.unit).and_then(|record| replicas::count(&row.unit, record)),
+        state,
+        healthy: is_working && !attention,
+        update: update.filter(|it| it.state != UpdateState::Done).map(Box::new),
+        global: view.units.get(&row.unit).is_some_and(|record| record.options.global),
         name: row.unit,
         machine: row.machine,
         desired: row.desired,
@@ -172,35 +204,11 @@ pub fn machine_row(
     }
 }
 
-/// Returns a table row for each store member, and the members' health problems to show on the dashboard.
-pub fn member_rows(statuses: &MemberStatuses) -> (Table<MemberRow>, Vec<DashboardProblem>) {
-    let rows = statuses.members.iter().map(|status| (status.member.id.clone(), MemberRow::from(status)));
-    let members: Table<MemberRow> = rows.collect();
-    let unhealthy = unhealthy_members_problem(members.values().map(|row| (row.name.clone(), row.healthy)));
-    let advice = "Check `systemctl status muster-store` on that machine, and its network.";
-    let warnings = problems::store_warnings(statuses).into_iter().map(|text| DashboardProblem {
-        kind: "member",
-        text,
-        advice: "",
-    });
-    (
-        members,
-        unhealthy
-            .map(|text| DashboardProblem { kind: "member", text, advice })
-            .into_iter()
-            .chain(warnings)
-            .collect(),
-    )
+pub fn member_rows(statuses: &MemberStatuses) -> Table<MemberRow> {
+    statuses.members.iter().map(|status| (status.member.id.clone(), MemberRow::from(status))).collect()
 }
 
-/// Returns a table row for each reboot group, and a `DashboardProblem` for each stuck reboot.
-pub fn reboot_rows(groups: Vec<RebootGroupStatus>) -> (Table<RebootGroupRow>, Vec<DashboardProblem>) {
-    let advice = "Repair the machine, or free its slot of the lock so that the others continue.";
-    let stuck = groups.iter().flat_map(problems::stuck_reboot_problems);
-    let stuck = stuck.map(|text| DashboardProblem { kind: "reboot", text, advice });
-    let advice = "Repair the machine and resume the rollout, skip the machine, or cancel the rollout.";
-    let stopped = groups.iter().filter_map(problems::stopped_patch_problem);
-    let stuck = stuck.chain(stopped.map(|text| DashboardProblem { kind: "reboot", text, advice })).collect();
+pub fn reboot_rows(groups: Vec<RebootGroupStatus>) -> Table<RebootGroupRow> {
     let row = |group: RebootGroupStatus| {
         let row = RebootGroupRow {
             id: group.group.clone(),
@@ -218,5 +226,5 @@ pub fn reboot_rows(groups: Vec<RebootGroupStatus>) -> (Table<RebootGroupRow>, Ve
         };
         (group.group, row)
     };
-    (groups.into_iter().map(row).collect(), stuck)
+    groups.into_iter().map(row).collect()
 }

@@ -79,7 +79,10 @@ pub async fn open_cluster_stream(call: &ApiCall, session: Session) -> ApiResult 
     let mut shared = call.dashboard.live.lock().await;
     let live = match shared.upgrade() {
         Some(live) => live,
-        None => Arc::new(LiveClusterState::start(call.backend.open_shared_connection().await?)),
+        None => {
+            let connection = call.backend.open_shared_connection().await?;
+            Arc::new(LiveClusterState::start(connection, call.dashboard.options.agent_settings.clone()))
+        }
     };
     *shared = Arc::downgrade(&live);
     event_stream(permit, |events| async move {

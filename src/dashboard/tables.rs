@@ -5,31 +5,20 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::cluster_rows::ClusterRows;
-use super::rows::{
-    DashboardProblem, EventRow, MachineCondition, MachineRow, RebootGroupRow, Table, UnitTableRow,
-};
-
+use super::rows::{EventRow, MachineCondition, MachineRow, RebootGroupRow, Table, UnitTableRow};
+use super::summary::HealthSummary;
 use crate::cluster::set_entry;
 use crate::status::members::MemberRow;
 
 /// Maximum number of timeline events in one snapshot or delta that is sent to a page.
 pub const MAX_RECENT_EVENTS: usize = 50;
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
-struct HealthSummary {
-    health: &'static str,
-    problems: Vec<DashboardProblem>,
-    events_error: Option<String>,
-}
-
 /// New data for the dashboard's tables, from one of the tasks that watch or poll the store.
 pub enum TableUpdate {
-    Cluster(ClusterRows),
-    Members(Table<MemberRow>, Vec<DashboardProblem>),
-    /// Result of the quorum check: the error of a failed linearizable read, or `None` on success.
-    Quorum(Option<String>),
-    Reboots(Table<RebootGroupRow>, Vec<DashboardProblem>),
-    Events(Result<Vec<EventRow>, String>),
+    Cluster(Option<ClusterRows>, HealthSummary),
+    Members(Table<MemberRow>),
+    Reboots(Table<RebootGroupRow>),
+    Events(Vec<EventRow>),
 }
 
 /// The dashboard's current tables. A page receives them as a JSON snapshot when it opens the event stream.
@@ -41,21 +30,9 @@ pub struct DashboardTables {
     units: Table<UnitTableRow>,
     reboots: Table<RebootGroupRow>,
     events: Vec<EventRow>,
-    #[serde(skip)]
-    sources: TableSourceData,
-}
-
-/// Latest results of the tasks that watch or poll the store. The health summary and the machine rows are computed from
-/// these results. Each `*_problems` field is `None` until its task has first reported.
-#[derive(Default)]
-struct TableSourceData {
     /// Machine rows before the reboot state is merged in.
-    machines: Table<MachineRow>,
-    cluster_problems: Option<Vec<DashboardProblem>>,
-    member_problems: Option<Vec<DashboardProblem>>,
-    reboot_problems: Option<Vec<DashboardProblem>>,
-    quorum_error: Option<String>,
-    events_error: Option<String>,
+    #[serde(skip)]
+    plain_machines: Table<MachineRow>,
 }
 
 #[derive(Debug, Default, PartialEq, Serialize)]
@@ -97,47 +74,37 @@ impl DashboardTables {
     pub fn apply(&mut self, update: TableUpdate) -> Option<TablesDelta> {
         let mut delta = TablesDelta::default();
         match update {
-            TableUpdate::Cluster(ClusterRows { machines, units, problems }) => {
-                self.sources.cluster_problems = Some(problems);
-                delta.units = patch(&mut self.units, units);
-                let machines = patch(&mut self.sources.machines, machines);
-                delta.machines = self.patch_machines(machines);
+            TableUpdate::Cluster(rows, summary) => {
+                if let Some(ClusterRows { machines, units }) = rows {
+                    delta.units = patch(&mut self.units, units);
+                    let machines = patch(&mut self.plain_machines, machines);
+                    delta.machines = self.patch_machines(machines);
+                }
+                if summary != self.summary {
+                    self.summary = summary.clone();
+                    delta.summary = Some(summary);
+                }
             }
-            TableUpdate::Members(members, problems) => {
-                self.sources.member_problems = Some(problems);
-                delta.members = replace_and_diff(&mut self.members, members);
-            }
-            TableUpdate::Quorum(error) => self.sources.quorum_error = error,
-            TableUpdate::Reboots(groups, problems) => {
-                self.sources.reboot_problems = Some(problems);
+            TableUpdate::Members(members) => delta.members = replace_and_diff(&mut self.members, members),
+            TableUpdate::Reboots(groups) => {
                 delta.reboots = replace_and_diff(&mut self.reboots, groups);
                 if !delta.reboots.is_empty() {
-                    let all = self.sources.machines.iter().map(|(id, row)| (id.clone(), Some(row.clone())));
+                    let all = self.plain_machines.iter().map(|(id, row)| (id.clone(), Some(row.clone())));
                     delta.machines = self.patch_machines(all.collect());
                 }
             }
-            TableUpdate::Events(Err(error)) => self.sources.events_error = Some(error),
-            TableUpdate::Events(Ok(mut events)) => {
-                self.sources.events_error = None;
+            TableUpdate::Events(mut events) => {
                 delta.events = events.split_off(events.len().saturating_sub(MAX_RECENT_EVENTS));
                 self.events.extend_from_slice(&delta.events);
                 self.events.drain(..self.events.len().saturating_sub(MAX_RECENT_EVENTS));
             }
         }
-        let summary = self.sources.summary();
-        if summary != self.summary {
-            self.summary = summary.clone();
-            delta.summary = Some(summary);
-        }
         (delta != TablesDelta::default()).then_some(delta)
     }
 
-    /// Returns whether the first snapshot can be sent: all sources have reported, or an error explains what is missing.
+    /// Returns whether the first snapshot can be sent.
     pub fn is_ready(&self) -> bool {
-        let TableSourceData { cluster_problems, member_problems, reboot_problems, quorum_error, .. } =
-            &self.sources;
-        quorum_error.is_some()
-            || cluster_problems.is_some() && member_problems.is_some() && reboot_problems.is_some()
+        self.summary.is_complete
     }
 
     fn patch_machines(&mut self, mut machines: Table<Option<MachineRow>>) -> Table<Option<MachineRow>> {
@@ -148,33 +115,6 @@ impl DashboardTables {
             row.state = MachineCondition::Rebooting;
         }
         patch(&mut self.machines, machines)
-    }
-}
-
-impl TableSourceData {
-    fn summary(&self) -> HealthSummary {
-        let store_problem = match (&self.quorum_error, &self.cluster_problems) {
-            (Some(error), _) => Some(DashboardProblem {
-                kind: "store",
-                text: format!("{error}; machines and units are shown as last known"),
-                advice: "Start the stopped members, or repair the network between them. `muster member ls` has details.",
-            }),
-            (None, None) => Some(DashboardProblem {
-                kind: "store",
-                text: "machines and units have not been read yet".into(),
-                advice: "",
-            }),
-            (None, Some(_)) => None,
-        };
-        let others = [&self.member_problems, &self.cluster_problems, &self.reboot_problems];
-        let problems: Vec<DashboardProblem> =
-            store_problem.into_iter().chain(others.into_iter().flatten().flatten().cloned()).collect();
-        let health = match (&self.quorum_error, problems.is_empty()) {
-            (Some(_), _) => "no_quorum",
-            (None, false) => "degraded",
-            (None, true) => "healthy",
-        };
-        HealthSummary { health, problems, events_error: self.events_error.clone() }
     }
 }
 
@@ -202,11 +142,8 @@ mod tests {
 
     fn all_rows(builder: &mut ClusterRowBuilder, snapshot: Snapshot) -> TableUpdate {
         let changes = snapshot.as_changes();
-        TableUpdate::Cluster(changed_rows(
-            builder,
-            &mut ClusterView { snapshot, ..Default::default() },
-            changes,
-        ))
+        let rows = changed_rows(builder, &mut ClusterView { snapshot, ..Default::default() }, changes);
+        TableUpdate::Cluster(Some(rows), HealthSummary::default())
     }
 
     proptest! {
@@ -218,16 +155,13 @@ mod tests {
             let (mut view, mut kept) = (ClusterView::default(), DashboardTables::default());
             for batch in batches {
                 let changes = apply_writes(&batch, &mut files, &mut view.snapshot);
-                kept.apply(TableUpdate::Cluster(changed_rows(&mut builder, &mut view, changes)));
-                let mut new = DashboardTables::default();
-                new.apply(all_rows(&mut Default::default(), Snapshot::from_files(&files)));
+                kept.apply(TableUpdate::Cluster(Some(changed_rows(&mut builder, &mut view, changes)), Default::default()));
+                let (mut new, mut new_builder) = (DashboardTables::default(), ClusterRowBuilder::default());
+                new.apply(all_rows(&mut new_builder, Snapshot::from_files(&files)));
                 prop_assert_eq!(json!(kept), json!(new));
+                prop_assert_eq!(Vec::from_iter(builder.unit_problems()), Vec::from_iter(new_builder.unit_problems()));
             }
         }
-    }
-
-    fn cluster(units: &[(&str, &str)]) -> TableUpdate {
-        all_rows(&mut Default::default(), unplaced(units))
     }
 
     #[test]
@@ -269,32 +203,6 @@ mod tests {
         );
         assert_eq!(delta["units"]["b.service/"]["note"], "no machine fits");
         assert_eq!(delta["units"]["c.service/"], Value::Null);
-        assert_eq!(delta["summary"]["problems"][0]["text"], "1 of 2 units is not running: b.service");
         assert_eq!(apply(&mut tables, changed()), Value::Null);
-    }
-
-    #[test]
-    fn a_template_does_not_count_as_a_unit() {
-        let update = cluster(&[("a.service", "no machine fits"), ("b@.service", "")]);
-        let delta = apply(&mut DashboardTables::default(), update);
-        assert_eq!(delta["summary"]["problems"][0]["text"], "1 of 1 unit is not running: a.service");
-    }
-
-    #[test]
-    fn an_unread_cluster_is_not_healthy() {
-        let mut tables = DashboardTables::default();
-        assert_eq!(apply(&mut tables, TableUpdate::Quorum(None))["summary"]["health"], "degraded");
-        assert!(!tables.is_ready());
-        assert_eq!(apply(&mut tables, cluster(&[]))["summary"]["health"], "healthy");
-    }
-
-    #[test]
-    fn losing_the_quorum_keeps_the_rows() {
-        let mut tables = DashboardTables::default();
-        tables.apply(cluster(&[("a.service", "")]));
-        let delta = apply(&mut tables, TableUpdate::Quorum(Some("no leader".into())));
-        assert_eq!((&delta["summary"]["health"], &delta["units"]), (&json!("no_quorum"), &Value::Null));
-        assert!(tables.is_ready() && tables.units.len() == 1);
-        assert_eq!(apply(&mut tables, TableUpdate::Quorum(None))["summary"]["health"], "healthy");
     }
 }

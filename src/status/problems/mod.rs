@@ -4,7 +4,6 @@
 //! A [`Problem`] is a state and not an event: it is in the list for as long as it lasts, under the same id. The list is a
 //! pure function of the cluster's records, the health of the store's members and the time.
 
-mod legacy;
 mod machines;
 mod problem;
 mod reboots;
@@ -21,7 +20,6 @@ use jiff::Timestamp;
 use super::invalid_records::invalid_record_problems;
 use super::view::ClusterView;
 use crate::reboot::overview::RebootGroupStatus;
-pub use legacy::*;
 pub use machines::is_rebooting;
 pub use problem::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
 pub use reboots::reboot_request_command_line;

@@ -2,6 +2,7 @@
 
 pub mod browser;
 mod invalid_records;
+mod services;
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
@@ -331,7 +332,7 @@ async fn the_stream_reports_a_dead_leader_and_a_lost_quorum() {
     let url = cluster.nodes[serving].url();
     let (mut stream, _) = Browser::new(&url).stream().await;
     cluster.nodes[leader].kill();
-    let problem = format!("1 of 3 members is unhealthy: {}", cluster.nodes[leader].name());
+    let problem = format!("store member {} is unreachable", cluster.nodes[leader].name());
     stream.wait_for("delta", |delta| delta["summary"]["problems"][0]["text"] == problem).await;
     cluster.nodes[other].kill();
     stream.wait_for("delta", |delta| delta["summary"]["health"] == "no_quorum").await;
