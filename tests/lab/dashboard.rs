@@ -1,4 +1,4 @@
-//! Drives the dashboard with Playwright in Chromium. The steps are in `contrib/ui/tests/lab.mjs`.
+//! Drives the dashboard with Playwright in Chromium. The steps are in `contrib/ui/tests`.
 
 use crate::common;
 
@@ -11,6 +11,18 @@ const UI_DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/ui");
 
 #[test]
 fn every_page_and_action_works_in_a_browser() {
+    run_steps("lab.mjs");
+}
+
+#[test]
+fn services_and_their_problems_show_in_a_browser_and_behind_nginx() {
+    if Command::new("nginx").arg("-v").output().is_err() {
+        return common::skip("needs nginx");
+    }
+    run_steps("services.mjs");
+}
+
+fn run_steps(script: &str) {
     let is_installed = |program: &str| Command::new(program).arg("--version").output().is_ok();
     let chromium = std::env::var("MUSTER_CHROMIUM").unwrap_or_else(|_| "chromium".to_string());
     let has_playwright = Path::new(UI_DIRECTORY).join("node_modules/playwright-core").exists();
@@ -19,7 +31,7 @@ fn every_page_and_action_works_in_a_browser() {
     }
     // The larger processor share keeps the browser from starving the machines.
     let lab = Lab::up_timed(3);
-    let mut steps = lab.exec(&["node", &format!("{UI_DIRECTORY}/tests/lab.mjs")]);
+    let mut steps = lab.exec(&["node", &format!("{UI_DIRECTORY}/tests/{script}")]);
     let status = steps.env("MUSTER_BIN", binary()).status().expect("run contrib/lab");
     assert!(status.success(), "a step in the browser failed; see its output above");
 }

@@ -2,16 +2,19 @@
 
 import type { ComponentType } from "preact";
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
-import type { Session } from "./api";
+import type { ClusterName, Session } from "./api";
 import { connection, followCluster, useCluster } from "./cluster";
-import { ActionHost } from "./components/actions";
+import { ActionButton, ActionHost } from "./components/actions";
 import { Note, PageHeader, State } from "./components/basics";
-import { clock } from "./format";
+import { useFetched } from "./fetched";
+import { clock, timeZone } from "./format";
 import { request, session, toRequestError } from "./http";
+import { Heartbeats } from "./pages/Heartbeats";
 import { Machine } from "./pages/Machine";
 import { Machines } from "./pages/Machines";
 import { Overview } from "./pages/Overview";
 import { Reboots } from "./pages/Reboots";
+import { Secrets } from "./pages/Secrets";
 import { Store } from "./pages/Store";
 import { Timeline } from "./pages/Timeline";
 import { Unit } from "./pages/Unit";
@@ -19,11 +22,15 @@ import { Units } from "./pages/Units";
 import { type Route, href, route } from "./router";
 import { useSignal } from "./signal";
 
+const NAME_POLL_INTERVAL_MS = 30_000;
+
 const SECTIONS: { id: string; title: string; list: ComponentType<Route>; item?: ComponentType<Route> }[] = [
   { id: "", title: "Overview", list: Overview },
   { id: "units", title: "Units", list: Units, item: Unit },
   { id: "machines", title: "Machines", list: Machines, item: Machine },
   { id: "reboots", title: "Reboots", list: Reboots },
+  { id: "heartbeats", title: "Heartbeats", list: Heartbeats },
+  { id: "secrets", title: "Secrets", list: Secrets },
   { id: "store", title: "Store", list: Store },
   { id: "timeline", title: "Timeline", list: Timeline },
 ];
@@ -77,8 +84,26 @@ function ConnectionState() {
   return state === "live" && hasQuorum ? <State label="Live" tone="ok" /> : <State label="Stale" tone="error" />;
 }
 
+/** A cluster without a name is called after its first member. */
+function Name({ current }: { current: Session }) {
+  const stored = useFetched<ClusterName>("cluster", null, NAME_POLL_INTERVAL_MS);
+  const firstMember = useCluster().members.rows.find((member) => member.name)?.name ?? current.node;
+  const name = stored.data?.name || `cluster of ${firstMember}`;
+  if (!stored.data || !current.rights.machines) return <span>{(stored.data || stored.error) && name}</span>;
+  const { key, modified_index: seen_index } = stored.data;
+  return (
+    <ActionButton
+      verb="Rename"
+      linkText={name}
+      title="Rename the cluster"
+      fields={[{ label: "Name", kind: "line", initial: stored.data.name }]}
+      action={(value) => ({ action: "set_key", key, value, seen_index })}
+    />
+  );
+}
+
 function Page({ address, canRead }: { address: Route; canRead: boolean }) {
-  const hasData = useCluster().summary !== null;
+  const { summary } = useCluster();
   const section = SECTIONS.find(({ id }) => id === address.section);
   const Content = address.name ? section?.item : section?.list;
   if (!Content) return <PageHeader title="No such page" />;
@@ -92,7 +117,17 @@ function Page({ address, canRead }: { address: Route; canRead: boolean }) {
       </>
     );
   }
-  return hasData || Content === Store ? <Content key={address.name} {...address} /> : <p class="note loading">Loading…</p>;
+  if (summary && !summary.is_loaded && Content !== Store && Content !== Overview) {
+    return (
+      <>
+        <PageHeader title={address.name || section!.title} />
+        <Note>
+          Unknown until the store answers. The <a href={href("")}>overview</a> shows its members.
+        </Note>
+      </>
+    );
+  }
+  return summary || Content === Store ? <Content key={address.name} {...address} /> : <p class="note loading">Loading…</p>;
 }
 
 function focusFilter(event: KeyboardEvent) {
@@ -102,11 +137,13 @@ function focusFilter(event: KeyboardEvent) {
 }
 
 export function Shell({ current }: { current: Session }) {
-  const address = useSignal(route);
+  const canRead = current.rights.read;
+  const chosen = useSignal(route);
+  // A user who may read only some keys starts there.
+  const address = canRead || chosen.section ? chosen : { ...chosen, section: "store" };
   const main = useRef<HTMLElement>(null);
   const isFirstPage = useRef(true);
   const [signOutError, setSignOutError] = useState("");
-  const canRead = current.rights.read;
   useLayoutEffect(() => (canRead ? followCluster() : undefined), [canRead]);
   useEffect(() => {
     addEventListener("keydown", focusFilter);
@@ -130,8 +167,8 @@ export function Shell({ current }: { current: Session }) {
           Skip to the content
         </button>
         <div class="bar">
-          <span class="brand" title={`Version ${current.version}`}>
-            Muster <span class="muted">{current.node}</span>
+          <span class="brand" title={`Version ${current.version}, served by ${current.node}`}>
+            Muster <Name current={current} />
           </span>
           <nav aria-label="Pages">
             {SECTIONS.filter(({ id }) => canRead || id === "store").map(({ id, title }) => (
@@ -142,6 +179,9 @@ export function Shell({ current }: { current: Session }) {
           </nav>
           <div class="controls">
             {canRead && <ConnectionState />}
+            <span class="muted zone" title="All times are in the browser's time zone">
+              {timeZone()}
+            </span>
             <span class="user">{current.user}</span>
             {current.method !== "open" && (
               <button type="button" class="link" onClick={signOut}>

@@ -2,6 +2,7 @@
 // binary.
 //
 // - The page is /ui/ and routes by its fragment (#/units/web.service). Its files are /ui/app.js and /ui/app.css.
+//   The page uses only relative addresses, so that a proxy may serve it under any path.
 // - The content security policy allows scripts, styles, images and connections from the same origin only, and `data:`
 //   images. Inline scripts, <style> elements and style="" attributes are refused; `element.style.x = …` works.
 // - Every request that is not a GET sends `Content-Type: application/json` and the header `Muster-Dashboard: 1`.
@@ -54,14 +55,26 @@ export interface Rights {
   reboots: boolean;
 }
 
+// GET /ui/api/cluster -> ClusterName, for every signed-in user
+
+export interface ClusterName {
+  /** Empty if none is set. */
+  name: string;
+  key: string;
+  modified_index: number;
+}
+
 // The event stream, one per page for all views
 //
 // GET /ui/api/stream (text/event-stream); 401, 403 or 429 before the stream begins
 //   event: snapshot  data: Snapshot   first, and again if the page has fallen behind; replaces everything
 //   event: delta     data: Delta
-//   event: ping      data: {}         every 5 s; after 25 s of silence, reconnect
+//   event: ping      data: {}         every 5 s; after 12 s of silence, reconnect
 //   event: end       data: ApiError   the session or its rights have ended; close the stream and ask for the Session
 // If the serving member dies, the stream breaks. Keep the data, say so, and offer the other members' `client_urls`.
+//
+// With poll=true, this stream and that of logs respond with { id: string } instead.
+// GET /ui/api/poll?id=ID -> { events: string }, the text since the last poll; 404 after the end, or 10 s without a poll
 
 export interface Snapshot {
   summary: Summary;
@@ -88,18 +101,26 @@ export interface Delta {
 export interface Summary {
   /** With `no_quorum`, the tables hold the last known state, which may be empty. */
   health: "healthy" | "degraded" | "no_quorum";
-  /** Most serious first. */
+  /** False: the machines and units are unknown, although their tables are empty. */
+  is_loaded: boolean;
+  /** Most serious first; at most 50 of one kind. */
   problems: Problem[];
+  omitted_problems: number;
   /** Why there are no events, for example because the journal is off. */
   events_error: string | null;
 }
 
+/** An entry of the list that `muster status` shows. */
 export interface Problem {
-  kind: "store" | "member" | "machine" | "unit" | "reboot" | "certificate";
-  /** What is wrong: "2 of 300 machines are unavailable or have no agent: m7, m9". */
+  id: string;
+  kind: string;
+  severity: "critical" | "error" | "warning" | "planned";
+  subject: { type: "cluster" | "store" | "member" | "machine" | "unit" | "reboot_group" | "heartbeat" | "channel" | "key"; name?: string };
+  machine: MachineId | null;
   text: string;
-  /** What to do; commands are in `backticks`. May be empty. */
-  advice: string;
+  since: Time | null;
+  /** The next command; may be empty. */
+  command: string;
 }
 
 export interface Member {
@@ -160,8 +181,15 @@ export interface UnitRow {
   note: string;
   /** The unit has failed, or should run and does not. */
   attention: boolean;
+  /** The word of `muster unit ls`: unhealthy, restarting, starting, pending, waiting, or systemd's state. */
+  state: string;
+  /** The copy is active and passes its check, or is a job or one-shot service that has not failed. */
+  healthy: boolean;
   /** Set on the row of a template with replicas. */
   replicas?: number;
+  /** Set on the row of a template until its update is done. */
+  update?: Update;
+  global?: true;
   adopted?: true;
 }
 
@@ -208,6 +236,15 @@ export interface RebootPlan {
   }[];
 }
 
+// GET /ui/api/patch?group=NAME -> { machines: PatchedMachine[] } of the latest rollout, in the order of their waves
+
+export interface PatchedMachine {
+  machine: MachineId;
+  wave: number | null;
+  state: string;
+  note: string;
+}
+
 // GET /ui/api/unit?name=web.service -> UnitDetail. Where it runs is in the stream; fetch this again when those rows
 //                                      change, and after an action.
 // GET /ui/api/unit-text?name=web.service&revision=2 -> { text: string }. The page computes differences.
@@ -225,14 +262,67 @@ export interface UnitDetail {
   states: UnitMachineState[];
   /** Oldest first; the last is the current one. */
   revisions: { revision: number; hash: string; since: Time | null; by: string }[];
-  update: {
-    state: "running" | "paused" | "canary" | "done" | "reverting" | "reverted" | "failed";
-    summary: string;
-    replicas: number;
-    updated: number;
-  } | null;
+  update: Update | null;
+  job: Job | null;
   /** Whether this user may change this unit. */
   writable: boolean;
+}
+
+export interface Update {
+  unit: string;
+  state: "running" | "paused" | "canary" | "done" | "reverting" | "reverted" | "failed";
+  revision: number | null;
+  stable_revision: number | null;
+  replicas: number;
+  updated: number;
+  waiting_for: string;
+  failure: string;
+}
+
+export interface Job {
+  schedule: string[];
+  /** Says when the job runs next, or why it does not. */
+  next: string;
+  /** Newest first. */
+  runs: {
+    number: number;
+    machine: MachineId;
+    started: Time;
+    cause: string;
+    end: { seconds: number; outcome: string; result: string; log: string[] } | null;
+  }[];
+}
+
+// GET /ui/api/unit-usage?copies=UNIT/MACHINE,… -> UnitUsage of at most 50 copies. Two samples give the CPU load.
+
+export type UnitUsage = Record<string, { cpu_us: number; memory_bytes: number; measured_at_us: number } | { error: string }>;
+
+// GET /ui/api/heartbeats -> Heartbeats
+
+export interface Heartbeats {
+  live: { name: string; machine: MachineId; state: string; address: string | null; seconds_left: number | null }[];
+  expected: {
+    name: string;
+    state: "on_time" | "waiting" | "overdue" | "failed";
+    every_seconds: number;
+    instances: number;
+    min: number;
+    /** The last beat, unless it has expired. */
+    last: { at: Time; status: number } | null;
+  }[];
+}
+
+// GET /ui/api/secrets -> Secret[]. No route returns a value.
+
+export interface Secret {
+  name: string;
+  version: number;
+  versions: number[];
+  since: Time;
+  by: string;
+  machines: string;
+  units: { unit: string; versions: number[]; is_outdated: boolean }[];
+  is_lost: boolean;
 }
 
 export interface UnitMachineState {
@@ -258,20 +348,24 @@ export interface MachineDetail {
   boot_id: string | null;
   cpus: number | null;
   memory_bytes: number | null;
-  heartbeats: { name: string; state: string; address: string | null; seconds_left: number | null }[];
+  heartbeats: Heartbeats["live"];
   /** Null without the cluster's own certificate authority. */
   certificate: { names: string[]; since: Time; until: Time } | null;
 }
 
-// GET /ui/api/logs?unit=web.service&machine=ID&lines=200 (text/event-stream). At most 10,000 earlier lines; then it
-// follows. Without `unit`: Muster's own services on that machine, which needs `rights.units`.
+// GET /ui/api/log-file takes the parameters below except `lines`, and returns the whole range as text.
+// GET /ui/api/logs?unit=web.service&machine=ID&lines=200&since=TIME&until=TIME (text/event-stream). At most 10,000
+// earlier lines; then it follows, unless `until` is set. Without `machine`: all copies or instances, merged. Without
+// `unit`: Muster's own services on that machine, which needs `rights.units`.
 //   event: lines  data: LogLine[]
-//   event: live   data: {}         the earlier lines are complete
+//   event: live   data: { missing: string[] }   the earlier lines are complete; again when a machine fails or returns
 //   event: ping   data: {}
 //   event: end    data: ApiError   why there are no more lines; close the stream
 
 export interface LogLine {
   time: Time;
+  machine: MachineId;
+  unit: string;
   /** syslog priority: 0 to 3 are errors, 4 is a warning. */
   priority: number;
   /** The program that wrote the line. */
@@ -282,6 +376,8 @@ export interface LogLine {
 
 // GET /ui/api/store -> StoreStatus of the serving member. Ask every few seconds while it is shown.
 // GET /ui/api/keys?key=/a/b -> KeyListing, with the user's own rights; 403 or 404
+// GET /ui/api/key-search?key=/a&q=WORDS -> { matches: KeyEntry[]; omitted: number }
+// GET /ui/api/key-history?key=/a/b -> { changes: KeyChange[]; truncated: boolean }, newest first; 503 without a journal
 
 export interface StoreStatus {
   index: number | null;
@@ -309,10 +405,18 @@ export interface KeyListing extends KeyEntry {
   /** Number of children that were left out. */
   omitted: number;
   writable: boolean;
+  /** The user may not list the directory. `children` are the keys below it that the user's roles name, without values. */
+  partial: boolean;
 }
+
+/** An entry of `muster kv history -o json`. A gap in the journal has a `reason` and no `action`. */
+export type KeyChange = { index: number; time: Time; withheld?: true } & Partial<
+  Record<"user" | "action" | "value" | "prev_value" | "reason", string>
+>;
 
 // GET /ui/api/timeline?since=TIME&until=TIME&unit=NAME&machine=ID&limit=N -> Timeline. Every parameter is optional.
 //                                     The newest `limit` events (default 1,000, at most 10,000) of the range.
+//                                     severity=LEVEL sets the lowest level, and fold=true folds repeats.
 // GET /ui/api/why?unit=NAME or ?machine=ID -> { lines: string[]; times: (Time | null)[] }: the present state, then its
 //                                     causes, latest first. `times[i]` belongs to `lines[i]`.
 
@@ -336,6 +440,8 @@ export interface TimelineEvent {
   unit: string | null;
   machine: MachineId | null;
   user: string | null;
+  /** Set on the last event of a folded series. */
+  repeats: { count: number; since: Time } | null;
   /**
    * Set if the event begins a bar: the state from then on of `unit` on `machine`, or of `machine` if there is no unit.
    * Units: active, activating, failed, inactive, pending, unreachable.
@@ -350,14 +456,15 @@ export interface TimelineEvent {
 // the page showed: `seen_hash`, or `seen_index` with 0 for no key.
 
 export type Action =
-  | { action: "start" | "stop" | "restart"; unit: string }
+  | { action: "start" | "stop" | "restart" | "run_now" | "pause_update" | "resume_update"; unit: string }
+  | { action: "request_reboot"; machine: MachineId; reason: string; now: boolean }
   | { action: "scale"; unit: string; replicas: number }
   | { action: "update"; unit: string; text: string; seen_hash: string | undefined }
   | { action: "rollback"; unit: string; revision?: number; seen_hash: string | undefined }
   | { action: "drain" | "undrain" | "cordon" | "uncordon"; machine: MachineId }
   | { action: "pause_reboots"; group: string; reason: string }
   | { action: "resume_reboots"; group: string }
-  | { action: "free_lock"; group: string; machine: MachineId }
+  | { action: "free_lock" | "cancel_reboot"; group: string; machine: MachineId }
   | { action: "set_key"; key: string; value: string; seen_index: number }
   | { action: "delete_key"; key: string; seen_index: number };
 

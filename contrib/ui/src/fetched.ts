@@ -60,3 +60,14 @@ export function useFetched<T>(path: string | null, version: unknown = null, poll
 
   return result.path === path ? result : {};
 }
+
+/** Returns `value`, but follows its changes at most once per interval. */
+export function useThrottled(value: string, intervalMs: number): string {
+  const [shown, setShown] = useState({ value, at: performance.now() });
+  useEffect(() => {
+    if (value === shown.value) return;
+    const timer = setTimeout(() => setShown({ value, at: performance.now() }), shown.at + intervalMs - performance.now());
+    return () => clearTimeout(timer);
+  }, [value, shown]);
+  return shown.value;
+}

@@ -70,3 +70,16 @@ export function matcher(filter = ""): (text: () => string) => boolean {
     return words.every((word) => lower.includes(word));
   };
 }
+
+/** The browser's time zone, such as "Europe/Berlin (UTC+1)". */
+export function timeZone(): string {
+  const name = Intl.DateTimeFormat().resolvedOptions().timeZone;
+  const offset = -new Date().getTimezoneOffset();
+  const [hours, minutes] = [Math.floor(Math.abs(offset) / 60), Math.abs(offset) % 60];
+  return name === "UTC" ? name : `${name} (UTC${offset < 0 ? "−" : "+"}${hours}${minutes ? `:${twoDigits(minutes)}` : ""})`;
+}
+
+/** Replaces the UTC times in a sentence of the server. */
+export function withLocalTimes(text: string): string {
+  return text.replace(/\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z/g, (time) => (Date.parse(time) ? clock(time) : time));
+}

@@ -38,7 +38,7 @@ export function withQuery(path: string, query: Query = {}): string {
 
 /** Returns a successful response, or throws the server's error. A 401 reloads the session, which shows the sign-in form. */
 export async function fetchApi(path: string, init: RequestInit): Promise<Response> {
-  const response = await fetch(`/ui/api/${path}`, { cache: "no-store", ...init });
+  const response = await fetch(`api/${path}`, { cache: "no-store", ...init });
   if (response.ok) return response;
   if (response.status === 401 && path !== "session") reloadSession();
   const body = (await response.json().catch(() => null)) as ApiError | null;

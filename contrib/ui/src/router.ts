@@ -33,6 +33,7 @@ export function href(section: string, query?: Query, name = ""): string {
 }
 
 export const unitHref = (name: string) => href("units", {}, name);
+export const keyHref = (key: string) => href("store", { key });
 export const machineHref = (id: MachineId) => href("machines", {}, id);
 
 /** Safari refuses more than 100 changes of the address in 10 s, which a slider would exceed. */

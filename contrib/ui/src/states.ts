@@ -5,11 +5,11 @@ import type { Machine, UnitRow } from "./api";
 export type Tone = "ok" | "warning" | "error" | "busy" | "held" | "idle";
 
 const STATES: Record<Tone, string[]> = {
-  ok: ["healthy", "active", "alive", "done"],
-  warning: ["degraded", "pending", "unknown", "late", "reverting", "reverted"],
-  error: ["failed", "unreachable"],
-  busy: ["rebooting", "activating", "deactivating", "reloading", "refreshing"],
-  held: ["cordoned", "paused", "canary"],
+  ok: ["healthy", "active", "alive", "done", "succeeded", "on time"],
+  warning: ["degraded", "pending", "unknown", "late", "reverting", "reverted", "interrupted"],
+  error: ["failed", "unreachable", "unhealthy", "restarting", "overdue"],
+  busy: ["running", "starting", "updating", "rebooting", "activating", "deactivating", "reloading", "refreshing"],
+  held: ["cordoned", "paused", "canary", "waiting"],
   idle: [],
 };
 const TONES = new Map(Object.entries(STATES).flatMap(([tone, states]) => states.map((state) => [state, tone as Tone])));
@@ -17,6 +17,12 @@ const TONES = new Map(Object.entries(STATES).flatMap(([tone, states]) => states.
 export function toneOf(state: string): Tone {
   return TONES.get(state) ?? "idle";
 }
+
+/** The worst first. */
+export const TONE_ORDER: Tone[] = ["error", "warning", "busy", "held", "ok", "idle"];
+
+/** Returns the value by which a column of states sorts. */
+export const byState = (label: string, tone = toneOf(label)) => `${TONE_ORDER.indexOf(tone)} ${label}`;
 
 export const MACHINE_STATES: Machine["state"][] = ["healthy", "degraded", "unreachable", "rebooting", "cordoned", "drained"];
 
@@ -27,8 +33,8 @@ export const templateOf = (name: string) => name.replace(/@.*(\.[a-z]+)$/, "@$1"
 
 export function unitState(row: UnitRow): { label: string; tone: Tone } {
   if (isTemplate(row.name)) return { label: "template", tone: row.attention ? "warning" : "idle" };
-  const label = row.active || (row.desired !== "launched" ? "inactive" : row.machine ? "unknown" : "pending");
-  return { label, tone: row.attention && label !== "failed" ? "warning" : toneOf(label) };
+  const label = row.active || row.attention || row.desired === "launched" ? row.state : "inactive";
+  return { label, tone: row.attention && toneOf(label) !== "error" ? "warning" : toneOf(label) };
 }
 
 export const attentionFirst = (rows: UnitRow[]) => [...rows.filter((row) => row.attention), ...rows.filter((row) => !row.attention)];

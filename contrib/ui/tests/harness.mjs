@@ -1,4 +1,4 @@
-// What the tests in lab.mjs share: commands on the lab's machines, signed-in pages, and checks of a whole page.
+// What the tests on lab machines share: commands on the lab's machines, signed-in pages, and checks of a whole page.
 
 import axe from "axe-core";
 import assert from "node:assert/strict";
@@ -33,13 +33,15 @@ export async function shell(machine, line) {
 }
 
 export const quote = (text) => `'${text.replaceAll("'", `'\\''`)}'`;
+export const service = (command, rest = "") => `[Service]\nSyslogIdentifier=%p\nExecStart=/bin/sh -c '${command}'\n${rest}`;
+export const write = (name, text) => `printf %s ${quote(text)} >/root/${name}`;
 export const musterJson = async (line) => JSON.parse(await shell("m1", `muster -o json ${line}`));
 
 export async function newPage(options) {
   const context = await browser.newContext({ ignoreHTTPSErrors: true, viewport: { width: 1440, height: 900 }, ...options });
   context.setDefaultTimeout(TIMEOUT_MS);
   if (process.env.MUSTER_UI_LOCAL) {
-    await context.route(/\/ui\/app\.(js|css)/, (route) => {
+    await context.route(/\/app\.(js|css)$/, (route) => {
       const name = new URL(route.request().url()).pathname.split("/").at(-1);
       return route.fulfill({ path: pathOf(`../dist/${name}`) });
     });
@@ -49,7 +51,7 @@ export async function newPage(options) {
   page.on("dialog", (dialog) => (faults.push(`a script opened a dialog: ${dialog.message()}`), dialog.dismiss()));
   page.on("console", (message) => /Content Security Policy/i.test(message.text()) && faults.push(message.text()));
   page.on("request", (request) => {
-    if (!/^(https:\/\/10\.77\.0\.1\d:2379|http:\/\/(127\.0\.0\.1|localhost):\d+)\/ui\//.test(request.url()))
+    if (!/^(https:\/\/10\.77\.0\.1\d:2379\/ui|https?:\/\/(127\.0\.0\.1|localhost):\d+)\//.test(request.url()))
       faults.push(`loaded ${request.url()}`);
   });
   return page;
@@ -139,14 +141,15 @@ export async function inspect(page, name) {
 /** Takes the README's picture, if pictures are asked for. */
 export async function takeReadmePicture(page) {
   if (!PICTURES) return;
-  await show(page, { width: 1200, height: 640, colorScheme: "light" });
+  await show(page, { width: 1280, height: 720, colorScheme: "light" });
   await page.screenshot({ path: `${PICTURES}/dashboard.png` });
   await show(page, VIEWS[0]);
 }
 
-/** Runs the steps in order, and ends the process. After a failure, prints the text of the open pages. */
+/** Runs the steps in order, or those whose names begin with an argument. After a failure, prints the text of the open pages. */
 export async function runSteps(steps) {
-  for (const step of steps) {
+  const prefixes = process.argv.slice(2);
+  for (const step of steps.filter(({ name }) => prefixes.length === 0 || prefixes.some((prefix) => name.startsWith(prefix)))) {
     const startedAt = Date.now();
     try {
       await step();

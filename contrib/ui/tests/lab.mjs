@@ -27,19 +27,18 @@ import {
   row,
   runSteps,
   sees,
+  service,
   shell,
   signIn,
-  takeReadmePicture,
   visit,
+  write,
 } from "./harness.mjs";
 
 const MARKUP = "<script>alert(1)</script><img/>";
 const OVERVIEW = /^(Healthy|Degraded)$/;
 
-const service = (command, rest = "") => `[Service]\nSyslogIdentifier=%p\nExecStart=/bin/sh -c '${command}'\n${rest}`;
 const web = (version) =>
   service(`echo web ${version} is listening; exec sleep infinity`, "[X-Muster]\nReplicas=3\nHeartbeat=yes\nPort=808%i\n");
-const write = (name, text) => `printf %s ${quote(text)} >/root/${name}`;
 const unitRow = async (name) => (await musterJson("unit ls -a")).find((row) => row.unit === name);
 
 /** The page of the operator ann, on m1. */
@@ -50,7 +49,7 @@ async function prepareCluster() {
   const users = { ann: "operator", vic: "viewer", rob: "root", kim: "notes" };
   const lines = [
     "muster role add notes",
-    "muster role grant notes --path '/notes*' --readwrite",
+    "muster role grant notes --path '/notes/*' --readwrite",
     ...Object.entries(users).map(([user, role]) => `muster user add ${user}:${PASSWORD} && muster user grant ${user} --roles ${role}`),
     write("web@.service", web("1.0")),
     write("db.service", service("echo ready for connections; exec sleep infinity", "[X-Muster]\nMemory=512M\nCPU=0.5\n")),
@@ -112,12 +111,11 @@ async function nightlyFailureIsExplainedAndRepairedInFewClicks() {
   await visit(await ann(), "", "Healthy");
   const broken = service("echo cannot open /etc/billing.conf >&2; sleep 1; exit 3");
   await shell("m1", `${write("billing.service", broken)} && muster unit submit --replace /root/billing.service`);
-  const attention = panel(page, "Units that need attention");
+  const attention = panel(page, "Units");
   await row(attention, "billing.service", "failed", "exit status 3").waitFor();
   await page.getByRole("heading", { name: "Degraded" }).waitFor();
   await sees(panel(page, "Last events"), /billing.service.*failed/);
   await row(panel(page, "Store"), "leader").waitFor();
-  await takeReadmePicture(page);
   await inspect(page, "overview");
 
   await page.evaluate(() => ((window.clicks = 0), addEventListener("click", () => window.clicks++, true)));
@@ -176,6 +174,7 @@ async function timelineShowsThePast() {
 
 async function unitActionsShowTheirDryRunFirst() {
   await visit(await ann(), "units", "Units");
+  await button(page, "Copies of web@.service").click();
   await link(page, "web@3.service").waitFor();
   await inspect(page, "units");
   await page.keyboard.press("/");
@@ -265,13 +264,15 @@ async function rebootsPauseAndTheLockIsFreed() {
   await visit(await ann(), "reboots", "Reboots");
   await act(page, "Pause reboots", /default/, { Reason: "sale until Monday" });
   await sees(page, "Paused: sale until Monday");
-  await shell("m1", "muster reboot lock m2 && muster reboot request --machine m3 --reason 'new kernel'");
+  await shell("m1", "muster reboot lock m2");
+  await page.getByLabel("Machine to reboot").selectOption({ label: "m3" });
+  await act(page, "Request reboot", /m3.* in group default/, { Reason: "new kernel" });
   await row(page, "m2", "holds the lock").waitFor();
   await row(page, "m3", "new kernel", "blocked").waitFor();
   await inspect(page, "reboots");
   await act(page, "Free lock", /m2/);
   await sees(page, "1 of 1 slot free");
-  await shell("m1", "muster reboot cancel --machine m3");
+  await act(page, "Cancel reboot", /m3/);
   await sees(page, "No reboot is requested.");
   await act(page, "Resume reboots", /default/);
   await button(page, "Pause reboots").waitFor();
@@ -290,13 +291,26 @@ async function keysAreBrowsedAndEdited() {
 
   // kim may use /notes and nothing else.
   const kim = await signIn("kim");
-  await sees(kim, "No permission");
-  await link(kim, "your keys").click();
+  await row(kim, "motd", "first").waitFor();
   await kim.getByLabel("Open a key").fill("/notes/motd");
   await kim.keyboard.press("Enter");
   await act(kim, "Edit", /\/notes\/motd/, { Value: "second" });
   await sees(kim.getByLabel("Value of the key"), "second");
   assert.equal(await shell("m1", "muster kv get /notes/motd"), "second");
+
+  await shell("m1", `muster kv set /notes/dos "$(printf 'a=1\\r\\nb=2\\r\\nc=3')"`);
+  await kim.getByLabel("Search keys and values").fill("B=2");
+  await kim.keyboard.press("Enter");
+  await link(kim, "/notes/dos").click();
+  const dialog = await dryRun(kim, "Edit", { Value: "a=1\nb=4\nc=3" });
+  assert.deepEqual(await dialog.locator("del, ins").allInnerTexts(), ["-b=2␍", "+b=4␍"]);
+  await confirm(kim, "Edit");
+  assert.equal(await shell("m1", "muster kv get /notes/dos"), "a=1\r\nb=4\r\nc=3");
+  await row(panel(kim, "History"), "kim", "b=4").waitFor();
+  await row(panel(kim, "History"), "root", "b=2").waitFor();
+  await inspect(kim, "key");
+  await act(kim, "Delete", /\/notes\/dos/);
+  await link(kim, "motd").click();
   await act(kim, "Delete", /\/notes\/motd/);
   await sees(kim, "The directory is empty.");
   await visit(kim, "store?key=/muster/units", "Store");
@@ -454,5 +468,4 @@ const steps = [
   hiddenTabClosesItsStreams,
   pagesSurviveTheLeadersDeath,
 ];
-const prefixes = process.argv.slice(2);
-await runSteps(steps.filter(({ name }) => prefixes.length === 0 || prefixes.some((prefix) => name.startsWith(prefix))));
+await runSteps(steps);

@@ -164,7 +164,7 @@ try {
     loads.push(await page.evaluate(async () => (await window.firstScreen) - performance.timeOrigin));
     draws.push(await page.evaluate(async () => (await window.firstScreen) - window.chunks[0].at));
   }
-  await page.getByText(`${UNITS.toLocaleString("en")} units active`).waitFor();
+  await page.getByText(`${UNITS.toLocaleString("en")} units healthy`).waitFor();
   report("first screen", loads, 1_000);
   report("  after the stream's first byte", draws, 1_000);
 

@@ -1,19 +1,20 @@
-// The difference between two unit files.
+// The difference between two unit files or values.
 
 import { structuredPatch } from "diff";
 import { useMemo } from "preact/hooks";
+import { MAX_CHANGED_LINES } from "../lineEndings";
 import { Note, TextBlock } from "./basics";
 
-/** Bounds the time that the comparison of two large files takes. */
-const MAX_CHANGED_LINES = 2_000;
-
 export function Diff({ before, after }: { before: string; after: string }) {
+  // A missing final line break is worth a remark only if the other text has one.
+  const ending = before.endsWith("\n") || after.endsWith("\n") ? "" : "\n";
   const patch = useMemo(
-    () => structuredPatch("", "", before, after, "", "", { context: 4, maxEditLength: MAX_CHANGED_LINES }),
+    () =>
+      structuredPatch("", "", before && before + ending, after && after + ending, "", "", { context: 4, maxEditLength: MAX_CHANGED_LINES }),
     [before, after],
   );
-  if (!patch) return <Note>The files differ in too many lines to compare them here.</Note>;
-  if (patch.hunks.length === 0) return <Note>The files are the same.</Note>;
+  if (!patch) return <Note>The texts differ in too many lines to compare them here.</Note>;
+  if (patch.hunks.length === 0) return <Note>The texts are the same.</Note>;
   return (
     <TextBlock label="Difference">
       {patch.hunks.map((hunk) => (
@@ -21,7 +22,7 @@ export function Diff({ before, after }: { before: string; after: string }) {
           <span class="line muted">@@ line {hunk.newStart}</span>
           {hunk.lines.map((line) => {
             const Tag = line.startsWith("+") ? "ins" : line.startsWith("-") ? "del" : "span";
-            return <Tag class="line">{line}</Tag>;
+            return <Tag class="line">{line.replaceAll("\r", "␍")}</Tag>;
           })}
         </>
       ))}

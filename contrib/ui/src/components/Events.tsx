@@ -16,7 +16,12 @@ function EventItem({ event }: { event: TimelineEvent }) {
       <Clock time={event.time} />
       {event.level === "info" ? <span /> : <span class={`state ${event.level}`} role="img" aria-label={event.level} />}
       <span>
-        {target ? <a href={target}>{event.text}</a> : event.text} {event.user && <span class="muted">by {event.user}</span>}
+        {target ? <a href={target}>{event.text}</a> : event.text} {event.user && <span class="muted">by {event.user}</span>}{" "}
+        {event.repeats && (
+          <span class="tag">
+            {event.repeats.count} times since <Clock time={event.repeats.since} />
+          </span>
+        )}
       </span>
     </li>
   );
@@ -41,7 +46,7 @@ export function EventList({ events, pageSize, resetKey }: { events: TimelineEven
 type Subject = { unit: string } | { machine: string };
 
 export function useSubjectEvents(subject: Subject, version: string): Fetched<Timeline> {
-  return useFetched(withQuery("timeline", { ...subject, limit: MAX_SUBJECT_EVENTS }), version);
+  return useFetched(withQuery("timeline", { ...subject, limit: MAX_SUBJECT_EVENTS, fold: "true" }), version);
 }
 
 export function EventsPanel({ subject, timeline }: { subject: Subject; timeline: Fetched<Timeline> }) {

@@ -2,12 +2,14 @@
 
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
-import { number } from "../format";
+import { naturalKey, number } from "../format";
 import { Note } from "./basics";
 
 export interface Column<Row> {
   title: string;
   cell(row: Row): ComponentChildren;
+  /** Returns the value by which the column sorts. Rows without one come last. */
+  sort?(row: Row): string | number | null | undefined;
   /** `text` takes the remaining width and wraps, `optional` is hidden on small screens, `number` is right-aligned. */
   class?: string;
 }
@@ -47,32 +49,56 @@ interface TableProps<Row> {
   empty: string;
   pageSize?: number;
   resetKey?: string;
+  /** Returns the rows to show below `row`. */
+  nested?(row: Row): Row[];
 }
 
-export function Table<Row>({ label, columns, rows, rowKey, empty, pageSize = 50, resetKey }: TableProps<Row>) {
-  const [shown, pager] = usePage(rows, pageSize, label, resetKey);
+/** Returns the value by which a column of ages sorts. */
+export const byAge = (time: string | null | undefined) => (time ? -Date.parse(time) : null);
+
+function sorted<Row>(rows: Row[], valueOf: Column<Row>["sort"], direction: number): Row[] {
+  if (!valueOf) return rows;
+  const keyed = rows.map((row) => {
+    const value = valueOf(row) ?? "";
+    return { row, key: typeof value === "string" ? naturalKey(value.toLowerCase()) : value };
+  });
+  keyed.sort(({ key: a }, { key: b }) => Number(a === "") - Number(b === "") || direction * (Number(a > b) - Number(a < b)));
+  return keyed.map(({ row }) => row);
+}
+
+export function Table<Row>({ label, columns, rows, rowKey, empty, pageSize = 50, resetKey, nested }: TableProps<Row>) {
+  const [order, setOrder] = useState({ title: "", direction: 1 });
+  const sort = (rows: Row[]) => sorted(rows, columns.find(({ title }) => title === order.title)?.sort, order.direction);
+  const [shown, pager] = usePage(sort(rows), pageSize, label, `${resetKey} ${order.title} ${order.direction}`);
+  const heading = ({ title, sort, class: style }: Column<Row>) => {
+    const direction = title === order.title ? order.direction : 0;
+    return (
+      <th scope="col" class={style} aria-sort={direction > 0 ? "ascending" : direction < 0 ? "descending" : undefined}>
+        {sort ? (
+          <button type="button" class="sort" onClick={() => setOrder({ title, direction: -direction || 1 })}>
+            {title}
+          </button>
+        ) : (
+          title
+        )}
+      </th>
+    );
+  };
+  const line = (row: Row, style?: string) => (
+    <tr key={rowKey(row)} class={style}>
+      {columns.map((column) => (
+        <td class={column.class}>{column.cell(row)}</td>
+      ))}
+    </tr>
+  );
   if (rows.length === 0) return <Note>{empty}</Note>;
   return (
     <>
       <table aria-label={label}>
         <thead>
-          <tr>
-            {columns.map((column) => (
-              <th scope="col" class={column.class}>
-                {column.title}
-              </th>
-            ))}
-          </tr>
+          <tr>{columns.map(heading)}</tr>
         </thead>
-        <tbody>
-          {shown.map((row) => (
-            <tr key={rowKey(row)}>
-              {columns.map((column) => (
-                <td class={column.class}>{column.cell(row)}</td>
-              ))}
-            </tr>
-          ))}
-        </tbody>
+        <tbody>{shown.flatMap((row) => [line(row), ...sort(nested?.(row) ?? []).map((child) => line(child, "nested"))])}</tbody>
       </table>
       {pager}
     </>

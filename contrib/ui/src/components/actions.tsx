@@ -4,6 +4,7 @@ import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import type { Action, ActionRequest, ActionResult } from "../api";
 import { generation } from "../cluster";
 import { request, toRequestError } from "../http";
+import { restoreLineEndings, withLineFeeds } from "../lineEndings";
 import { route } from "../router";
 import { Signal, useSignal } from "../signal";
 import { Diff } from "./Diff";
@@ -13,7 +14,8 @@ const NOTICE_TIMEOUT_MS = 8_000;
 
 interface Field {
   label: string;
-  kind: "number" | "line" | "file" | "value";
+  /** The value of a `checkbox` is empty unless it is checked. */
+  kind: "number" | "line" | "file" | "value" | "checkbox";
   initial: string;
 }
 
@@ -24,25 +26,43 @@ export interface ActionOffer {
   /** Values that the user enters before the dry run. */
   fields?: Field[];
   action(...values: string[]): Action;
+  /** The text that the first field replaces. The dry run shows the difference. */
+  replaces?: string;
+  /** Shows the opening button as a link with this text. */
+  linkText?: string;
   isDisruptive?: boolean;
   onApplied?(): void;
 }
 
 const openOffer = new Signal<ActionOffer | null>(null);
-const notice = new Signal<{ text: string } | null>(null);
+const notice = new Signal<{ text: string; tone: string } | null>(null);
 
 const send = (body: ActionRequest) => request<ActionResult>("action", "POST", body);
 
 /** The caller checks the user's right. */
 export function ActionButton(offer: ActionOffer) {
   return (
-    <button type="button" class="action" aria-haspopup="dialog" onClick={() => openOffer.set(offer)}>
-      {offer.verb}
+    <button
+      type="button"
+      class={offer.linkText ? "link" : "action"}
+      title={offer.title}
+      aria-haspopup="dialog"
+      onClick={() => openOffer.set(offer)}
+    >
+      {offer.linkText ?? offer.verb}
     </button>
   );
 }
 
 function FieldInput({ field, value, onInput }: { field: Field; value: string; onInput(value: string): void }) {
+  if (field.kind === "checkbox") {
+    return (
+      <label class="controls">
+        <input type="checkbox" checked={value !== ""} onChange={(event) => onInput(event.currentTarget.checked ? "on" : "")} />
+        {field.label}
+      </label>
+    );
+  }
   const common = { value, onInput: (event: Event) => onInput((event.currentTarget as HTMLInputElement).value) };
   return (
     <label class="field">
@@ -80,8 +100,8 @@ function Plan({ plan }: { plan: ActionResult }) {
 function ActionDialog({ offer }: { offer: ActionOffer }) {
   const fields = offer.fields ?? [];
   const dialog = useRef<HTMLDialogElement>(null);
-  const [values, setValues] = useState(fields.map((field) => field.initial));
-  const [preview, setPreview] = useState<{ values: string[]; plan: ActionResult } | null>(null);
+  const [values, setValues] = useState(fields.map((field) => withLineFeeds(field.initial)));
+  const [preview, setPreview] = useState<{ values: string[]; sent: string[]; plan: ActionResult } | null>(null);
   const [error, setError] = useState("");
   const [isBusy, setBusy] = useState(false);
   // A plan is valid only for the values that it was made for.
@@ -89,12 +109,15 @@ function ActionDialog({ offer }: { offer: ActionOffer }) {
   const isBlocked = isBusy || plan?.lines.length === 0;
 
   async function dryRun() {
-    setPreview({ values, plan: await send({ ...offer.action(...values), dry_run: true }) });
+    const sent = values.map((value, index) => restoreLineEndings(fields[index]!.initial, value));
+    setPreview({ values, sent, plan: await send({ ...offer.action(...sent), dry_run: true }) });
   }
 
   async function apply(confirmed: ActionResult) {
     try {
-      await send({ ...offer.action(...values), if_plan: confirmed.plan });
+      const { warnings } = await send({ ...offer.action(...preview!.sent), if_plan: confirmed.plan });
+      const late = warnings.filter((warning) => !confirmed.warnings.includes(warning)).join(" ");
+      notice.set(late ? { text: late, tone: "warning" } : { text: `Requested: ${offer.title}`, tone: "ok" });
     } catch (failure) {
       const { status, message } = toRequestError(failure);
       setPreview(null);
@@ -102,7 +125,6 @@ function ActionDialog({ offer }: { offer: ActionOffer }) {
       if (status === 409) await dryRun();
       return;
     }
-    notice.set({ text: `Requested: ${offer.title}` });
     generation.set(generation.value + 1);
     dialog.current?.close();
     offer.onApplied?.();
@@ -130,7 +152,7 @@ function ActionDialog({ offer }: { offer: ActionOffer }) {
         {error && <ErrorNote>{error}</ErrorNote>}
         <div aria-live="polite">
           {plan ? <Plan plan={plan} /> : isBusy && <p class="note loading">Planning…</p>}
-          {plan && fields[0]?.kind === "file" && <Diff before={fields[0].initial} after={values[0]!} />}
+          {plan && offer.replaces !== undefined && <Diff before={offer.replaces} after={preview!.sent[0]!} />}
         </div>
         <div class="controls">
           <button type="button" onClick={() => dialog.current!.close()}>
@@ -167,7 +189,7 @@ export function ActionHost() {
     <>
       {offer && <ActionDialog key={offer} offer={offer} />}
       <div class="notice" role="status">
-        {current && <p class="state ok">{current.text}</p>}
+        {current && <p class={`state ${current.tone}`}>{current.text}</p>}
       </div>
     </>
   );

@@ -5,7 +5,7 @@ import { useEffect, useId } from "preact/hooks";
 import type { MachineId, Time } from "../api";
 import { machineName } from "../cluster";
 import type { Fetched } from "../fetched";
-import { clock, duration, localDateTime, number } from "../format";
+import { clock, duration, localDateTime, number, withLocalTimes } from "../format";
 import { machineHref, route, setQuery, unitHref } from "../router";
 import { type Tone, toneOf } from "../states";
 
@@ -104,9 +104,9 @@ export function MachineLink({ id }: { id: MachineId | null }) {
   return id ? <a href={machineHref(id)}>{machineName(id)}</a> : null;
 }
 
-/** Text in which `backticks` mark commands. */
+/** A sentence of the server, in which `backticks` mark commands. */
 export function WithCommands({ text }: { text: string }) {
-  return <>{text.split("`").map((part, index) => (index % 2 ? <code>{part}</code> : part))}</>;
+  return <>{text.split("`").map((part, index) => (index % 2 ? <code>{part}</code> : withLocalTimes(part)))}</>;
 }
 
 export function Meter({ label, value, max, format }: { label: string; value: number; max: number; format: (value: number) => string }) {

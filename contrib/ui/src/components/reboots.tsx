@@ -1,11 +1,11 @@
 // A reboot group's queue with its predicted times.
 
-import type { RebootGroup, RebootPlan, RebootStatus } from "../api";
+import type { MachineId, RebootGroup, RebootPlan, RebootStatus } from "../api";
 import { machineName } from "../cluster";
 import { useFetched } from "../fetched";
-import { clock } from "../format";
+import { clock, withLocalTimes } from "../format";
 import { session, withQuery } from "../http";
-import { type Column, Table } from "./Table";
+import { type Column, Table, byAge } from "./Table";
 import { ActionButton } from "./actions";
 import { Age, ErrorNote, MachineLink, State } from "./basics";
 
@@ -26,20 +26,50 @@ export function GroupStatus({ group, isNamed }: { group: RebootGroup; isNamed?: 
       {isNamed && `Group ${group.id}: `}
       {group.available} of {group.max} {group.max === 1 ? "slot" : "slots"} free.{" "}
       {group.paused !== null && <State label={`Paused${until}: ${group.paused}`} tone="held" />}
-      {group.patch && <span> The {group.patch.text}.</span>}
+      {group.patch && (
+        <span class="rollout">
+          <State label={`The ${withLocalTimes(group.patch.text)}.`} tone={group.patch.stopped ? "error" : "busy"} />
+        </span>
+      )}
     </p>
   );
 }
 
-export function FreeLockButton({ group, status }: { group: RebootGroup; status: RebootStatus }) {
-  if (!status.holds || !session.value?.rights.reboots) return null;
+export function RebootButton({ machine, reason = "requested" }: { machine: MachineId; reason?: string }) {
+  if (!session.value?.rights.reboots) return null;
   return (
     <ActionButton
-      verb="Free lock"
-      title={`Free the reboot lock of ${machineName(status.machine)}`}
-      action={() => ({ action: "free_lock", group: group.id, machine: status.machine })}
+      verb="Request reboot"
+      title={`Reboot ${machineName(machine)}`}
+      fields={[
+        { label: "Reason", kind: "line", initial: reason },
+        { label: "Ignore reboot windows and blackout dates", kind: "checkbox", initial: "" },
+      ]}
+      action={(reason, now) => ({ action: "request_reboot", machine, reason, now: now !== "" })}
       isDisruptive
     />
+  );
+}
+
+export const isRebootPending = (status: RebootStatus) => !["locked", "answered"].includes(status.phase);
+
+export function RebootControls({ group, status }: { group: RebootGroup; status: RebootStatus }) {
+  if (!session.value?.rights.reboots) return null;
+  const [name, target] = [machineName(status.machine), { group: group.id, machine: status.machine }];
+  return (
+    <>
+      {isRebootPending(status) && !status.stuck && (
+        <ActionButton verb="Cancel reboot" title={`Cancel the reboot of ${name}`} action={() => ({ action: "cancel_reboot", ...target })} />
+      )}
+      {status.holds && (
+        <ActionButton
+          verb="Free lock"
+          title={`Free the reboot lock of ${name}`}
+          action={() => ({ action: "free_lock", ...target })}
+          isDisruptive
+        />
+      )}
+    </>
   );
 }
 
@@ -67,15 +97,20 @@ export function RebootQueue({ group, maxRows }: { group: RebootGroup; maxRows?: 
     return (
       <div class="spread">
         <span>{withMachineNames(parts.filter(Boolean).join("; "))}</span>
-        <FreeLockButton group={group} status={status} />
+        <RebootControls group={group} status={status} />
       </div>
     );
   };
   const columns: Column<RebootStatus>[] = [
-    { title: "Machine", class: "name", cell: (status) => <MachineLink id={status.machine} /> },
-    { title: "Phase", class: "phase", cell: (status) => <RebootPhase status={status} /> },
-    { title: "Planned", class: "number", cell: planned },
-    { title: "For", class: "number optional", cell: (status) => <Age time={status.since} /> },
+    {
+      title: "Machine",
+      sort: (status) => machineName(status.machine),
+      class: "name",
+      cell: (status) => <MachineLink id={status.machine} />,
+    },
+    { title: "Phase", sort: (status) => status.phase, class: "phase", cell: (status) => <RebootPhase status={status} /> },
+    { title: "Planned", sort: (status) => turns.get(status.machine)?.from, class: "number", cell: planned },
+    { title: "For", sort: (status) => byAge(status.since), class: "number optional", cell: (status) => <Age time={status.since} /> },
     { title: "Details", class: "text", cell: details },
   ];
   const rows = group.machines.slice(0, maxRows);

@@ -1,17 +1,18 @@
 // The tables that appear on more than one page.
 
 import type { Member, UnitRow } from "../api";
+import { machineName } from "../cluster";
 import { milliseconds, number } from "../format";
-import { unitState } from "../states";
-import { type Column, Table } from "./Table";
+import { byState, unitState } from "../states";
+import { type Column, Table, byAge } from "./Table";
 import { Age, MachineLink, State, UnitLink, WithCommands } from "./basics";
 
 const DESIRED = { launched: "started", loaded: "stopped", inactive: "unloaded" };
 
 export const desiredLabel = (desired: UnitRow["desired"]) => desired && DESIRED[desired];
 
-function UnitStateCell({ row }: { row: UnitRow }) {
-  const detail = row.sub !== row.active && row.sub;
+export function UnitStateCell({ row }: { row: UnitRow }) {
+  const detail = row.state === row.active && row.sub !== row.active && row.sub;
   return (
     <>
       <State {...unitState(row)} /> <span class="muted optional">{detail}</span>
@@ -20,12 +21,22 @@ function UnitStateCell({ row }: { row: UnitRow }) {
 }
 
 const UNIT_COLUMNS: Column<UnitRow>[] = [
-  { title: "Unit", class: "name", cell: (row) => <UnitLink name={row.name} /> },
-  { title: "State", cell: (row) => <UnitStateCell row={row} /> },
-  { title: "Desired", class: "optional", cell: (row) => (row.adopted ? "adopted" : desiredLabel(row.desired)) },
-  { title: "Machine", class: "name", cell: (row) => <MachineLink id={row.machine} /> },
-  { title: "For", class: "number optional", cell: (row) => <Age time={row.since} /> },
-  { title: "Reason", class: "text", cell: (row) => row.note && <WithCommands text={row.note} /> },
+  { title: "Unit", sort: (row) => row.name, class: "name", cell: (row) => <UnitLink name={row.name} /> },
+  { title: "State", sort: (row) => byState(unitState(row).label, unitState(row).tone), cell: (row) => <UnitStateCell row={row} /> },
+  {
+    title: "Desired",
+    sort: (row) => desiredLabel(row.desired),
+    class: "optional",
+    cell: (row) => (row.adopted ? "adopted" : desiredLabel(row.desired)),
+  },
+  {
+    title: "Machine",
+    sort: (row) => row.machine && machineName(row.machine),
+    class: "name",
+    cell: (row) => <MachineLink id={row.machine} />,
+  },
+  { title: "For", sort: (row) => byAge(row.since), class: "number optional", cell: (row) => <Age time={row.since} /> },
+  { title: "Reason", sort: (row) => row.note, class: "text", cell: (row) => row.note && <WithCommands text={row.note} /> },
 ];
 
 export function UnitTable(props: { rows: UnitRow[]; empty: string; without?: string; pageSize?: number; resetKey?: string }) {
@@ -34,20 +45,29 @@ export function UnitTable(props: { rows: UnitRow[]; empty: string; without?: str
 }
 
 const MEMBER_COLUMNS: Column<Member>[] = [
-  { title: "Member", class: "name", cell: (member) => member.name || member.id },
-  { title: "State", cell: (member) => <State label={member.healthy ? "healthy" : "unreachable"} /> },
-  { title: "Role", cell: (member) => (member.leader ? <strong>leader</strong> : member.role === "voter" ? "follower" : member.role) },
-  { title: "Lag", class: "number", cell: (member) => (member.lag === null ? "–" : number(member.lag)) },
+  { title: "Member", sort: (member) => member.name, class: "name", cell: (member) => member.name || member.id },
+  {
+    title: "State",
+    sort: (member) => Number(member.healthy),
+    cell: (member) => <State label={member.healthy ? "healthy" : "unreachable"} />,
+  },
+  {
+    title: "Role",
+    sort: (member) => (member.leader ? "leader" : member.role),
+    cell: (member) => (member.leader ? <strong>leader</strong> : member.role === "voter" ? "follower" : member.role),
+  },
+  { title: "Lag", sort: (member) => member.lag, class: "number", cell: (member) => (member.lag === null ? "–" : number(member.lag)) },
 ];
 
 const MEMBER_DETAIL_COLUMNS: Column<Member>[] = [
   {
     title: "Round trip",
+    sort: (member) => member.round_trip_ms,
     class: "number optional",
     cell: (member) => (member.round_trip_ms === null ? "–" : milliseconds(member.round_trip_ms)),
   },
-  { title: "Version", class: "optional", cell: (member) => member.version },
-  { title: "Client URLs", class: "text", cell: (member) => member.client_urls.join(", ") },
+  { title: "Version", sort: (member) => member.version, class: "optional", cell: (member) => member.version },
+  { title: "Client URLs", sort: (member) => member.client_urls[0], class: "text", cell: (member) => member.client_urls.join(", ") },
 ];
 
 export function MemberTable({ members, detailed }: { members: Member[]; detailed?: boolean }) {

@@ -6,16 +6,18 @@ import type { MachineDetail, Machine as MachineRow, RebootGroup, Resources, Unit
 import { machineName, useCluster } from "../cluster";
 import { Causes, EventsPanel, useSubjectEvents } from "../components/Events";
 import { LogsPanel } from "../components/Logs";
-import { type Column, Table } from "../components/Table";
+import { ProblemList } from "../components/Problems";
+import { Table } from "../components/Table";
 import { ActionButton } from "../components/actions";
 import { Clock, Facts, Loaded, Meter, Note, PageHeader, Panel, Select, State, WithCommands } from "../components/basics";
-import { FreeLockButton, RebootPhase } from "../components/reboots";
+import { RebootButton, RebootControls, RebootPhase, isRebootPending } from "../components/reboots";
 import { UnitTable } from "../components/tables";
 import { useFetched } from "../fetched";
 import { bytes, clock, cores, duration } from "../format";
 import { session, withQuery } from "../http";
 import type { Route } from "../router";
 import { attentionFirst } from "../states";
+import { HEARTBEAT_COLUMNS } from "./Heartbeats";
 import { metadataPairs } from "./Machines";
 
 const POLL_INTERVAL_MS = 5_000;
@@ -70,7 +72,7 @@ function Reboots({ id, groups, lastReboot }: { id: string; groups: RebootGroup[]
   const status = group?.machines.find((status) => status.machine === id);
   const required = groups.map((group) => group.required[id]).find((reason) => reason !== undefined);
   return (
-    <Panel title="Reboots" aside={group && status && <FreeLockButton group={group} status={status} />}>
+    <Panel title="Reboots" aside={group && status && <RebootControls group={group} status={status} />}>
       <Facts
         facts={[
           ["Phase", status ? <RebootPhase status={status} /> : required === undefined ? "none requested" : "needed, but not requested"],
@@ -84,17 +86,6 @@ function Reboots({ id, groups, lastReboot }: { id: string; groups: RebootGroup[]
     </Panel>
   );
 }
-
-const HEARTBEAT_COLUMNS: Column<MachineDetail["heartbeats"][number]>[] = [
-  { title: "Name", class: "name", cell: (beat) => beat.name },
-  { title: "State", cell: (beat) => <State label={beat.state} /> },
-  { title: "Address", class: "name", cell: (beat) => beat.address },
-  {
-    title: "Expires in",
-    class: "number optional",
-    cell: (beat) => (beat.seconds_left === null ? "–" : duration(beat.seconds_left * 1000)),
-  },
-];
 
 function Certificate({ certificate }: Pick<MachineDetail, "certificate">) {
   if (!certificate) return <Note>The cluster's authority has issued no certificate to this machine.</Note>;
@@ -143,16 +134,22 @@ export function Machine({ name }: Route) {
     );
   }
   const lastReboot = timeline.data?.events.findLast((event) => event.kind === "reboot_started")?.time;
+  const isRequested = cluster.reboots.rows.some((group) =>
+    group.machines.some((status) => status.machine === id && isRebootPending(status)),
+  );
+  const problems = cluster.summary!.problems.filter((problem) => problem.machine === id);
   const metadata = metadataPairs(machine).map((pair) => <code class="tag">{pair}</code>);
   return (
     <>
       <PageHeader title={machine.name} status={<State label={machine.state} />}>
         {session.value?.rights.machines && <Actions machine={machine} />}
+        {!isRequested && <RebootButton machine={id} />}
       </PageHeader>
       <div class="columns">
         <div>
           <Panel title="State and cause">
-            {machine.note && (
+            <ProblemList problems={problems} />
+            {machine.note && machine.note !== machine.state && (
               <p class="note reason">
                 <WithCommands text={machine.note} />
               </p>

@@ -1,16 +1,19 @@
 // The list of machines.
 
-import type { Machine } from "../api";
+import type { Machine, Resources } from "../api";
 import { useCluster } from "../cluster";
-import { type Column, Table } from "../components/Table";
+import { type Column, Table, byAge } from "../components/Table";
 import { Age, Choice, FilterInput, MachineLink, PageHeader, State, WithCommands } from "../components/basics";
 import { bytes, cores, count, matcher } from "../format";
 import { type Route, setQuery } from "../router";
-import { MACHINE_STATES } from "../states";
+import { MACHINE_STATES, byState } from "../states";
 
 export const metadataPairs = (machine: Machine) => Object.entries(machine.metadata).map(([key, value]) => `${key}=${value}`);
 
-function Claimed({ machine, resource }: { machine: Machine; resource: "cpu_millis" | "memory_bytes" }) {
+const claimedShare = ({ claimed, capacity }: Machine, resource: keyof Resources) =>
+  capacity?.[resource] ? (claimed?.[resource] ?? 0) / capacity[resource] : null;
+
+function Claimed({ machine, resource }: { machine: Machine; resource: keyof Resources }) {
   const [claimed, capacity] = [machine.claimed?.[resource] ?? 0, machine.capacity?.[resource]];
   if (!capacity) return <>–</>;
   const format = resource === "cpu_millis" ? cores : bytes;
@@ -23,19 +26,35 @@ function Claimed({ machine, resource }: { machine: Machine; resource: "cpu_milli
 }
 
 const COLUMNS: Column<Machine>[] = [
-  { title: "Machine", class: "name", cell: (machine) => <MachineLink id={machine.id} /> },
-  { title: "State", cell: (machine) => <State label={machine.state} /> },
-  { title: "Units", class: "number", cell: (machine) => machine.active_units },
-  { title: "CPU claimed", class: "optional", cell: (machine) => <Claimed machine={machine} resource="cpu_millis" /> },
-  { title: "Memory claimed", class: "optional", cell: (machine) => <Claimed machine={machine} resource="memory_bytes" /> },
-  { title: "Address", class: "optional secondary", cell: (machine) => machine.addresses[0] },
-  { title: "Since", class: "number optional secondary", cell: (machine) => <Age time={machine.since} /> },
+  { title: "Machine", sort: (machine) => machine.name, class: "name", cell: (machine) => <MachineLink id={machine.id} /> },
+  { title: "State", sort: (machine) => byState(machine.state), cell: (machine) => <State label={machine.state} /> },
+  { title: "Units", sort: (machine) => machine.active_units, class: "number", cell: (machine) => machine.active_units },
+  {
+    title: "CPU claimed",
+    sort: (machine) => claimedShare(machine, "cpu_millis"),
+    class: "optional",
+    cell: (machine) => <Claimed machine={machine} resource="cpu_millis" />,
+  },
+  {
+    title: "Memory claimed",
+    sort: (machine) => claimedShare(machine, "memory_bytes"),
+    class: "optional",
+    cell: (machine) => <Claimed machine={machine} resource="memory_bytes" />,
+  },
+  { title: "Address", sort: (machine) => machine.addresses[0], class: "optional secondary", cell: (machine) => machine.addresses[0] },
+  {
+    title: "Since",
+    sort: (machine) => byAge(machine.since),
+    class: "number optional secondary",
+    cell: (machine) => <Age time={machine.since} />,
+  },
   {
     title: "Note and metadata",
+    sort: (machine) => machine.note + metadataPairs(machine).join(" "),
     class: "text",
     cell: (machine) => (
       <>
-        {machine.failing_units > 0 && <div>{count(machine.failing_units, "unit")} not running</div>}
+        {machine.failing_units > 0 && <div>{count(machine.failing_units, "unit")} with a problem</div>}
         {machine.note && (
           <div>
             <WithCommands text={machine.note} />

@@ -1,18 +1,20 @@
 // The first screen: whether the cluster is healthy, and if not, what is wrong and what to do.
 
-import type { Problem } from "../api";
+import type { TimelineEvent } from "../api";
 import { type Cluster, connection, useCluster } from "../cluster";
 import { EventList } from "../components/Events";
 import { MachineGrid, MachineLegend } from "../components/MachineGrid";
-import { Note, Panel, WithCommands, useTitle } from "../components/basics";
+import { ProblemList } from "../components/Problems";
+import { Note, Panel, useTitle } from "../components/basics";
 import { GroupStatus, RebootQueue } from "../components/reboots";
-import { MemberTable, UnitTable } from "../components/tables";
+import { ServiceTable } from "../components/services";
+import { MemberTable } from "../components/tables";
 import { count, number } from "../format";
 import { href } from "../router";
+import { type Service, copyTones, needsAttention, servicesOf } from "../services";
 import { useSignal } from "../signal";
-import { byUrgency, isRunning } from "../states";
 
-const MAX_UNITS = 6;
+const MAX_UNITS = 8;
 const MAX_EVENTS = 16;
 const MAX_REBOOTS = 4;
 const MAX_REBOOT_GROUPS = 3;
@@ -23,23 +25,28 @@ const HEALTH = {
   no_quorum: { title: "No quorum", tone: "error" },
 };
 
-const PROBLEM_PAGES: Record<Problem["kind"], [label: string, href: string]> = {
-  store: ["Store", href("store")],
-  member: ["Store", href("store")],
-  machine: ["Machines", href("machines", { state: "attention" })],
-  unit: ["Units", href("units", { state: "attention" })],
-  reboot: ["Reboots", href("reboots")],
-  certificate: ["Certificates", href("machines")],
-};
+/** Keeps the last of equal events, so that a crash loop does not push the others out. */
+function withoutRepeats(events: TimelineEvent[]): TimelineEvent[] {
+  const latest = new Map<string, TimelineEvent>();
+  for (const event of events) {
+    const key = `${event.user} ${event.text}`;
+    const earlier = latest.get(key);
+    const { count, since } = earlier?.repeats ?? { count: 1, since: earlier?.time };
+    latest.delete(key);
+    latest.set(key, since ? { ...event, repeats: { count: count + 1, since } } : event);
+  }
+  return [...latest.values()];
+}
 
-function Health({ cluster }: { cluster: Cluster }) {
-  const { health, problems } = cluster.summary!;
+function Health({ cluster, services }: { cluster: Cluster; services: Service[] }) {
+  const { health, problems, omitted_problems: omitted } = cluster.summary!;
   const isStale = useSignal(connection).state === "stale";
   const { title, tone } = isStale ? { title: `Last known: ${HEALTH[health].title}`, tone: "idle" } : HEALTH[health];
   useTitle(title);
-  const figures: [label: string, part: number, total?: number][] = [
-    ["machines present", cluster.machines.rows.filter((machine) => machine.present).length, cluster.machines.rows.length],
-    ["units active", cluster.units.rows.filter((row) => isRunning(row.active)).length],
+  const copies = services.flatMap(copyTones);
+  const figures: [label: string, part: number, total: number][] = [
+    ["machines reachable", cluster.machines.rows.filter((machine) => machine.present).length, cluster.machines.rows.length],
+    ["units healthy", copies.filter((tone) => tone === "ok").length, copies.length],
     ["members healthy", cluster.members.rows.filter((member) => member.healthy).length, cluster.members.rows.length],
   ];
   return (
@@ -48,34 +55,23 @@ function Health({ cluster }: { cluster: Cluster }) {
         <h1 class={`state ${tone}`} aria-live="polite">
           {title}
         </h1>
-        {figures.map(([label, part, total]) => (
-          <p>
-            <strong>{number(part)}</strong> {total !== undefined && `of ${number(total)} `}
-            {label}
-          </p>
-        ))}
-      </div>
-      {problems.length > 0 && (
-        <ul class="problems">
-          {problems.map((problem) => (
-            <li>
-              <a href={PROBLEM_PAGES[problem.kind][1]}>{PROBLEM_PAGES[problem.kind][0]}</a>
-              <p>
-                <WithCommands text={problem.text} />{" "}
-                <span class="muted advice">
-                  <WithCommands text={problem.advice} />
-                </span>
-              </p>
-            </li>
+        {/* Without a quorum, only the members are known. */}
+        {figures
+          .slice(health === "no_quorum" ? -1 : 0)
+          .filter(([, , total]) => total > 0)
+          .map(([label, part, total]) => (
+            <p>
+              <strong>{number(part)}</strong> of {number(total)} {label}
+            </p>
           ))}
-        </ul>
-      )}
+      </div>
+      <ProblemList problems={problems} omitted={omitted} />
     </div>
   );
 }
 
 function Reboots({ cluster }: { cluster: Cluster }) {
-  const groups = cluster.reboots.rows.filter((group) => group.machines.length > 0 || group.paused !== null);
+  const groups = cluster.reboots.rows.filter((group) => group.machines.length > 0 || group.paused !== null || group.patch);
   const queued = groups.reduce((sum, group) => sum + group.machines.length, 0);
   const required = cluster.reboots.rows.reduce((sum, group) => sum + Object.keys(group.required).length, 0);
   return (
@@ -94,29 +90,47 @@ function Reboots({ cluster }: { cluster: Cluster }) {
 
 export function Overview() {
   const cluster = useCluster();
-  const attention = cluster.units.rows.filter((row) => row.attention).sort(byUrgency);
-  const hasMore = attention.length > MAX_UNITS;
-  const unitsLink = (
-    <a href={href("units", hasMore ? { state: "attention" } : {})}>{hasMore ? `All ${number(attention.length)}` : "All units"}</a>
-  );
-  const { events_error: eventsError, health } = cluster.summary!;
+  const services = servicesOf(cluster.units.rows).filter((service) => service.copies.length > 0);
+  const urgency = (service: Service) =>
+    needsAttention(service) ? 0 : service.template?.update ? 1 : service.copies.some((row) => row.desired === "launched") ? 2 : 3;
+  const urgent = services
+    .map((service) => ({
+      service,
+      rank: urgency(service),
+      since: Date.parse(service.copies.find((row) => row.attention)?.since ?? "") || 0,
+    }))
+    .sort((a, b) => a.rank - b.rank || b.since - a.since);
+  const { events_error: eventsError, health, is_loaded: isLoaded } = cluster.summary!;
+  const suffix = health === "no_quorum" ? ", as last known" : "";
   return (
     <>
-      <Health cluster={cluster} />
+      <Health cluster={cluster} services={services} />
       <div class="columns">
-        <div>
-          <Panel title="Units that need attention" aside={unitsLink}>
-            <UnitTable
-              rows={attention.slice(0, MAX_UNITS)}
-              without="Desired"
-              empty={health === "no_quorum" ? "Unknown without a quorum." : "None. Every unit is in its desired state."}
-            />
-          </Panel>
-          <Panel title="Machines" aside={<MachineLegend machines={cluster.machines.rows} />}>
-            <MachineGrid machines={cluster.machines.rows} />
-          </Panel>
-          <Reboots cluster={cluster} />
-        </div>
+        {isLoaded ? (
+          <div>
+            <Panel
+              title={`Units${suffix}`}
+              aside={<a href={href("units")}>{services.length > MAX_UNITS ? `All ${number(services.length)}` : "All units"}</a>}
+            >
+              <ServiceTable
+                services={urgent.slice(0, MAX_UNITS).map(({ service }) => service)}
+                without={["Desired", "Machine", "For"]}
+                pageSize={MAX_UNITS}
+                empty="There are no units. Start one with muster unit start FILE."
+              />
+            </Panel>
+            <Panel title={`Machines${suffix}`} aside={<MachineLegend machines={cluster.machines.rows} />}>
+              <MachineGrid machines={cluster.machines.rows} />
+            </Panel>
+            {health !== "no_quorum" && <Reboots cluster={cluster} />}
+          </div>
+        ) : (
+          <div>
+            <Panel title="Machines and units">
+              <Note>Unknown until the store answers.</Note>
+            </Panel>
+          </div>
+        )}
         <div>
           <Panel title="Store" aside={<a href={href("store")}>Details</a>}>
             <MemberTable members={cluster.members.rows} />
@@ -126,7 +140,7 @@ export function Overview() {
               <Note>{eventsError}</Note>
             ) : (
               <div class="brief">
-                <EventList events={cluster.events.slice(-MAX_EVENTS)} pageSize={MAX_EVENTS} />
+                <EventList events={withoutRepeats(cluster.events).slice(-MAX_EVENTS)} pageSize={MAX_EVENTS} />
               </div>
             )}
           </Panel>

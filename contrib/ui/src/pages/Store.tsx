@@ -2,25 +2,21 @@
 
 import type { ComponentChildren } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import type { KeyEntry, KeyListing, StoreStatus } from "../api";
+import type { StoreStatus } from "../api";
 import { useCluster } from "../cluster";
 import { Chart, axis, colour, timeAxis } from "../components/Chart";
-import { type Column, Table } from "../components/Table";
-import { ActionButton } from "../components/actions";
-import { Facts, Loaded, Meter, Note, PageHeader, Panel, TextBlock } from "../components/basics";
+import { Keys } from "../components/Keys";
+import { ProblemList } from "../components/Problems";
+import { Facts, Loaded, Meter, PageHeader, Panel } from "../components/basics";
 import { MemberTable } from "../components/tables";
 import { useFetched } from "../fetched";
-import { bytes, count, duration, milliseconds, number } from "../format";
-import { session, withQuery } from "../http";
-import { type Route, href } from "../router";
+import { bytes, milliseconds, number } from "../format";
+import { session } from "../http";
+import type { Route } from "../router";
 
 const POLL_INTERVAL_MS = 2_000;
 const MAX_SAMPLES = 150;
 const MIN_CHART_RANGE_MS = 60_000;
-const VIEWER_DIRECTORIES = ["/muster/machines", "/muster/schedule", "/muster/units"];
-
-const keyHref = (key: string) => href("store", { key });
-const parentOf = (key: string) => key.slice(0, key.lastIndexOf("/")) || "/";
 
 function LatencyChart({ status }: { status: StoreStatus }) {
   const [samples, setSamples] = useState<[number[], (number | null)[]]>([[], []]);
@@ -47,7 +43,7 @@ function LatencyChart({ status }: { status: StoreStatus }) {
 }
 
 function Status({ children }: { children: ComponentChildren }) {
-  const members = useCluster().members.rows;
+  const { members, summary } = useCluster();
   const status = useFetched<StoreStatus>("store", null, POLL_INTERVAL_MS);
   const size = ({ size_bytes: used, quota_bytes: quota }: StoreStatus) =>
     used !== null && (quota ? <Meter label="Size" value={used} max={quota} format={bytes} /> : bytes(used));
@@ -55,7 +51,8 @@ function Status({ children }: { children: ComponentChildren }) {
     <div class="columns">
       <div>
         <Panel title="Members">
-          <MemberTable members={members} detailed />
+          <ProblemList problems={summary?.problems.filter(({ subject }) => ["store", "member"].includes(subject.type)) ?? []} />
+          <MemberTable members={members.rows} detailed />
         </Panel>
         {children}
       </div>
@@ -83,126 +80,8 @@ function Status({ children }: { children: ComponentChildren }) {
   );
 }
 
-const KEY_COLUMNS: Column<KeyEntry>[] = [
-  {
-    title: "Key",
-    class: "name",
-    cell: ({ key, dir }) => <a href={keyHref(key)}>{key.slice(key.lastIndexOf("/") + 1) + (dir ? "/" : "")}</a>,
-  },
-  { title: "TTL", class: "number", cell: ({ ttl }) => ttl !== null && duration(ttl * 1000) },
-  { title: "Index", class: "number optional", cell: (entry) => number(entry.modified_index) },
-  { title: "Value", class: "text", cell: ({ value }) => value && <code class="clipped">{value}</code> },
-];
-
-function KeyActions({ listing: { key, dir, value, modified_index: seen_index } }: { listing: KeyListing }) {
-  if (dir) {
-    return (
-      <ActionButton
-        verb="Add key"
-        title={`Add a key to ${key}`}
-        fields={[
-          { label: "Name", kind: "line", initial: "" },
-          { label: "Value", kind: "value", initial: "" },
-        ]}
-        action={(name, value) => ({ action: "set_key", key: `${key.replace(/\/$/, "")}/${name}`, value, seen_index: 0 })}
-      />
-    );
-  }
-  return (
-    <>
-      <ActionButton
-        verb="Edit"
-        title={`Edit ${key}`}
-        fields={[{ label: "Value", kind: "value", initial: value ?? "" }]}
-        action={(value) => ({ action: "set_key", key, value, seen_index })}
-      />
-      <ActionButton
-        verb="Delete"
-        title={`Delete ${key}`}
-        action={() => ({ action: "delete_key", key, seen_index })}
-        onApplied={() => location.assign(keyHref(parentOf(key)))}
-        isDisruptive
-      />
-    </>
-  );
-}
-
-function KeyContent({ listing }: { listing: KeyListing }) {
-  if (!listing.dir) {
-    return (
-      <>
-        <Facts
-          facts={[
-            ["Modified at index", number(listing.modified_index)],
-            ["TTL", listing.ttl !== null && duration(listing.ttl * 1000)],
-          ]}
-        />
-        <TextBlock label="Value of the key">{listing.value}</TextBlock>
-      </>
-    );
-  }
-  return (
-    <>
-      <Table label="keys" columns={KEY_COLUMNS} rows={listing.children} rowKey={({ key }) => key} empty="The directory is empty." />
-      {listing.omitted > 0 && <Note>{count(listing.omitted, "more key")} not listed; enter a key to open it.</Note>}
-    </>
-  );
-}
-
-/** Only the root role may list "/", so most users start here. */
-function UnlistedRoot() {
-  const directories = session.value!.rights.read ? VIEWER_DIRECTORIES : [];
-  return (
-    <Note>
-      Your roles do not allow listing all keys. Enter a key that you may read
-      {directories.map((key, index) => (
-        <>
-          {index === 0 ? ", or open " : ", "}
-          <a href={keyHref(key)}>{key}</a>
-        </>
-      ))}
-      .
-    </Note>
-  );
-}
-
-function Keys({ path }: { path: string }) {
-  const listing = useFetched<KeyListing>(withQuery("keys", { key: path }));
-  const parts = path.split("/").filter(Boolean);
-  const open = (event: SubmitEvent) => {
-    event.preventDefault();
-    location.assign(keyHref(String(new FormData(event.currentTarget as HTMLFormElement).get("key")).replace(/^\/*/, "/")));
-  };
-  const controls = (
-    <>
-      <form onSubmit={open}>
-        <input name="key" type="text" aria-label="Open a key" placeholder="Open a key: /muster/units" />
-      </form>
-      {listing.data && (listing.data.writable ? <KeyActions listing={listing.data} /> : <span class="muted">read-only</span>)}
-    </>
-  );
-  return (
-    <Panel title="Keys" aside={controls}>
-      <nav class="path" aria-label="Path of the key">
-        <a href={keyHref("/")}>root</a>
-        {parts.map((part, index) => (
-          <>
-            {" / "}
-            <a href={keyHref(`/${parts.slice(0, index + 1).join("/")}`)}>{part}</a>
-          </>
-        ))}
-      </nav>
-      {path === "/" && listing.error?.status === 403 ? (
-        <UnlistedRoot />
-      ) : (
-        <Loaded from={listing}>{(data) => <KeyContent key={data.key} listing={data} />}</Loaded>
-      )}
-    </Panel>
-  );
-}
-
 export function Store({ query }: Route) {
-  const keys = <Keys path={query.key ?? "/"} />;
+  const keys = <Keys chosen={query.key} search={query.q} />;
   return (
     <>
       <PageHeader title="Store" />

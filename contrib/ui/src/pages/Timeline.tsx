@@ -6,7 +6,7 @@ import { type Cluster, machineName, useCluster } from "../cluster";
 import { EventList } from "../components/Events";
 import { usePage } from "../components/Table";
 import { Choice, ErrorNote, FilterInput, Loaded, Note, PageHeader, Panel, Select } from "../components/basics";
-import { useFetched } from "../fetched";
+import { useFetched, useThrottled } from "../fetched";
 import { clock, duration, localDateTime, matcher, naturalKey, number } from "../format";
 import { withQuery } from "../http";
 import { type Route, machineHref, setQuery, unitHref } from "../router";
@@ -15,6 +15,7 @@ import { type Row, StateChart } from "../timeline/StateChart";
 import { type Bar, barsWithin, machineBars, unitBars } from "../timeline/bars";
 
 const MAX_EVENTS = 10_000;
+const MIN_LIST_INTERVAL_MS = 400;
 const ROWS_PER_PAGE = 20;
 const MIN_RANGE_SECONDS = 10;
 const DEFAULT_RANGE_SECONDS = 86_400;
@@ -125,6 +126,42 @@ function RangeControls({ rangeMs, end, at }: { rangeMs: number; end: number | nu
   );
 }
 
+const SEVERITY_OPTIONS = [
+  { value: "", label: "All" },
+  { value: "warning", label: "Warnings and errors" },
+  { value: "error", label: "Errors" },
+];
+
+/** Lists the events of the range with their repeats folded. `until` is null for now. */
+function Events({ query, since, until }: { query: Route["query"]; since: number; until: number | null }) {
+  const { unit, machine, severity } = query;
+  // The start of a range that ends now moves all the time, and so does the end while the slider is dragged.
+  const start = Math.floor(since / FULL_FETCH_INTERVAL_MS) * FULL_FETCH_INTERVAL_MS;
+  const limit = query.q ? MAX_EVENTS : null;
+  const path = withQuery("timeline", { since: iso(start), until: until && iso(until), unit, machine, severity, limit, fold: "true" });
+  const fetched = useFetched<TimelineData>(useThrottled(path, MIN_LIST_INTERVAL_MS), useCluster().events.at(-1)?.index);
+  const matches = matcher(query.q);
+  const choice = (
+    <Choice label="Severity" value={severity ?? ""} options={SEVERITY_OPTIONS} onChange={(severity) => setQuery({ severity })} />
+  );
+  return (
+    <Panel title={until === null ? "Events" : `Events up to ${clock(until)}`} aside={choice}>
+      <Loaded from={fetched}>
+        {({ events, truncated }) => (
+          <>
+            <EventList
+              events={events.filter((event) => Date.parse(event.time) >= since && matches(() => event.text))}
+              pageSize={25}
+              resetKey={query.q}
+            />
+            {truncated && <Note>Move the slider to see earlier events.</Note>}
+          </>
+        )}
+      </Loaded>
+    </Panel>
+  );
+}
+
 export function Timeline({ query }: Route) {
   const cluster = useCluster();
   const showsUnits = query.rows === "units";
@@ -153,8 +190,6 @@ export function Timeline({ query }: Route) {
   const matches = matcher(query.q);
   const found = allRows.filter((row) => matches(() => row.name));
   const [rows, pager] = usePage(found, ROWS_PER_PAGE, "rows", `${query.rows} ${query.q}`);
-  const times = useMemo(() => events?.map((event) => Date.parse(event.time)), [events]);
-  const listed = events?.filter((event, index) => times![index]! >= since && times![index]! <= at && matches(() => event.text)) ?? [];
   const knownSince = fetched.data?.knownSince ?? 0;
   const journalSince = fetched.data?.journalSince;
   const subject = query.unit ?? (query.machine && machineName(query.machine));
@@ -205,13 +240,7 @@ export function Timeline({ query }: Route) {
             {pager}
           </Panel>
         </div>
-        <div>
-          {events && (
-            <Panel title={picked === null && end === null ? "Events" : `Events up to ${clock(at)}`}>
-              <EventList events={listed} pageSize={25} resetKey={`${query.at} ${query.until} ${query.q}`} />
-            </Panel>
-          )}
-        </div>
+        <div>{events && <Events query={query} since={since} until={picked === null && end === null ? null : at} />}</div>
       </div>
     </>
   );

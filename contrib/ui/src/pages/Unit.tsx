@@ -6,6 +6,7 @@ import { machineName, useCluster } from "../cluster";
 import { Diff } from "../components/Diff";
 import { Causes, EventsPanel, useSubjectEvents } from "../components/Events";
 import { LogsPanel } from "../components/Logs";
+import { ProblemList } from "../components/Problems";
 import { type Column, Table } from "../components/Table";
 import { ActionButton } from "../components/actions";
 import {
@@ -23,11 +24,16 @@ import {
   UnitLink,
   WithCommands,
 } from "../components/basics";
+import { HealthBar, revisionName } from "../components/services";
 import { UnitTable, desiredLabel } from "../components/tables";
 import { useFetched } from "../fetched";
 import { withQuery } from "../http";
 import type { Route } from "../router";
-import { attentionFirst, byUrgency, isRunning, isTemplate, templateOf, unitState } from "../states";
+import { serviceState, singleRow } from "../services";
+import { attentionFirst, byUrgency, isRunning, isTemplate, templateOf } from "../states";
+import { RunsPanel } from "../unit/RunsPanel";
+import { UpdatePanel } from "../unit/UpdatePanel";
+import { UsagePanel } from "../unit/UsagePanel";
 
 const MAX_DETAILED_FAILURES = 3;
 
@@ -44,7 +50,7 @@ function Actions({ unit }: { unit: UnitDetail }) {
   return (
     <>
       {canRun && (isStarted ? simple("Stop", "stop") : simple("Start", "start"))}
-      {canRun && isStarted && simple("Restart", "restart")}
+      {canRun && isStarted && !unit.job && simple("Restart", "restart")}
       {replicas !== null && (
         <ActionButton
           verb="Scale"
@@ -58,6 +64,7 @@ function Actions({ unit }: { unit: UnitDetail }) {
           verb="Update"
           title={`Update ${source}`}
           fields={[{ label: "Unit file", kind: "file", initial: text }]}
+          replaces={text}
           action={(value) => ({ action: "update", unit: source, text: value, seen_hash })}
         />
       )}
@@ -78,11 +85,6 @@ function Status({ unit }: { unit: UnitDetail }) {
       {placement.reason && <span class="muted"> · {placement.reason}</span>}
     </>
   );
-  const updating = update && (
-    <>
-      <State label={update.state} tone={update.state === "running" ? "busy" : undefined} /> {update.summary}
-    </>
-  );
   return (
     <>
       <Facts
@@ -91,7 +93,7 @@ function Status({ unit }: { unit: UnitDetail }) {
           ["Placed", unit.global ? "on every eligible machine" : placed],
           ["Template", unit.source !== unit.name && <UnitLink name={unit.source} />],
           ["Replicas", unit.replicas],
-          ["Update", updating],
+          ["Update", update?.state === "done" && `updated to ${revisionName(update.revision)}`],
           ["Main PID", only?.main_pid],
         ]}
       />
@@ -111,26 +113,39 @@ function Status({ unit }: { unit: UnitDetail }) {
   );
 }
 
-/** Offers the machines where the unit runs, then those where it ran before. */
-function UnitLogs({ rows, past }: { rows: UnitRow[]; past: TimelineEvent[] }) {
+/** Offers all copies merged, then the machines where the unit runs, then those where it ran before. */
+function UnitLogs({ unit, rows, past }: { unit: string; rows: UnitRow[]; past: TimelineEvent[] }) {
   const [chosen, setChosen] = useState("");
   const copies = [...rows, ...past.map(({ unit, machine }) => ({ name: unit, machine }))];
   const sources = new Map(
     copies.flatMap(({ name, machine }) => (name && machine && !isTemplate(name) ? [[`${name}/${machine}`, { name, machine }]] : [])),
   );
-  const current = sources.has(chosen) ? chosen : [...sources.keys()][0];
-  if (!current) {
+  if (sources.size === 0) {
     return (
       <Panel title="Logs">
         <Note>The unit has not run on any machine.</Note>
       </Panel>
     );
   }
-  const { name, machine } = sources.get(current)!;
+  const source = sources.get(chosen);
   const options = [...sources].map(([value, source]) => ({ value, label: `${source.name} on ${machineName(source.machine)}` }));
+  // The server finds the copies when the stream opens.
+  const version = source
+    ? ""
+    : rows
+        .map((row) => `${row.id} ${row.active !== ""}`)
+        .sort()
+        .join();
   return (
-    <LogsPanel unit={name} machine={machine}>
-      <Select label="Source of the log" value={current} options={options} onChange={setChosen} />
+    <LogsPanel unit={source?.name ?? unit} machine={source?.machine} version={version}>
+      {sources.size > 1 && (
+        <Select
+          label="Source of the log"
+          value={source ? chosen : ""}
+          options={[{ value: "", label: "All copies" }, ...options]}
+          onChange={setChosen}
+        />
+      )}
     </LogsPanel>
   );
 }
@@ -151,14 +166,15 @@ function History({ unit }: { unit: UnitDetail }) {
   const columns: Column<Revision>[] = [
     {
       title: "Revision",
+      sort: (row) => row.revision,
       cell: ({ revision }) => (
         <button type="button" class="link" aria-pressed={revision === shown} onClick={() => setChosen(revision)}>
           Revision {revision}
         </button>
       ),
     },
-    { title: "Submitted", cell: ({ since }) => <Clock time={since} /> },
-    { title: "By", class: "name", cell: ({ by }) => by },
+    { title: "Submitted", sort: (row) => row.since, cell: ({ since }) => <Clock time={since} /> },
+    { title: "By", sort: (row) => row.by, class: "name", cell: ({ by }) => by },
   ];
   const restore = unit.writable && shown !== latest && (
     <ActionButton
@@ -196,15 +212,27 @@ export function Unit({ name }: Route) {
   const unit = detail.data;
   const own = rows.filter((row) => row.name === name);
   const worst = own.filter((row) => row.attention).sort(byUrgency)[0] ?? own.find((row) => isRunning(row.active)) ?? own[0];
+  const service = { name, copies, template: rows.find((row) => isTemplate(row.name)) };
+  const update = cluster.units.get(`${unit?.source ?? name}/`)?.update;
+  const running = rows.filter((row) => row.machine && !isTemplate(row.name) && (isRunning(row.active) || row.active === "activating"));
+  const problems = cluster.summary!.problems.filter(({ subject }) => subject.type === "unit" && belongs(subject.name!));
+  const status = rows.length > 0 && (
+    <>
+      <State {...serviceState(service)} />
+      {!singleRow(service) && <HealthBar service={service} />}
+    </>
+  );
   return (
     <>
-      <PageHeader title={name} status={worst && <State {...unitState(worst)} />}>
+      <PageHeader title={name} status={status}>
         {unit?.writable && <Actions unit={unit} />}
       </PageHeader>
       <div class="columns">
         <div>
+          {update && <UpdatePanel update={update} isWritable={unit?.writable ?? false} />}
           <Panel title="State and cause">
-            {worst?.note && (worst.attention || worst.replicas === undefined) && (
+            <ProblemList problems={problems} />
+            {problems.length === 0 && worst?.note && (worst.attention || worst.replicas === undefined) && (
               <p class="note reason">
                 <WithCommands text={worst.note} />
               </p>
@@ -213,14 +241,16 @@ export function Unit({ name }: Route) {
             {detail.error && <ErrorNote>{detail.error.message}</ErrorNote>}
             {unit && <Status unit={unit} />}
           </Panel>
+          {unit?.job && <RunsPanel unit={name} job={unit.job} isWritable={unit.writable} />}
           {(copies.length > 1 || isTemplate(name)) && (
             <Panel title={isTemplate(name) ? "Instances" : "Where it runs"}>
               <UnitTable rows={copies} without="Desired" pageSize={10} empty="The template has no instances." />
             </Panel>
           )}
-          <UnitLogs rows={copies} past={[...(timeline.data?.events ?? [])].reverse()} />
+          <UnitLogs unit={name} rows={copies} past={[...(timeline.data?.events ?? [])].reverse()} />
         </div>
         <div>
+          {running.length > 0 && <UsagePanel copies={running} />}
           {unit && unit.text !== null && (
             <Panel title="Unit file">
               <TextBlock label="Text of the unit file">{unit.text}</TextBlock>

@@ -3,14 +3,15 @@
 import type { UnitRow } from "../api";
 import { machineName, useCluster } from "../cluster";
 import { Choice, FilterInput, PageHeader } from "../components/basics";
-import { UnitTable } from "../components/tables";
+import { ServiceTable } from "../components/services";
 import { matcher } from "../format";
 import { type Route, setQuery } from "../router";
-import { isRunning, isTemplate, unitState } from "../states";
+import { servicesOf } from "../services";
+import { isRunning, isTemplate, templateOf, unitState } from "../states";
 
 const FILTERS: { value: string; label: string; test(row: UnitRow): boolean }[] = [
   { value: "", label: "All", test: () => true },
-  { value: "attention", label: "Need attention", test: (row) => row.attention },
+  { value: "attention", label: "Need attention", test: (row) => row.attention || Boolean(row.update?.failure) },
   { value: "active", label: "Active", test: (row) => isRunning(row.active) },
   { value: "inactive", label: "Inactive", test: (row) => unitState(row).label === "inactive" },
   { value: "templates", label: "Templates", test: (row) => isTemplate(row.name) },
@@ -18,10 +19,12 @@ const FILTERS: { value: string; label: string; test(row: UnitRow): boolean }[] =
 
 export function Units({ query }: Route) {
   const matches = matcher(query.q);
-  const found = useCluster().units.rows.filter((row) =>
-    matches(() => `${row.name} ${row.machine ? machineName(row.machine) : ""} ${unitState(row).label} ${row.note}`),
-  );
-  const options = FILTERS.map((filter) => ({ ...filter, count: found.filter(filter.test).length }));
+  const hasWords = (row: UnitRow) =>
+    matches(() => `${row.name} ${templateOf(row.name)} ${row.machine ? machineName(row.machine) : ""} ${unitState(row).label} ${row.note}`);
+  const services = servicesOf(useCluster().units.rows);
+  const select = (test: (row: UnitRow) => boolean) =>
+    services.filter(({ template, copies }) => [template, ...copies].some((row) => row && test(row) && hasWords(row)));
+  const options = FILTERS.map((filter) => ({ ...filter, count: select(filter.test).length }));
   const filter = FILTERS.find(({ value }) => value === query.state) ?? FILTERS[0]!;
   const empty = query.q || filter.value ? "No unit matches." : "There are no units. Start one with muster unit start FILE.";
   return (
@@ -31,7 +34,13 @@ export function Units({ query }: Route) {
         <FilterInput label="Filter units" />
       </PageHeader>
       <div class="panel">
-        <UnitTable rows={found.filter(filter.test)} empty={empty} pageSize={100} resetKey={`${filter.value} ${query.q}`} />
+        <ServiceTable
+          services={select(filter.test)}
+          matches={(row) => hasWords(row) && (filter.value === "templates" || filter.test(row))}
+          empty={empty}
+          pageSize={100}
+          resetKey={`${filter.value} ${query.q}`}
+        />
       </div>
     </>
   );
