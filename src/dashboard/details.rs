@@ -19,6 +19,7 @@ use crate::model::records::job::RunStartInfo;
 use crate::model::records::machine::MachineInfo;
 use crate::model::records::reboot::RebootGroup;
 use crate::model::records::unit::{UnitRecord, UnitState};
+use crate::model::unitfile::secret_versions::unpin;
 use crate::model::{self, CLUSTER_NAME_KEY, RecordTime, replicas};
 use crate::ops;
 use crate::reboot::records::RebootRecords;
@@ -27,6 +28,7 @@ use crate::schedule::budget;
 use crate::status::ClusterView;
 use crate::status::job_status::{is_job, job_state, next_run_text, result_text, run_cause_text};
 use crate::status::patch::PatchStatus;
+use crate::status::secrets::secret_rows;
 use crate::status::update_status::UpdateStatus;
 
 /// How far the reboot plan looks ahead, as in `muster reboot plan`.
@@ -69,7 +71,7 @@ pub async fn show_unit(call: &ApiCall, client: &Client, account: &Account) -> Ap
     let source = name.template().filter(|_| is_replica).unwrap_or_else(|| name.clone());
     let source_record = view.units.get(&source);
     let text = match source_record {
-        Some(record) => Some(ops::read_stored_unit_file(client, &source, &record.hash).await?),
+        Some(record) => Some(unpin(&ops::read_stored_unit_file(client, &source, &record.hash).await?)),
         None => None,
     };
     let writable = account.permissions(&model::unit_record_key(&source)).await.write;
@@ -172,6 +174,10 @@ pub async fn show_cluster_name(call: &ApiCall) -> ApiResult {
     };
     let name: String = node.value.unwrap_or_default().trim().chars().take(MAX_CLUSTER_NAME_CHARS).collect();
     json_response(json!({ "name": name, "key": CLUSTER_NAME_KEY, "modified_index": node.modified_index }))
+}
+
+pub async fn list_secrets(client: &Client) -> ApiResult {
+    json_response(secret_rows(&ClusterView::load(client).await?))
 }
 
 pub async fn show_patch_rollout(call: &ApiCall, client: &Client) -> ApiResult {
