@@ -119,7 +119,7 @@ pub struct ObservedUnit {
     /// Whether systemd has loaded any unit file of this name.
     pub loaded: bool,
     pub needs_reload: bool,
-    /// SHA-1 of the Quadlet text that has been fetched and converted for this unit, if any.
+    /// SHA-1 of the text that has been fetched and converted for this unit, if any.
     pub converted_hash: Option<String>,
     pub completed: Option<UnitRequest>,
     /// Whether the agent must leave the unit alone for now. This is the case while a job is running, a retry is pending,

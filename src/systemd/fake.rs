@@ -45,6 +45,7 @@ struct FakeSystemdState {
     unit_path: Vec<PathBuf>,
     calls: Vec<String>,
     next_pid: u32,
+    version: u32,
     /// Start time of the simulated clock that timestamps unit state changes, in Unix microseconds.
     epoch_us: u64,
 }
@@ -71,6 +72,10 @@ impl FakeSystemd {
     /// Returns the recorded calls, such as `start web.service`.
     pub fn calls(&self) -> Vec<String> {
         self.state().calls.clone()
+    }
+
+    pub fn set_version(&self, version: u32) {
+        self.state().version = version;
     }
 
     pub fn clear_calls(&self) {
@@ -438,6 +443,10 @@ impl ServiceManager for FakeSystemd {
             Ok(units.iter().filter(needs_reload).cloned().collect())
         }
         .boxed()
+    }
+
+    fn version(&self) -> BoxFuture<'_, Result<u32, BusError>> {
+        async { Ok(self.state().version) }.boxed()
     }
 
     fn system_state(&self) -> BoxFuture<'_, Result<String, BusError>> {

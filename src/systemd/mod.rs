@@ -376,6 +376,9 @@ pub trait ServiceManager: Send + Sync {
         units: &'a [UnitName],
     ) -> BoxFuture<'a, Result<Vec<UnitName>, BusError>>;
 
+    /// Returns systemd's major version, or 0 if it is unknown.
+    fn version(&self) -> BoxFuture<'_, Result<u32, BusError>>;
+
     /// The system's state: `running`, `degraded`, `starting`, `stopping`, …
     fn system_state(&self) -> BoxFuture<'_, Result<String, BusError>>;
 

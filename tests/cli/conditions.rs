@@ -13,7 +13,7 @@ fn command(cluster: &Cluster, line: &str) -> Command {
 }
 
 #[track_caller]
-fn expect(cluster: &Cluster, line: &str, status: i32, expected: &str) {
+pub fn expect(cluster: &Cluster, line: &str, status: i32, expected: &str) {
     let output = command(cluster, line).output().expect("run muster");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(

@@ -13,5 +13,6 @@ mod etcdctl_pairs;
 mod live;
 mod rustc_wrapper;
 mod status_watch;
+mod unit_files;
 mod units_security;
 mod usage;

@@ -19,6 +19,7 @@ mod commands;
 mod conditions;
 mod containers;
 mod contract;
+mod credentials;
 mod dashboard;
 mod data_directories;
 mod discovery;

@@ -72,10 +72,14 @@ impl UnitDriver {
             }
         }
         // Fetched unit files are cached only until they are written.
-        if !self.units.any(|slot| slot.job.is_some()) {
+        let is_idle = !self.units.any(|slot| slot.job.is_some());
+        if is_idle {
             self.fetched_unit_files.clear();
-            self.units.iter_mut().for_each(|(_, slot)| slot.quadlet = None);
         }
+        for (unit, slot) in self.units.iter_mut() {
+            slot.converted.take_if(|_| is_idle || !desired.contains_key(unit));
+        }
+        self.context.files.credentials.retain(self.units.versions_in_use());
     }
 
     async fn apply_step(&mut self, step: UnitStep) {

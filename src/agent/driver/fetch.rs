@@ -1,5 +1,5 @@
-//! Prepares a new version of a unit while the old version keeps running: fetches its text, converts a Quadlet, and
-//! pulls the images.
+//! Prepares a new version of a unit while the old version keeps running: fetches its text and secrets, converts a
+//! Quadlet, and pulls the images.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,17 +10,18 @@ use tokio_util::sync::CancellationToken;
 use super::DriverContext;
 use super::jobs::{DriverTaskResult, DriverTasks, FetchOutcome, TASK_PANIC_MESSAGE};
 use super::problems::ProblemKind;
-use super::unit_table::{ConvertedQuadlet, RunningJob, UnitPrefetchHandle, UnitTable};
+use super::unit_table::{ConvertedUnit, RunningJob, UnitPrefetchHandle, UnitTable};
 use crate::agent::steps::UnitAssignment;
 use crate::agent::units::containers;
+use crate::agent::units::credentials::{DeliveryError, SecretSource};
 use crate::agent::units::unit_text::fetch_unit_file;
 use crate::ids::UnitName;
 use crate::model::unitfile::quadlet::UPDATE_FAILED_MESSAGE_SUFFIX;
 use crate::systemd::quadlet_generator::GeneratorError;
 
-/// Delay before a rejected Quadlet or a failed image pull is retried. The delay is long because image registries limit
-/// the request rate. A new user request for the unit skips the delay.
-const CONTAINER_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Delay before a rejected unit, a denied secret or a failed image pull is retried. The delay is long because image
+/// registries limit the request rate. A new user request for the unit skips the delay.
+const REJECTION_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 pub(super) fn spawn_fetch(
     context: &DriverContext,
@@ -35,7 +36,8 @@ pub(super) fn spawn_fetch(
     let is_update = units[&unit].managed.as_ref().is_some_and(|installed| installed.hash != hash)
         && units[&unit].is_alive();
     let cancel = CancellationToken::new();
-    units.slot(&unit).prefetch = None;
+    let slot = units.slot(&unit);
+    (slot.prefetch, slot.converted, slot.fetched_hash) = (None, None, Some(hash.clone()));
     if is_update {
         units.slot(&unit).prefetch = Some(UnitPrefetchHandle { hash: hash.clone(), cancel: cancel.clone() });
     }
@@ -44,18 +46,20 @@ pub(super) fn spawn_fetch(
     let on_panic = |unit| DriverTaskResult::Deferred { unit, problem: TASK_PANIC_MESSAGE.into() };
     let task = tasks.spawn_task(unit.clone(), on_panic, async move {
         let prepare = async {
-            let text = match saved {
-                Some(saved) => Ok(saved.text),
-                None => fetch_unit_file(&client, &unit, &hash).await,
+            let (text, secrets) = match &saved {
+                Some(saved) => (Ok(saved.text.clone()), SecretSource::Saved(saved.secrets.as_ref())),
+                None => (fetch_unit_file(&client, &unit, &hash).await, SecretSource::Store(&client)),
             };
             let text = text.map_err(FetchOutcome::ReadFailed)?;
-            let service =
-                containers::convert_quadlet(&unit, &text).await.map_err(FetchOutcome::ConversionFailed)?;
+            let delivered = files.credentials.deliver(&systemd, secrets, &unit, &hash, &text).await;
+            let rewritten = delivered.map_err(FetchOutcome::DeliveryFailed)?;
+            let service = containers::convert_quadlet(&unit, rewritten.as_ref().unwrap_or(&text)).await;
+            let service = service.map_err(FetchOutcome::ConversionFailed)?;
             if let Some(service) = service.as_ref().filter(|_| is_update) {
                 let pulled = containers::pull_images(&systemd, &files, &unit, service, &cancel).await;
                 pulled.map_err(FetchOutcome::PullFailed)?;
             }
-            Ok(FetchOutcome::Ready(text, service))
+            Ok(FetchOutcome::Ready(text, service.map(|service| service.text).or(rewritten)))
         };
         let (Ok(outcome) | Err(outcome)) = prepare.await;
         let outcome = if cancel.is_cancelled() { FetchOutcome::Cancelled } else { outcome };
@@ -102,12 +106,20 @@ pub(super) fn handle_fetch_outcome(
     let (kind, problem) = match outcome {
         FetchOutcome::Ready(text, None) => return drop(fetched_unit_files.insert(hash, text)),
         FetchOutcome::Ready(source, Some(service)) => {
-            let converted = ConvertedQuadlet { hash, source, service: service.text };
-            units.slot(&unit).quadlet = Some(converted);
+            let converted = ConvertedUnit { hash, source, service };
+            units.slot(&unit).converted = Some(converted);
             return;
         }
         FetchOutcome::Cancelled => return,
-        FetchOutcome::ReadFailed(problem) => return units.retry_after_transient_error(unit, problem),
+        FetchOutcome::ReadFailed(problem)
+        | FetchOutcome::DeliveryFailed(DeliveryError::Unreachable(problem)) => {
+            return units.retry_after_transient_error(unit, problem);
+        }
+        FetchOutcome::DeliveryFailed(error @ DeliveryError::Write(_)) => {
+            return units.retry_later(unit, ProblemKind::MachineFault, error.to_string());
+        }
+        FetchOutcome::DeliveryFailed(DeliveryError::Value(problem)) => (ProblemKind::Transient, problem),
+        FetchOutcome::DeliveryFailed(error) => (ProblemKind::Refusal, error.to_string()),
         FetchOutcome::ConversionFailed(error @ GeneratorError::Io(_)) => {
             return units.retry_later(unit, ProblemKind::MachineFault, error.to_string());
         }
@@ -116,5 +128,5 @@ pub(super) fn handle_fetch_outcome(
     };
     let suffix = if units[&unit].prefetch.is_some() { UPDATE_FAILED_MESSAGE_SUFFIX } else { "" };
     units.retry_later(unit.clone(), kind, format!("{problem}{suffix}"));
-    units.slot(&unit).retry_at = Some(Instant::now() + CONTAINER_RETRY_DELAY);
+    units.slot(&unit).retry_at = Some(Instant::now() + REJECTION_RETRY_DELAY);
 }

@@ -39,8 +39,8 @@ pub(super) async fn install_units(
     // The store's endpoints may have changed.
     context.files.set_unit_environment(&context.machine_id, &context.client.endpoints());
     for (unit, hash, generation, stop_within) in writes {
-        let quadlet = units.slot(unit).quadlet.take().filter(|quadlet| quadlet.hash == *hash);
-        let service = quadlet.as_ref().map(|quadlet| &quadlet.service);
+        let converted = units.slot(unit).converted.take().filter(|converted| converted.hash == *hash);
+        let service = converted.as_ref().map(|converted| &converted.service);
         let Some(text) = service.or(fetched_unit_files.get(hash)) else { continue };
         match should_enable_unit(context, units, unit, text).await {
             Ok(needs_enable) => to_enable.extend(needs_enable.then_some(unit)),
@@ -60,8 +60,8 @@ pub(super) async fn install_units(
                 continue;
             }
         }
-        let result = match &quadlet {
-            Some(quadlet) => context.files.write_quadlet_service(unit, &quadlet.source, text),
+        let result = match &converted {
+            Some(converted) => context.files.write_converted_service(unit, &converted.source, text),
             None => context.files.write_unit(unit, text),
         };
         if let Err(error) = result {

@@ -17,6 +17,7 @@ use super::problems::ProblemKind;
 use super::unit_table::{RunningJob, UnitTable};
 use crate::agent::fencing::start_permission;
 use crate::agent::steps::UnitRequest;
+use crate::agent::units::credentials::DeliveryError;
 use crate::agent::units::files::{AgentFiles, CompletedRequest, PendingStart};
 use crate::agent::units::saved_units::SavedUnits;
 use crate::clock;
@@ -24,7 +25,6 @@ use crate::ids::UnitName;
 use crate::model::records::job;
 use crate::model::records::unit::UnitJobType;
 use crate::model::unitfile;
-use crate::model::unitfile::quadlet::ContainerService;
 use crate::model::unitfile::trigger::{is_trigger_unit, missing_target_message};
 use crate::process;
 use crate::systemd::quadlet_generator::GeneratorError;
@@ -63,10 +63,11 @@ pub(super) enum DriverTaskResult {
 }
 
 pub(super) enum FetchOutcome {
-    /// The fetch succeeded. Holds the unit file's text and, for a Quadlet, the service generated from it.
-    Ready(String, Option<ContainerService>),
+    /// The fetch succeeded. Holds the unit file's text, and the service generated from it, if any.
+    Ready(String, Option<String>),
     Cancelled,
     ReadFailed(String),
+    DeliveryFailed(DeliveryError),
     ConversionFailed(GeneratorError),
     PullFailed(String),
 }

@@ -108,7 +108,8 @@ impl UnitDriver {
             }
             let read = |(unit, assigned): (UnitName, AssignmentRecord)| {
                 let text = self.context.files.read_unit_source(&unit).ok()?;
-                Some((unit, SavedUnit { assignment: assigned, text }))
+                let secrets = self.context.files.credentials.sealed_secrets(&unit, &assigned.hash);
+                Some((unit, SavedUnit { assignment: assigned, text, secrets }))
             };
             saved.units = assigned.into_iter().filter_map(read).collect();
             true

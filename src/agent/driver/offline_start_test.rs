@@ -49,7 +49,11 @@ async fn start_offline(directory: &Path, systemd: &FakeSystemd, units: &[(&str, 
     let save = |(unit, text): &(&str, &str)| {
         (
             unit.parse().unwrap(),
-            SavedUnit { assignment: serde_json::from_str(record).unwrap(), text: text.to_string() },
+            SavedUnit {
+                assignment: serde_json::from_str(record).unwrap(),
+                text: text.to_string(),
+                secrets: None,
+            },
         )
     };
     let saved = SavedUnits { units: units.iter().map(save).collect(), ..Default::default() };

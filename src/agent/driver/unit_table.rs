@@ -31,7 +31,9 @@ pub(super) struct UnitSlot {
     pub is_status_stale: bool,
     /// Descriptions of local changes to the unit.
     pub drift: Vec<String>,
-    pub quadlet: Option<ConvertedQuadlet>,
+    pub converted: Option<ConvertedUnit>,
+    /// Hash of the text that the last fetch was for.
+    pub fetched_hash: Option<String>,
     pub prefetch: Option<UnitPrefetchHandle>,
     pub job: Option<RunningJob>,
     /// Whether the unit's files were changed or removed since the last daemon-reload.
@@ -60,9 +62,9 @@ pub(super) struct RunningJob {
     pub task: AbortHandle,
 }
 
-/// A Quadlet that has been converted to a service for one specific unit, and is ready to be installed.
-pub(super) struct ConvertedQuadlet {
-    /// Hash of the original Quadlet text, which is in `source`.
+/// A Quadlet, or a text with files or secrets, that has been converted to a service for one specific unit.
+pub(super) struct ConvertedUnit {
+    /// Hash of the original text, which is in `source`.
     pub hash: String,
     pub source: String,
     pub service: String,
@@ -139,7 +141,7 @@ impl UnitSlot {
     fn is_empty(&self) -> bool {
         let has_work =
             self.job.is_some() || self.retry_at.is_some() || self.is_recovering || self.is_start_interrupted;
-        let has_next_version = self.quadlet.is_some() || self.prefetch.is_some();
+        let has_next_version = self.converted.is_some() || self.prefetch.is_some();
         !(self.has_files() || self.is_watched() || self.is_status_stale || has_work || has_next_version)
     }
 }
@@ -208,6 +210,14 @@ impl UnitTable {
         self.iter().filter_map(|(unit, slot)| Some((unit, slot.managed.as_ref()?)))
     }
 
+    /// Returns the hashes of the texts that are installed or being prepared.
+    pub fn versions_in_use(&self) -> impl Iterator<Item = (&UnitName, &String)> {
+        self.iter().flat_map(|(unit, slot)| {
+            let next = slot.fetched_hash.as_ref().filter(|_| slot.job.is_some() || slot.converted.is_some());
+            slot.managed.iter().map(|installed| &installed.hash).chain(next).map(move |hash| (unit, hash))
+        })
+    }
+
     pub fn managed_names(&self) -> impl Iterator<Item = &UnitName> {
         self.managed().map(|(unit, _)| unit)
     }
@@ -234,7 +244,7 @@ impl UnitTable {
             loaded: status.is_none_or(|status| status.load != "not-found"),
             completed: self.completed_request(unit),
             needs_reload: slot.needs_reload,
-            converted_hash: slot.quadlet.as_ref().map(|converted| converted.hash.clone()),
+            converted_hash: slot.converted.as_ref().map(|converted| converted.hash.clone()),
             busy: self.may_have_name_conflict(unit) || slot.job.is_some() || slot.retry_at.is_some(),
             has_job: slot.job.is_some(),
             starting: slot.is_starting(),

@@ -20,6 +20,7 @@ use crate::model::unitfile;
 use crate::model::unitfile::{start_check, trigger};
 use crate::util::atomic_file::{self, DEFAULT_MODE};
 
+use super::credentials::CredentialDirectory;
 use crate::agent::steps::UnitRequest;
 
 /// File name of the drop-in that the agent adds to every unit.
@@ -122,9 +123,9 @@ pub enum ResumeCondition {
 
 pub type StoppedDependents = BTreeMap<UnitName, StoppedDependent>;
 
-/// Origin of a unit file that the agent generated from a Quadlet.
+/// Origin of a unit file that the agent generated from a Quadlet, or from a text with files or secrets.
 #[derive(Serialize, Deserialize)]
-struct QuadletOrigin {
+struct ConversionOrigin {
     /// The unit's text in the store.
     source: String,
     /// SHA-1 of the generated unit file.
@@ -134,12 +135,13 @@ struct QuadletOrigin {
 /// Access to the agent's runtime directories.
 #[derive(Clone, Debug)]
 pub struct AgentFiles {
+    pub credentials: CredentialDirectory,
     units_dir: PathBuf,
     completed_requests_dir: PathBuf,
     /// Lies inside `completed_requests_dir`, so that a soft-reboot clears both.
     pending_starts_dir: PathBuf,
     health_history_dir: PathBuf,
-    /// Directory for each container's [`QuadletOrigin`] and the output of image pulls. It is created when first needed.
+    /// Directory for each [`ConversionOrigin`] and the output of image pulls. It is created when first needed.
     quadlets_dir: PathBuf,
     /// Directory for the variables of `KeyEnvironment=`. It is created when first needed.
     variables_dir: PathBuf,
@@ -154,6 +156,7 @@ impl AgentFiles {
         let [units_dir, completed_requests_dir, pending_starts_dir, health_history_dir] =
             ["units", "acted", "acted/pending", "beats"].map(|name| run_dir.join(name));
         let files = Self {
+            credentials: CredentialDirectory(run_dir.join("credentials")),
             units_dir,
             completed_requests_dir,
             pending_starts_dir,
@@ -241,20 +244,20 @@ impl AgentFiles {
     /// Returns whether the installed unit file was modified after the agent wrote it. `hash` is the hash of the unit's
     /// text in the store.
     pub fn is_unit_file_modified(&self, unit: &UnitName, hash: &str) -> bool {
-        let origin = self.read_quadlet_origin(unit);
+        let origin = self.read_conversion_origin(unit);
         let hash = origin.as_ref().map_or(hash, |origin| &origin.service_hash);
         std::fs::read_to_string(self.unit_path(unit)).is_ok_and(|text| unitfile::hash(&text) != hash)
     }
 
-    /// Returns the unit's source text: the original Quadlet file for a container, otherwise the installed unit file.
+    /// Returns the unit's text as it is in the store, also if the installed unit file was generated from it.
     pub fn read_unit_source(&self, unit: &UnitName) -> std::io::Result<String> {
-        match self.read_quadlet_origin(unit) {
+        match self.read_conversion_origin(unit) {
             Some(origin) => Ok(origin.source),
             None => std::fs::read_to_string(self.unit_path(unit)),
         }
     }
 
-    fn read_quadlet_origin(&self, unit: &UnitName) -> Option<QuadletOrigin> {
+    fn read_conversion_origin(&self, unit: &UnitName) -> Option<ConversionOrigin> {
         serde_json::from_slice(&std::fs::read(self.quadlets_dir.join(unit.as_str())).ok()?).ok()
     }
 
@@ -269,22 +272,18 @@ impl AgentFiles {
         remove_if_exists(&self.quadlets_dir.join(unit.as_str()))
     }
 
-    /// Replaces a unit file with `service`, which was generated from the Quadlet text `source`.
-    pub fn write_quadlet_service(
+    /// Replaces a unit file with `service`, which was generated from the text `source`.
+    pub fn write_converted_service(
         &self,
         unit: &UnitName,
         source: &str,
         service: &str,
     ) -> Result<(), AgentFileError> {
-        self.create_quadlets_dir()?;
-        let origin = QuadletOrigin { source: source.into(), service_hash: unitfile::hash(service) };
+        create_private_dir(&self.quadlets_dir)?;
+        let origin = ConversionOrigin { source: source.into(), service_hash: unitfile::hash(service) };
         let origin = serde_json::to_string(&origin).unwrap_or_default();
         write_atomically(&self.quadlets_dir.join(unit.as_str()), &origin)?;
         write_atomically(&self.unit_path(unit), service)
-    }
-
-    fn create_quadlets_dir(&self) -> Result<(), AgentFileError> {
-        std::fs::create_dir_all(&self.quadlets_dir).map_err(file_error("cannot create", &self.quadlets_dir))
     }
 
     pub fn pull_output_path(&self, pull_id: &str) -> PathBuf {
@@ -293,7 +292,7 @@ impl AgentFiles {
 
     /// Installs the service of an image pull. It is not a managed unit, and needs no daemon-reload.
     pub fn write_pull_service(&self, name: &UnitName, text: &str) -> Result<(), AgentFileError> {
-        self.create_quadlets_dir()?;
+        create_private_dir(&self.quadlets_dir)?;
         write_atomically(&self.systemd_dir.join(name.as_str()), text)
     }
 
@@ -358,12 +357,7 @@ impl AgentFiles {
     }
 
     pub fn write_environment(&self, unit: &UnitName, text: &str) -> Result<(), AgentFileError> {
-        let directory = &self.variables_dir;
-        std::fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(directory)
-            .map_err(file_error("cannot create", directory))?;
+        create_private_dir(&self.variables_dir)?;
         write_atomically(&self.environment_path(unit), text)
     }
 
@@ -440,6 +434,14 @@ impl AgentFiles {
         }
         Ok(())
     }
+}
+
+fn create_private_dir(path: &Path) -> Result<(), AgentFileError> {
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .map_err(file_error("cannot create", path))
 }
 
 fn remove_if_exists(path: &Path) -> Result<(), AgentFileError> {
@@ -597,7 +599,7 @@ mod tests {
         let unit: UnitName = "a.service".parse().unwrap();
         let is_unit_file_modified =
             |source: &str| files.is_unit_file_modified(&unit, &unitfile::hash(source));
-        files.write_quadlet_service(&unit, "quadlet", "service").unwrap();
+        files.write_converted_service(&unit, "quadlet", "service").unwrap();
         assert!(files.read_unit_source(&unit).unwrap() == "quadlet" && !is_unit_file_modified("quadlet"));
         std::fs::write(files.unit_path(&unit), "edited").unwrap();
         assert!(files.read_unit_source(&unit).unwrap() == "quadlet" && is_unit_file_modified("quadlet"));

@@ -2,6 +2,7 @@
 
 pub(super) mod containers;
 pub(super) mod crash_loop;
+pub mod credentials;
 pub(super) mod drift;
 pub mod files;
 pub mod followed_keys;

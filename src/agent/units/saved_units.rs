@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::credentials::SealedSecrets;
 use crate::ids::UnitName;
 use crate::model::records::unit::AssignmentRecord;
 use crate::process;
@@ -32,6 +33,8 @@ pub struct SavedUnit {
     pub assignment: AssignmentRecord,
     /// The unit's text in the store, which may be a Quadlet.
     pub text: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secrets: Option<SealedSecrets>,
 }
 
 /// Returns a string that identifies this machine, made of the DMI product UUID and the machine id. A machine with a
@@ -95,7 +98,11 @@ mod tests {
     fn saved_units_load_only_on_the_same_machine() {
         let directory = tempfile::tempdir().unwrap();
         let told = r#"{"hash":"h","desired":"launched","generation":7,"request":3}"#;
-        let unit = SavedUnit { assignment: serde_json::from_str(told).unwrap(), text: "[Service]".into() };
+        let unit = SavedUnit {
+            assignment: serde_json::from_str(told).unwrap(),
+            text: "[Service]".into(),
+            secrets: None,
+        };
         let units = BTreeMap::from([("a.service".parse().unwrap(), unit)]);
         let saved = SavedUnits { machine: "one".into(), units };
         assert_eq!(load(directory.path(), "one").units.len(), 0);

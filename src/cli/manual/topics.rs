@@ -37,6 +37,7 @@ topics! {
     "etcd-api", "store";
     "etcd-v3", "etcd-v3";
     "etcdctl", "etcdctl";
+    "files", "files";
     "fleet", "fleet";
     "folders", "apply";
     "glossary", "glossary";

@@ -446,6 +446,10 @@ impl ServiceManager for DbusServiceManager {
         .boxed()
     }
 
+    fn version(&self) -> BoxFuture<'_, Result<u32, BusError>> {
+        version(&self.bus).boxed()
+    }
+
     fn system_state(&self) -> BoxFuture<'_, Result<String, BusError>> {
         system_state(&self.bus).boxed()
     }

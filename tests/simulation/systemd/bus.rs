@@ -320,6 +320,10 @@ impl ServiceManager for Connection {
         })
     }
 
+    fn version(&self) -> BoxFuture<'_, Result<u32, BusError>> {
+        Box::pin(async { Ok(257) })
+    }
+
     fn system_state(&self) -> Reply<'_, String> {
         self.ask("SystemState", |manager| {
             if manager.is_shutting_down { "stopping" } else { "running" }.into()

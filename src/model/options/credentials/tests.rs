@@ -110,3 +110,15 @@ fn values_must_fit_their_use() {
     assert!(fits("SecretEnvironment=A=a", b"a\n") && !fits("SecretEnvironment=A=a", &largest));
     assert!(!fits("Secret=a\n[Container]\nSecret=a,type=env", b"a\n"));
 }
+
+#[test]
+fn commands_that_cannot_read_credentials_get_a_warning() {
+    for (lines, count) in [
+        ("ExecReload=a %d/b\nPrivateTmp=no", 0),
+        ("ExecReload=a %d/b\nDynamicUser=yes", 1),
+        ("ExecReload=-+a %d/b\nExecStartPre=a %d/b\nExecStop=date +%%d/%%m\nDynamicUser=yes", 0),
+        ("ExecCondition=a %d/b", 1),
+    ] {
+        assert_eq!(hidden_credential_warnings(&format!("[Service]\n{lines}")).len(), count, "{lines}");
+    }
+}
