@@ -36,7 +36,8 @@ pub fn password_warnings(text: &str) -> Vec<String> {
         warnings.push("every machine and viewer can read the value of SetCredential=; store it with `muster secret set` and use Secret=".into());
     }
     let files = CredentialOptions::of_unit_file(text).unwrap_or_default().files;
-    let lines = files.values().flat_map(|content| content.trim_start_matches('\u{feff}').lines());
+    let texts = files.values().filter_map(|content| str::from_utf8(content).ok());
+    let lines = texts.flat_map(|text| text.trim_start_matches('\u{feff}').lines());
     let assignments = values("Environment").flat_map(str::split_whitespace).chain(lines);
     let names: BTreeSet<&str> = assignments.filter_map(password_variable).collect();
     if !names.is_empty() {
