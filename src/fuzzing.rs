@@ -55,6 +55,7 @@ targets! {
     signing_request: trust::fuzz_test::signing_request, "what a machine wants signed that joins";
     snapshot: raft::fuzz_test::snapshot, "snapshots";
     token: trust::fuzz_test::token, "join tokens";
+    url: model::fuzz_test::url, "URLs of notification channels, and ping URLs";
     unit_file: model::fuzz_test::unit_file, "unit files";
 }
 

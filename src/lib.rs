@@ -6,9 +6,10 @@
 //!
 //! # Overview
 //!
-//! One binary runs four daemons. `muster store` is a store node, built on openraft and warp. The other three are
-//! *helpers*: `muster agent` (presence, units, scheduling), `muster rebootd` and `muster heartbeat`. Helpers use only
-//! the store's public API, so they work on machines without a node, work against etcd, and restart independently.
+//! One binary runs five daemons. `muster store` is a store node, built on openraft and warp. The other four are
+//! *helpers*: `muster agent` (presence, units, scheduling), `muster rebootd`, `muster heartbeat` and `muster notify serve`.
+//! Helpers use only the store's public API, so they work on machines without a node, work against etcd, and restart
+//! independently.
 //! Helpers communicate by writing and watching keys. The other commands and the dashboard use the same keys.
 //!
 //! The store has two keyspaces on one Raft log: the v2 tree and the flat v3 keys. Helpers use the v2 tree; with
@@ -27,6 +28,7 @@
 //! | [`cli`] | argument parsing and output: commands, emulated programs, entry points of the daemons | |
 //! | [`dashboard`] | the web dashboard's server: sign-in, the event stream, actions; a client of the store | deltas, sessions |
 //! | [`doctor`] | checks of this machine and its cluster, returned as findings | |
+//! | [`notify`] | messages about problems: the sender on the members, and `muster notify watch` | delays, ledger, wording |
 //! | [`setup`] | installing Muster; creating, joining and leaving a cluster; join tokens | promotion of members |
 //! | [`agent`] | this machine's presence, facts, units and command executions; the agent API | desired state, next steps |
 //! | [`ops`] | every change of units, machines, budgets and runs: rules, preview and writes, for all front ends | effect of a change, plan of a folder |
@@ -132,6 +134,7 @@ pub mod ids;
 pub mod keyspace;
 pub mod lock;
 pub mod model;
+pub mod notify;
 pub mod ops;
 pub mod process;
 pub mod proto;

@@ -46,6 +46,10 @@ const PURE_MODULES: &[&str] = &[
     "reboot/policy/",
     "heartbeat/tracker",
     "lock/queue",
+    "notify/ledger",
+    "notify/message",
+    "notify/pacing",
+    "notify/tracker",
     "ops/folder/plan",
     "ops/unit/change",
     "status/problems/",
@@ -83,6 +87,7 @@ const UNSIMULATED_PARTS: &[&str] = &[
     "client/backend/v3/",
     "client/scripted_server",
     "client/grpc/",
+    "ops/expectation",
     "ops/run",
     "reboot/fleetlock/grants",
     "reboot/rebootd/triggers",
@@ -143,7 +148,7 @@ const CONFINED_CRATES: [(&str, &str); 15] = [
 const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     (
         "cli",
-        "agent client clock cluster config daemon dashboard doctor enrollment heartbeat ids lock model ops \
+        "agent client clock cluster config daemon dashboard doctor enrollment heartbeat ids lock model notify ops \
          proto reboot schedule setup status store systemd timeline trust",
     ),
     (
@@ -154,7 +159,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
         "agent",
         "client clock cluster config daemon enrollment heartbeat ids model ops schedule status systemd trust",
     ),
-    ("ops", "client clock cluster config ids model reboot schedule status"),
+    ("notify", "client clock cluster config enrollment heartbeat ids model status systemd timeline"),
+    ("ops", "client clock cluster config heartbeat ids model reboot schedule status"),
     ("status", "client clock cluster config enrollment heartbeat ids model reboot schedule"),
     ("reboot", "client clock cluster config daemon ids model schedule systemd"),
     ("schedule", "client clock cluster ids model"),

@@ -4,6 +4,7 @@ use super::Failure;
 
 use crate::ids::{UNIT_SUFFIXES, UnitName};
 use crate::model::nearest::most_similar_word;
+use crate::model::options::UnitPatterns;
 
 const MAX_EXPANDED_NAMES: usize = 10_000;
 
@@ -55,6 +56,21 @@ fn brace_alternatives(inner: &str) -> Option<Vec<String>> {
     } else {
         (to..=from).rev().take(limit).map(format_number).collect()
     })
+}
+
+pub(super) fn parse_unit_patterns(units: &[String]) -> Result<Vec<String>, Failure> {
+    // The `.service` suffix is optional, as in unit names.
+    let with_suffix =
+        |text: &String| if text.contains('.') { text.clone() } else { format!("{text}.service") };
+    let is_pattern = |text: &&String| {
+        !text.is_empty() && !text.contains('/') && !UnitPatterns::new(std::slice::from_ref(text)).is_empty()
+    };
+    if let Some(invalid) = units.iter().find(|text| !is_pattern(text)) {
+        return Err(Failure::usage(format!(
+            "invalid unit pattern \"{invalid}\": expected a unit name or a pattern such as 'db@*'"
+        )));
+    }
+    Ok(expand_all_braces(units)?.iter().map(with_suffix).collect())
 }
 
 /// Parses an argument as a unit name. Strips the directory and appends `.service` if there is no suffix.

@@ -111,6 +111,7 @@ enum Command {
     Ui(ui::Args),
     Timeline(timeline::TimelineArgs),
     Why(timeline::WhyArgs),
+    Notify(commands::notify::Args),
     Completion(completion::Args),
     Manual(manual::Args),
 }
@@ -238,6 +239,7 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Status(args) => status::run(args, context),
         Command::Timeline(args) => args.run(context),
         Command::Why(args) => args.run(context),
+        Command::Notify(args) => commands::notify::run(args, context),
         Command::Completion(args) => completion::run(args),
         Command::Manual(args) => manual::run(args),
     }

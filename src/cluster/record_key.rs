@@ -1,6 +1,9 @@
 //! Tells from a key which record it holds.
 
 use crate::ids::{AdmissionId, MachineId, SecretName, UnitName};
+use crate::model::records::expectation::{self, ReceiptSource};
+use crate::model::records::heartbeat::{HeartbeatName, parse_heartbeat_key};
+use crate::model::records::notify::ChannelName;
 use crate::model::records::run::{self, RunId, RunKeyKind};
 use crate::model::records::{adoption, budget, certificate, secret, store_nodes, update};
 use crate::model::{self, CA_RECORD_KEY, MachineKey, REBALANCE_REQUEST_KEY};
@@ -41,10 +44,17 @@ pub enum RecordKey {
     Revocation(AdmissionId),
     Authority,
     StoreNodes,
+    /// A heartbeat outside its machine's directory.
+    Heartbeat((HeartbeatName, MachineId)),
+    Expectation(HeartbeatName),
+    Receipt((HeartbeatName, ReceiptSource)),
+    Channel(ChannelName),
+    Delivery(ChannelName),
+    Mute(String),
 }
 
 impl RecordKey {
-    /// Returns `None` for a key that a snapshot does not interpret, such as a heartbeat, whose value may be any text.
+    /// Returns `None` for a key that a snapshot does not interpret, such as a lease.
     pub fn parse(key: &str) -> Option<Self> {
         let (directory, rest) = key.strip_prefix(model::ROOT)?.strip_prefix('/')?.split_once('/')?;
         match directory {
@@ -67,6 +77,16 @@ impl RecordKey {
                 .or_else(|| model::parse_machine_settings_key(key).map(Self::Settings)),
             "refused" => model::parse_refused_machine_key(key).map(Self::RefusedMachine),
             "guards" => model::parse_lease_guard_key(key).map(Self::LeaseGuard),
+            "heartbeats" => parse_heartbeat_key(key).map(Self::Heartbeat),
+            "expected" => expectation::parse_receipt_key(key)
+                .map(Self::Receipt)
+                .or_else(|| expectation::parse_expectation_key(key).map(Self::Expectation)),
+            "notify" => match rest.split_once('/')? {
+                ("channels", name) => name.parse().ok().map(Self::Channel),
+                ("deliveries", name) => name.parse().ok().map(Self::Delivery),
+                ("mutes", id) => Some(Self::Mute(id.into())),
+                _ => None,
+            },
             "budgets" => budget::parse_budget_key(key).map(|name| Self::Budget(name.into())),
             "reboot" | "patch" => Self::parse_below_group(directory, rest.split_once('/')?.1),
             "runs" => match run::parse_run_key(key)?.1 {

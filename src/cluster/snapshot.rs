@@ -11,7 +11,10 @@ use crate::ids::{AdmissionId, MachineId, SecretName, UnitName};
 use crate::model::records::adoption::{AdoptedUnit, AdoptedUnitReport, AdoptionRecord};
 use crate::model::records::budget::{Budget, MaxUnavailable};
 use crate::model::records::certificate::{AdmissionRecord, AuthorityRecord, RevocationRecord};
+use crate::model::records::expectation::{Expectation, Receipt, ReceiptSource};
+use crate::model::records::heartbeat::{HeartbeatName, HeartbeatRecord};
 use crate::model::records::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
+use crate::model::records::notify::{Channel, ChannelName, DeliveryStatus, Mute};
 use crate::model::records::patch;
 use crate::model::records::reboot::{HandledTriggers, RebootPause, RebootRecord, RebootRequest, RebootdInfo};
 use crate::model::records::run::{ExecutionRecord, RunAssignment, RunId, RunRecord};
@@ -45,6 +48,13 @@ pub struct Snapshot {
     pub run_assignments: Table<(MachineId, RunId), RunAssignment>,
     pub admissions: Table<AdmissionId, AdmissionRecord>,
     pub revocations: Table<AdmissionId, RevocationRecord>,
+    /// Heartbeats below `/muster/heartbeats`.
+    pub heartbeats: Table<(HeartbeatName, MachineId), HeartbeatRecord>,
+    pub expectations: Table<HeartbeatName, Expectation>,
+    pub receipts: Table<(HeartbeatName, ReceiptSource), Receipt>,
+    pub channels: Table<ChannelName, Channel>,
+    pub deliveries: Table<ChannelName, DeliveryStatus>,
+    pub mutes: Table<String, Mute>,
     pub run_failure_notices: BTreeSet<(MachineId, RunId)>,
     /// Machines that hold a guard lease.
     pub lease_guards: BTreeSet<MachineId>,
@@ -126,6 +136,13 @@ impl Snapshot {
             RecordKey::RunAssignment(name) => self.run_assignments.set(name, key, file),
             RecordKey::Admission(id) => self.admissions.set(id, key, file),
             RecordKey::Revocation(id) => self.revocations.set(id, key, file),
+            // The value of a heartbeat may be any text.
+            RecordKey::Heartbeat(name) => self.heartbeats.set(name, key, file).and(None),
+            RecordKey::Expectation(name) => self.expectations.set(name, key, file),
+            RecordKey::Receipt(name) => self.receipts.set(name, key, file),
+            RecordKey::Channel(name) => self.channels.set(name, key, file),
+            RecordKey::Delivery(name) => self.deliveries.set(name, key, file),
+            RecordKey::Mute(id) => self.mutes.set(id, key, file),
             RecordKey::RunFailureNotice(name) => set_marker(&mut self.run_failure_notices, name, file),
             RecordKey::LeaseGuard(id) => set_marker(&mut self.lease_guards, id, file),
             RecordKey::RebalanceRequest => None,

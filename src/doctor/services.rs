@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::Finding;
 use crate::model::ActiveState;
-use crate::setup::services::last_error_line;
+use crate::setup::services::{NOTIFY_UNIT, STORE_UNIT, last_error_line};
 use crate::store::StoreNodePhase;
 use crate::systemd::systemctl::active_state;
 use crate::systemd::systemctl::{read_properties, version};
@@ -14,10 +14,11 @@ const MIN_SYSTEMD_VERSION: u32 = 252;
 
 /// Services to check. Each entry holds the name shown in the report, the unit name and the expected text of the unit
 /// file.
-const CHECKED_SERVICES: [(&str, &str, &str); 3] = [
+const CHECKED_SERVICES: [(&str, &str, &str); 4] = [
     ("muster-store", "muster-store.service", include_str!("../../units/muster-store.service")),
     ("muster-agent", "muster-agent.service", include_str!("../../units/muster-agent.service")),
     ("muster-rebootd", "muster-rebootd.service", include_str!("../../units/muster-rebootd.service")),
+    ("muster-notify", NOTIFY_UNIT, include_str!("../../units/muster-notify.service")),
 ];
 
 /// Key under which `muster doctor` adds a service's last logged error to the map of that service's systemd properties.
@@ -62,9 +63,15 @@ pub(super) async fn check_services() -> Vec<Finding> {
         )),
         Some(number) => findings.push(Finding::ok("systemd", format!("version {number}"))),
     }
+    let mut has_store = false;
     for (check, unit, text) in CHECKED_SERVICES {
         findings.extend(match read_properties(unit, &QUERIED_PROPERTIES).await {
             Some(mut unit_properties) => {
+                has_store |= unit == STORE_UNIT && active_state(&unit_properties).is_running();
+                // The store starts the sender, which therefore need not be enabled.
+                if unit == NOTIFY_UNIT && (has_store || active_state(&unit_properties).is_running()) {
+                    unit_properties.insert("UnitFileState".into(), "enabled".into());
+                }
                 if (is_starting(&unit_properties) || active_state(&unit_properties).is_failed())
                     && let Some(reason) = last_error_line(unit).await
                 {

@@ -9,6 +9,7 @@
 
 pub mod dns;
 mod error;
+pub mod expected;
 pub mod export;
 pub mod list;
 pub mod metrics;

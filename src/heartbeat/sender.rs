@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::HeartbeatError;
+use super::expected::report_to_expectations;
 use crate::client::{Client, GetOptions, PutOptions};
 use crate::clock::wall_time;
 use crate::ids::MachineId;
@@ -21,6 +22,7 @@ const MAX_CREATE_ATTEMPTS: u32 = 5;
 #[derive(Clone, Debug)]
 pub struct HeartbeatSender {
     client: Client,
+    name: HeartbeatName,
     machine: MachineId,
     key: String,
     ttl: u64,
@@ -49,6 +51,7 @@ impl HeartbeatSender {
     ) -> Self {
         Self {
             client,
+            name: name.clone(),
             machine: id.clone(),
             key: heartbeat_key(name, id),
             ttl,
@@ -130,6 +133,12 @@ impl HeartbeatSender {
             }
         }
         Err(HeartbeatError::KeyVanished(MAX_CREATE_ATTEMPTS))
+    }
+
+    /// Reports a single beat or a finished command with its exit status, if the heartbeat is expected.
+    pub async fn report_result(&self, status: u8) -> Result<(), HeartbeatError> {
+        let reported = report_to_expectations(&self.client, &self.name, &self.machine, status).await;
+        reported.map_err(HeartbeatError::store("record the expected heartbeat"))
     }
 
     /// Subtracts `unhealthy_for` from the heartbeat key's TTL. The key then expires one full TTL after the service was

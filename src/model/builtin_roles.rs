@@ -16,6 +16,8 @@ use super::{
 };
 use crate::ids::MachineId;
 use crate::model::records::budget::BUDGETS_DIR;
+use crate::model::records::expectation::{EXPECTED_DIR, RECEIPTS_DIR};
+use crate::model::records::notify::{MUTES_DIR, NOTIFY_DIR, NOTIFY_LEASE_KEY};
 use crate::model::records::run::RUNS_DIR;
 
 /// Prefix of a machine's user and role name, followed by the machine id.
@@ -146,6 +148,9 @@ fn shared_machine_role() -> BuiltinRole {
         HEARTBEATS_DIR,
         RUNS_DIR,
         FLAGS_DIR,
+        EXPECTED_DIR,
+        // `muster notify watch` runs as a unit, and obeys the mutes.
+        NOTIFY_DIR,
         // Agents enforce the same revocations as the store.
         REVOCATIONS_DIR,
     ]
@@ -184,6 +189,7 @@ pub fn machine_role(id: &MachineId) -> BuiltinRole {
     let other_keys = [
         format!("{REFUSED_MACHINES_DIR}/{id}/*"),
         format!("{HEARTBEATS_DIR}/*/{id}"),
+        format!("{RECEIPTS_DIR}/*/{id}"),
         format!("{LEASE_GUARDS_DIR}/{id}"),
         format!("{RUNS_DIR}/*/machines/{id}"),
         format!("{PATCH_DIR}/*/machines/{id}"),
@@ -201,6 +207,8 @@ fn operator_role() -> BuiltinRole {
         descendants_pattern(BUDGETS_DIR),
         descendants_pattern(FLAGS_DIR),
         descendants_pattern(RUNS_DIR),
+        descendants_pattern(EXPECTED_DIR),
+        descendants_pattern(MUTES_DIR),
         REBALANCE_REQUEST_KEY.into(),
         format!("{REBOOT_DIR}/*/requests/*"),
         format!("{REBOOT_DIR}/*/share"),
@@ -236,9 +244,12 @@ fn viewer_role() -> BuiltinRole {
         BUDGETS_DIR,
         CERTIFICATES_DIR,
         RUNS_DIR,
+        EXPECTED_DIR,
+        NOTIFY_DIR,
     ]
     .map(subtree_pattern);
-    let other_keys = [descendants_pattern(UNIT_FILES_DIR), SCHEDULER_LEASE_KEY.into()];
+    let other_keys =
+        [descendants_pattern(UNIT_FILES_DIR), SCHEDULER_LEASE_KEY.into(), NOTIFY_LEASE_KEY.into()];
     BuiltinRole::new(VIEWER, subtrees.into_iter().chain(other_keys).chain(reboot_lock_patterns()), [])
 }
 

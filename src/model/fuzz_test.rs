@@ -3,6 +3,8 @@
 use super::options::conditions::{Condition, CopySpecifiers};
 use super::options::credentials::{CredentialOptions, attach_files};
 use super::options::{UnitOptions, UnitPatterns};
+use super::records::expectation::{Expectation, Ping, parse_expectation_key};
+use super::records::notify::ChannelUrl;
 use super::unitfile::command_line::{join, split};
 use super::unitfile::{UnitFileEntry, parse};
 use crate::ids::UnitName;
@@ -80,4 +82,13 @@ fn format_entries(entries: &[UnitFileEntry]) -> String {
 /// Returns whether an entry can be written as one line without looking like a section header or a continuation.
 fn is_plain(entry: &UnitFileEntry) -> bool {
     !entry.key.starts_with('[') && !entry.value.ends_with('\\')
+}
+
+pub fn url(input: &[u8]) {
+    if let Ok(url) = ChannelUrl::parse(input) {
+        assert!(["http", "https"].contains(&url.expose().scheme()) && !url.host().is_empty());
+    }
+    if let Ok(ping) = Ping::parse(&String::from_utf8_lossy(input)) {
+        assert_eq!(parse_expectation_key(Expectation::key(&ping.name).path()), Some(ping.name));
+    }
 }

@@ -326,6 +326,8 @@ impl<'a> TimelineKey<'a> {
             ["patch", _, "machines", id] => Self::PatchReport(id),
             ["lease", "engine"] => Self::SchedulerLease,
             ["budgets", name] => Self::Record("budget", name),
+            ["expected", name] => Self::Record("expectation of heartbeat", name),
+            ["notify", "mutes", id] => Self::Record("notification mute", id),
             ["runs", id, "run"] => Self::Record("command run", id),
             ["balance", "request"] => Self::Record("rebalancing", "request"),
             ["settings", "adopted", _, unit] => Self::Record("adoption of", unit),

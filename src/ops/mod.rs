@@ -4,6 +4,7 @@
 //! - [`Plan`] changes units, and [`folder`] derives such changes from a folder of unit files.
 //! - [`MachineChange`] changes a machine's settings, and [`removal`] deletes what a lost machine has left.
 //! - [`adoption`], [`budget`] and [`run`] change adopted units, disruption budgets and `muster run` commands.
+//! - [`notify`] and [`expectation`] change notification channels, mutes and expected heartbeats.
 //! - [`UpdateChange`] pauses and resumes rolling updates, and [`reboot`] requests and cancels reboots.
 //! - [`secret`] sets secrets and updates their units.
 //! - [`preview`] runs the scheduler's planner on a changed copy of the cluster state.
@@ -13,9 +14,11 @@ pub mod budget;
 mod conditions;
 pub mod erasure;
 mod error;
+pub mod expectation;
 pub mod folder;
 pub mod heartbeat;
 pub mod machine;
+pub mod notify;
 pub mod patch;
 pub mod preview;
 pub mod reboot;

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use url::Url;
 
 use super::host::LocalMachine;
-use super::services::{DAEMON_UNITS, LocalServices, STORE_UNIT};
+use super::services::{DAEMON_UNITS, LocalServices, NOTIFY_UNIT, STORE_UNIT};
 use super::{Progress, SetupError, failed, parse_urls};
 use crate::agent::fencing::cluster_watchdog;
 use crate::agent::units::files::AgentFiles;
@@ -183,6 +183,7 @@ impl Departure {
         }
         if self.has_store {
             services.stop(STORE_UNIT).await?;
+            services.stop(NOTIFY_UNIT).await?;
             delete_data_dir()?;
         }
         for file in EnrollmentFile::ALL {

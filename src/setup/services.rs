@@ -9,6 +9,8 @@ use crate::systemd::{Bus, BusError, JobResult, Systemd, install, systemctl, syst
 use crate::util::error_chain::format_error_chain;
 
 pub const STORE_UNIT: &str = "muster-store.service";
+/// The store's unit starts this one, but does not stop it.
+pub const NOTIFY_UNIT: &str = "muster-notify.service";
 
 /// Services that run on every machine.
 pub const DAEMON_UNITS: [&str; 2] = ["muster-agent.service", "muster-rebootd.service"];

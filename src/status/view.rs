@@ -12,19 +12,29 @@ use crate::model::lookup::{self, KnownMachine};
 use crate::model::records::adoption::{ADOPTED_UNITS_DIR, AdoptedUnit};
 use crate::model::records::budget::BUDGETS_DIR;
 use crate::model::records::certificate::ADMISSIONS_DIR;
+use crate::model::records::expectation::EXPECTED_DIR;
 use crate::model::records::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
+use crate::model::records::notify::NOTIFY_DIR;
 use crate::model::records::unit::{PartitionPolicy, PlacementRecord, UnitRecord, UnitState};
 use crate::model::records::update::UpdateProgress;
 use crate::model::{
-    ASSIGNMENTS_DIR, CERTIFICATES_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR,
-    REFUSED_MACHINES_DIR, REVOCATIONS_DIR, UNITS_DIR, timer_services,
+    ASSIGNMENTS_DIR, CERTIFICATES_DIR, HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR,
+    REBOOT_DIR, REFUSED_MACHINES_DIR, REVOCATIONS_DIR, UNITS_DIR, timer_services,
 };
 
 /// Every directory whose records count for the cluster's health. The results of runs and the package lists of patch
 /// rollouts are too large to read for every status.
 pub const ALL_RECORDS: Directories<'static> = Directories {
     required: &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR],
-    optional: &[REFUSED_MACHINES_DIR, CERTIFICATES_DIR, BUDGETS_DIR, REBOOT_DIR],
+    optional: &[
+        REFUSED_MACHINES_DIR,
+        CERTIFICATES_DIR,
+        BUDGETS_DIR,
+        REBOOT_DIR,
+        HEARTBEATS_DIR,
+        EXPECTED_DIR,
+        NOTIFY_DIR,
+    ],
 };
 
 /// The cluster's units and machines. Invalid records are only in `snapshot` and `parse_errors`.

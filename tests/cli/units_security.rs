@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Maximum score of each unit from `systemd-analyze security` (systemd 252), in tenths: 0 is safe, 100 is unsafe.
-const MAX_EXPOSURE: [(&str, u32); 9] = [
+const MAX_EXPOSURE: [(&str, u32); 10] = [
     ("muster-guard-end.service", 12),
     ("muster-guard.service", 16),
     ("muster-store.service", 14),
@@ -15,6 +15,7 @@ const MAX_EXPOSURE: [(&str, u32); 9] = [
     ("muster-rebootd.service", 17),
     ("muster-heartbeat@.service", 13),
     ("muster-dns.service", 13),
+    ("muster-notify.service", 13),
     ("muster-watchdog.service", 20),
 ];
 

@@ -15,6 +15,7 @@ pub mod machines;
 pub mod network;
 pub mod ports;
 pub mod reboot;
+pub mod receiver;
 pub mod relay;
 pub mod seeded_rng;
 pub mod store;

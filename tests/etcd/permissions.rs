@@ -184,6 +184,9 @@ impl Round {
             );
             // The test reads failures from the log.
             let _ = beat.beat().await;
+            let _ = beat.report_result(0).await;
+            // Read the mutes, as `muster notify watch` does.
+            let _ = client.read_tree("/muster/notify").await;
             let since = serde_json::from_str("\"2026-01-31T12:00:00Z\"").expect("a time");
             let note = RefusedMachineRecord {
                 hostname: "m3".into(),
@@ -237,6 +240,8 @@ impl Round {
             .await
             .expect("a lease");
         root.put(REBALANCE_REQUEST_KEY, &put("{}".into())).await.expect("a request");
+        let expected = r#"{"every_seconds":600,"grace_seconds":0,"min":1,"since":"2026-01-31T12:00:00Z"}"#;
+        root.put("/muster/expected/web", &put(expected.into())).await.expect("an expectation");
         // A stale reboot slot, which the scheduler releases.
         let slot = r#"{"what":"x.service","by":"reboot","machine":"m9","since":"2026-01-31T12:00:00Z","reason":"test"}"#;
         let budget = format!(r#"{{"units":["x"],"max_unavailable":1,"holders":[{slot}]}}"#);

@@ -38,6 +38,7 @@ mod jobs;
 mod locks;
 mod logs;
 mod monitoring;
+mod notify;
 mod package;
 mod patching;
 mod placement;

@@ -32,6 +32,7 @@ mod listings;
 mod lost_data_directory;
 mod members;
 mod metrics;
+mod notify;
 mod permissions;
 mod scale;
 mod secrets;

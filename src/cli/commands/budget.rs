@@ -3,13 +3,12 @@
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::cli::arguments::expand_all_braces;
+use crate::cli::arguments::parse_unit_patterns;
 use crate::cli::terminal::table;
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::clock::wall_time;
 use crate::cluster::MachineLookup;
-use crate::model::options::UnitPatterns;
 use crate::model::records::budget::{BudgetSlot, DisruptionCause, MaxUnavailable};
 use crate::ops;
 use crate::ops::machine::parse_metadata_pair;
@@ -83,21 +82,6 @@ async fn set_budget(client: &Client, args: SetBudgetArgs) -> Result<(), Failure>
         );
     }
     Ok(())
-}
-
-fn parse_unit_patterns(units: &[String]) -> Result<Vec<String>, Failure> {
-    // The `.service` suffix is optional, as in unit names.
-    let with_suffix =
-        |text: &String| if text.contains('.') { text.clone() } else { format!("{text}.service") };
-    let is_pattern = |text: &&String| {
-        !text.is_empty() && !text.contains('/') && !UnitPatterns::new(std::slice::from_ref(text)).is_empty()
-    };
-    if let Some(invalid) = units.iter().find(|text| !is_pattern(text)) {
-        return Err(Failure::usage(format!(
-            "invalid unit pattern \"{invalid}\": expected a unit name or a pattern such as 'db@*'"
-        )));
-    }
-    Ok(expand_all_braces(units)?.iter().map(with_suffix).collect())
 }
 
 async fn list_budgets(client: &Client, output: Format) -> Result<(), Failure> {

@@ -13,6 +13,7 @@ pub(super) mod kv;
 pub(super) mod lock;
 pub(super) mod machine;
 pub(super) mod member;
+pub(super) mod notify;
 pub(super) mod patch;
 pub(super) mod reboot;
 pub(super) mod restore;

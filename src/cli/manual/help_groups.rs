@@ -6,8 +6,8 @@ const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     (
         "Cluster",
         &[
-            "init", "join", "leave", "status", "ui", "timeline", "why", "doctor", "config", "token", "cert",
-            "install",
+            "init", "join", "leave", "status", "ui", "timeline", "why", "notify", "doctor", "config",
+            "token", "cert", "install",
         ],
     ),
     ("Units and machines", &["unit", "apply", "secret", "machine", "heartbeat", "wait", "run", "ssh"]),

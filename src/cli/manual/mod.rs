@@ -34,7 +34,7 @@ const RUN_DOC: &str = include_str!("../../../contrib/doc/run.md");
 
 /// Documentation to append to the manual pages of commands. Each entry has a command name, a Markdown document and the
 /// headings of the sections to include. An empty list includes the whole document.
-const COMMAND_PAGE_APPENDICES: [(&str, &str, &[&str]); 8] = [
+const COMMAND_PAGE_APPENDICES: [(&str, &str, &[&str]); 9] = [
     (
         "agent",
         UNITS_DOC,
@@ -43,6 +43,7 @@ const COMMAND_PAGE_APPENDICES: [(&str, &str, &[&str]); 8] = [
     ("agent", SETTINGS_DOC, &["[agent]"]),
     ("budget", REBOOTS_DOC, &["Budgets"]),
     ("dns", SETTINGS_DOC, &["[dns]"]),
+    ("notify", include_str!("../../../contrib/doc/notifications.md"), &[]),
     ("rebootd", REBOOTS_DOC, &[]),
     ("rebootd", SETTINGS_DOC, &["[rebootd]", "[[rebootd.windows]]"]),
     ("run", RUN_DOC, &[]),

@@ -50,6 +50,7 @@ topics! {
     "metrics", "metrics";
     "moving", "moving";
     "network", "network";
+    "notifications", "notifications";
     "problems", "problems";
     "production", "production";
     "reboots", "reboots";

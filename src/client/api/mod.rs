@@ -19,3 +19,4 @@ pub mod probe;
 pub mod prometheus;
 pub mod record;
 mod secrets;
+pub mod webhook;

@@ -78,6 +78,17 @@ impl Client {
         Ok(self.read_value(key.path()).await?.map(|file| key.parse(&file)).transpose()?)
     }
 
+    /// Writes a record unconditionally, with a TTL in seconds.
+    pub async fn put_record<T: Serialize + DeserializeOwned>(
+        &self,
+        key: &Key<T>,
+        record: &T,
+        ttl: Option<u64>,
+    ) -> Result<(), ClientError> {
+        let value = Some(serde_json::to_string(record).expect("records have string keys"));
+        self.put(key.path(), &PutOptions { value, ttl, ..PutOptions::default() }).await.map(drop)
+    }
+
     /// Deletes a key, or with `recursive` a directory. Returns whether it existed.
     pub async fn delete_if_present(&self, key: &str, recursive: bool) -> Result<bool, ClientError> {
         match self.delete(key, &DeleteOptions { recursive, ..DeleteOptions::default() }).await {

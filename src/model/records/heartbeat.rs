@@ -113,7 +113,7 @@ impl HeartbeatName {
 
     /// Encodes the name as a key component. Percent-encodes a leading dot or underscore, and all bytes except letters,
     /// digits and `:-_.\@`.
-    fn to_key_component(&self) -> String {
+    pub(super) fn to_key_component(&self) -> String {
         let mut text = String::with_capacity(self.0.len());
         for (position, byte) in self.0.bytes().enumerate() {
             let is_plain = byte.is_ascii_alphanumeric() || b":-_.\\@".contains(&byte);
@@ -128,7 +128,7 @@ impl HeartbeatName {
     }
 
     /// Decodes a key component. Accepts only the exact output of `to_key_component`.
-    fn from_key_component(text: &str) -> Option<Self> {
+    pub(super) fn from_key_component(text: &str) -> Option<Self> {
         let mut bytes = Vec::with_capacity(text.len());
         let mut rest = text.as_bytes();
         while let Some((first, tail)) = rest.split_first() {
@@ -143,6 +143,12 @@ impl HeartbeatName {
         }
         let name: Self = String::from_utf8(bytes).ok()?.parse().ok()?;
         (name.to_key_component() == text).then_some(name)
+    }
+
+    /// Returns the name under which the heartbeat is expected: without `.service`, and without the `@` of a template.
+    pub fn canonical(&self) -> Self {
+        let short = self.0.strip_suffix(".service").unwrap_or(&self.0).trim_end_matches('@');
+        short.parse().unwrap_or_else(|_| self.clone())
     }
 
     /// Returns the name without `.service` and without the `@instance` part.

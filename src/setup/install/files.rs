@@ -21,7 +21,7 @@ macro_rules! embed {
 }
 
 /// Relative path and content of each installed file except the binary.
-const EMBEDDED_FILES: [(&str, &str); 16] = [
+const EMBEDDED_FILES: [(&str, &str); 17] = [
     embed!("usr/lib/muster/", "patch-drivers/apt"),
     embed!("usr/lib/muster/", "patch-drivers/dnf"),
     embed!("usr/lib/muster/", "run-patch-driver"),
@@ -31,6 +31,7 @@ const EMBEDDED_FILES: [(&str, &str); 16] = [
     embed!("usr/lib/systemd/system/", "muster-guard-end.service"),
     embed!("usr/lib/systemd/system/", "muster-guard.service"),
     embed!("usr/lib/systemd/system/", "muster-heartbeat@.service"),
+    embed!("usr/lib/systemd/system/", "muster-notify.service"),
     embed!("usr/lib/systemd/system/", "muster-rebootd.service"),
     embed!("usr/lib/systemd/system/", "muster-store-restart.service"),
     embed!("usr/lib/systemd/system/", "muster-store.service"),

@@ -5,6 +5,7 @@
 //! pure function of the cluster's records, the health of the store's members and the time.
 
 mod machines;
+mod monitoring;
 mod problem;
 mod reboots;
 mod store;
@@ -57,6 +58,7 @@ pub fn cluster_problems(sources: &ProblemSources<'_>, now: Timestamp) -> Vec<Pro
     let view = sources.view.unwrap_or(&unread);
     let mut problems = store::store_problems(sources.store, view, now);
     problems.extend(record_problems(view));
+    problems.extend(monitoring::heartbeat_problems(view).chain(monitoring::channel_problems(view)));
     problems.extend(machines::machine_problems(view, now));
     problems.extend(sources.reboots.iter().flat_map(|group| reboots::reboot_problems(group, view, now)));
     problems

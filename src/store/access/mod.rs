@@ -3,6 +3,7 @@
 pub(super) mod admission;
 pub mod audit;
 pub(super) mod passwords;
+mod ping;
 pub(super) mod secrets;
 
 use hyper::HeaderMap;

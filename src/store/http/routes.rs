@@ -7,15 +7,15 @@ use std::sync::Arc;
 
 use warp::filters::BoxedFilter;
 use warp::http::{HeaderMap, Method};
-use warp::path::FullPath;
+use warp::path::{FullPath, Tail};
 use warp::reply::Response;
 use warp::{Filter, Rejection};
 
 use super::body::BodyStream;
 use super::go_compat::path::percent_decode;
 use super::handlers::{
-    admin, admission, auth, backup, bulk_writes, discovery, info, journal, members, probes, rights, secrets,
-    statistics,
+    admin, admission, auth, backup, bulk_writes, discovery, info, journal, members, ping, probes, rights,
+    secrets, statistics,
 };
 use super::head::RequestHead;
 use super::origin::ClientConnectionInfo;
@@ -40,7 +40,9 @@ pub fn routes(
         .unify()
         .or(bulk_write_route(api))
         .unify();
-    let subtrees = muster_routes(api)
+    let subtrees = ping_route(api)
+        .or(muster_routes(api))
+        .unify()
         .or(auth_routes(api))
         .unify()
         .or(member_routes(api))
@@ -162,6 +164,15 @@ fn bulk_write_route(api: &Arc<HandlerContext>) -> RouteFilter {
         async |request: RoutedRequest, body| bulk_writes::handle(&request.api, request.head(), body).await;
     let handler = warp::post().and(extract_request(api)).and(warp::body::stream()).then(handler);
     warp::path!("muster" / "v1" / "writes").and(handler.or(method_not_allowed_filter("POST")).unify()).boxed()
+}
+
+/// Routes the ping URLs past the audit log, because their path is a secret. Link previews send GET, so it is refused.
+fn ping_route(api: &Arc<HandlerContext>) -> RouteFilter {
+    let handler = async |api: Arc<HandlerContext>, path: Tail| ping::handle(&api.store, path.as_str()).await;
+    let handler = warp::post().and(with_context(api)).and(warp::path::tail()).then(handler);
+    warp::path!("muster" / "v1" / "ping" / ..)
+        .and(handler.or(method_not_allowed_filter("POST")).unify())
+        .boxed()
 }
 
 /// Routes the endpoints below `/muster/v1`, which etcd does not have.

@@ -49,7 +49,7 @@ pub(super) fn run(
             .spawn()
             .map_err(|e| Failure::with_code(127, format!("cannot run {}: {e}", command[0].display())))?;
         let mut health = check_args.spawn_health_monitor(None, sender.interval());
-        let mut reporter = LoggingHeartbeatSender::new(sender.with_pid(child.id()));
+        let mut reporter = LoggingHeartbeatSender::new(sender.clone().with_pid(child.id()));
         let exited = CancellationToken::new();
         let mut sending = Box::pin(send_heartbeats(&mut reporter, &mut health, &exited));
         let (status, stop_requested) = tokio::select! {
@@ -63,6 +63,10 @@ pub(super) fn run(
         // Delete the heartbeat key only after an intended exit. After a failure, let it expire, so that watchers see
         // `lost`.
         let last_request = async {
+            let code = propagate_exit_status(status).err().map_or(0, |failure| failure.code);
+            if !stop_requested && let Err(error) = sender.report_result(code).await {
+                errln!("muster: {error}");
+            }
             if status.success() || stop_requested {
                 reporter.stop().await;
             } else {

@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 
+use super::expect;
 use crate::cli::terminal::{say, table};
 use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
@@ -14,7 +15,7 @@ use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Output formats for other programs: -o env, hosts, haproxy or prometheus (file-based service discovery).\n\n\
-     Exit status: 1 if NAME has no live heartbeat, except in those four formats."
+     Exit status: 1 if NAME is overdue or has failed, or is neither alive nor expected, except in those four formats."
 )]
 pub(super) struct Args {
     /// Filter by heartbeat name (.service is optional), template name or service name
@@ -23,28 +24,51 @@ pub(super) struct Args {
     /// Same as the NAME argument
     #[arg(long, value_name = "NAME", conflicts_with = "name")]
     service: Option<String>,
+    /// List only the expected heartbeats; -o json needs this to show them
+    #[arg(long)]
+    expected: bool,
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    if args.expected && context.service_format.is_some() {
+        return Err(Failure::usage("--expected supports only -o simple, extended and json"));
+    }
+    block_on(list(args, context))
+}
+
+async fn list(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
     let name = args.name.or(args.service);
-    let listing = block_on(async { list_heartbeats(&client, name.as_deref()).await.map_err(Failure::from) })?;
-    let heartbeats = listing.heartbeats;
+    let heartbeats = list_heartbeats(&client, name.as_deref()).await?.heartbeats;
     if let Some(list_format) = context.service_format {
         let domain = DnsSettings::try_from(context.section::<DnsFragment>()?)?.domain;
         say::print_data(&export::render_services(&heartbeats, list_format, domain.trim_end_matches('.')))?;
         return Ok(());
     }
+    let expected = expect::read_statuses(&client, name.as_deref()).await?;
     match context.output {
-        Format::Json => jsonln!(serde_json::to_string(&heartbeats)?),
-        Format::Simple | Format::Extended => out!("{}", render_table(&heartbeats, wall_time())),
-    }
-    match name.filter(|_| heartbeats.is_empty()) {
-        Some(name) => {
-            Err(Failure::new(format!("no heartbeat of {name} is alive: it was lost, stopped or never sent")))
+        Format::Json if args.expected => {
+            jsonln!(serde_json::to_string(&Vec::from_iter(expected.iter().map(expect::to_json)))?)
         }
-        None => Ok(()),
+        Format::Json => jsonln!(serde_json::to_string(&heartbeats)?),
+        Format::Simple | Format::Extended => {
+            let shows_alive = !args.expected && (expected.is_empty() || !heartbeats.is_empty());
+            let alive = shows_alive.then(|| render_table(&heartbeats, wall_time()));
+            let expected =
+                (args.expected || !expected.is_empty()).then(|| expect::render_table(&expected, wall_time()));
+            out!("{}", Vec::from_iter(alive.into_iter().chain(expected)).join("\n"));
+        }
     }
+    let error = match name {
+        // The table says what is wrong.
+        Some(_) if expected.iter().any(|status| status.is_problem()) => String::new(),
+        Some(name) if expected.is_empty() && args.expected => format!("heartbeat {name} is not expected"),
+        Some(name) if expected.is_empty() && heartbeats.is_empty() => {
+            format!("no heartbeat of {name} is alive: it was lost, stopped or never sent")
+        }
+        _ => return Ok(()),
+    };
+    Err(Failure::new(error))
 }
 
 pub(in crate::cli) const COLUMNS: [&str; 8] =

@@ -1,6 +1,7 @@
 //! `muster heartbeat`.
 
 mod command;
+mod expect;
 mod ls;
 mod remove;
 mod render;
@@ -73,6 +74,7 @@ enum HeartbeatSubcommand {
         #[command(flatten)]
         beat: HeartbeatArgs,
     },
+    Expect(expect::Args),
     /// List current heartbeats
     Ls(ls::Args),
     /// Remove a heartbeat before its TTL ends
@@ -214,6 +216,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
             block_on(async {
                 tokio::spawn(address_tracker);
                 let outcome = sender.beat().await?;
+                sender.report_result(0).await?;
                 if outcome == HeartbeatOutcome::Created && !sender.has_address().await {
                     errln!(
                         "muster: heartbeat {name} has no address because this machine has no routable one; use --address"
@@ -222,6 +225,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
                 Ok(())
             })
         }
+        (Some(HeartbeatSubcommand::Expect(args)), _) => expect::run(args, context),
         (Some(HeartbeatSubcommand::Ls(args)), _) => ls::run(args, context),
         (Some(HeartbeatSubcommand::Rm(args)), _) => remove::run(&args, context),
         (Some(HeartbeatSubcommand::Render(args)), _) => render::run(args, context),
@@ -242,7 +246,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
         (None, None) => {
             if args.command.is_empty() {
                 return Err(Failure::usage(
-                    "expected --unit NAME, -- COMMAND, or a subcommand: beat, ls, rm, render, watch",
+                    "expected --unit NAME, -- COMMAND, or a subcommand: beat, expect, ls, rm, render, watch",
                 ));
             }
             let name = match args.name {

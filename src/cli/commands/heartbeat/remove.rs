@@ -10,7 +10,8 @@ use crate::model::records::heartbeat::{HeartbeatName, HeartbeatSource};
 use crate::ops;
 
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Watchers see the heartbeat as stopped. A sender that still runs creates it again.")]
+#[command(after_help = "Without --machine, this also ends `muster heartbeat expect` and revokes its URL. \
+                  Watchers see the heartbeat as stopped. A sender that still runs creates it again.")]
 pub(super) struct Args {
     /// Name of the heartbeat; .service is optional
     #[arg(value_name = "HEARTBEAT")]
@@ -24,8 +25,12 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let (client, name) = (Client::new(&context.client_settings()?)?, &args.name);
     block_on(async {
-        let heartbeats = select(&client, args).await?;
-        if heartbeats.is_empty() {
+        let mut heartbeats = select(&client, args).await?;
+        let was_expected = args.machine.is_none() && ops::expectation::remove(&client, name).await?;
+        if was_expected && context.output != Format::Json {
+            outln!("{name}: no longer expected");
+        }
+        if heartbeats.is_empty() && !was_expected {
             let place = args.machine.as_ref().map(|machine| format!(" on {machine}")).unwrap_or_default();
             return Err(Failure::new(format!(
                 "there is no heartbeat {name}{place}; run `muster heartbeat ls`"
@@ -33,6 +38,7 @@ pub(super) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         }
         let is_from_agent =
             |it: &&HeartbeatStatus| it.record.as_ref().is_some_and(|it| it.source == HeartbeatSource::Agent);
+        heartbeats.retain(|it| !was_expected || !is_from_agent(&it));
         if let Some(heartbeat) = heartbeats.iter().find(is_from_agent).filter(|it| it.hostname.is_some()) {
             return Err(Failure::new(format!(
                 "the agent of {} sends {name} for as long as the unit is healthy; stop the unit instead",
@@ -46,7 +52,7 @@ pub(super) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             }
         }
         if context.output == Format::Json {
-            jsonln!(json!({ "removed": heartbeats }));
+            jsonln!(json!({ "removed": heartbeats, "was_expected": was_expected }));
         }
         Ok(())
     })

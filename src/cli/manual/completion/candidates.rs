@@ -10,11 +10,14 @@ use clap_complete::engine::{ArgValueCompleter, CompletionCandidate, PathComplete
 
 use crate::cli::{Cli, Context, Failure, GlobalArgs, block_on};
 use crate::client::{Client, GetOptions};
+use crate::cluster::patch::child_names;
 use crate::cluster::{MachineLookup, Snapshot};
 use crate::heartbeat::list::list_heartbeats;
 use crate::ids::UnitName;
 use crate::model::records::adoption::{self, ADOPTED_UNITS_DIR};
 use crate::model::records::budget::BUDGETS_DIR;
+use crate::model::records::expectation::{EXPECTED_DIR, parse_expectation_key};
+use crate::model::records::notify::{CHANNELS_DIR, MUTES_DIR};
 use crate::model::records::secret::SECRETS_DIR;
 use crate::model::{self, UNITS_DIR};
 use crate::schedule::budget;
@@ -48,6 +51,8 @@ fn with_value_completer(argument: Arg, takes_files: bool) -> Arg {
         "ROLE" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_role_names)),
         "SECRET" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_secret_names)),
         "BUDGET" => ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_budget_names)),
+        "CHANNEL" => ArgValueCompleter::new(|word: &OsStr| complete_name_in(CHANNELS_DIR, word)),
+        "MUTE" => ArgValueCompleter::new(|word: &OsStr| complete_name_in(MUTES_DIR, word)),
         "HEARTBEAT" => {
             ArgValueCompleter::new(|word: &OsStr| complete_from_store(word, fetch_heartbeat_names))
         }
@@ -76,6 +81,12 @@ fn complete_unit_or_file(word: &OsStr) -> Vec<CompletionCandidate> {
     };
     let files = PathCompleter::any().filter(is_unit).complete(word);
     complete_from_store(word, fetch_unit_names).into_iter().chain(files).collect()
+}
+
+fn complete_name_in(directory: &str, word: &OsStr) -> Vec<CompletionCandidate> {
+    complete_from_store(word, async |client: &Client| {
+        Ok(Vec::from_iter(child_names(client, directory).await?.0))
+    })
 }
 
 fn complete_machine_or_unit(word: &OsStr) -> Vec<CompletionCandidate> {
@@ -124,7 +135,12 @@ async fn fetch_role_names(client: &Client) -> Result<Vec<String>, Failure> {
 
 async fn fetch_heartbeat_names(client: &Client) -> Result<Vec<String>, Failure> {
     let heartbeats = list_heartbeats(client, None).await?.heartbeats;
-    Ok(BTreeSet::from_iter(heartbeats.into_iter().map(|it| it.name.to_string())).into_iter().collect())
+    let expected = client.read_tree(EXPECTED_DIR).await.unwrap_or_default();
+    let expected = expected.files.keys().filter_map(|key| parse_expectation_key(key));
+    Ok(BTreeSet::from_iter(heartbeats.into_iter().map(|it| it.name).chain(expected))
+        .into_iter()
+        .map(String::from)
+        .collect())
 }
 
 async fn fetch_secret_names(client: &Client) -> Result<Vec<String>, Failure> {

@@ -12,6 +12,7 @@ pub mod keys;
 pub mod legacy_machines;
 pub mod members;
 pub mod params;
+pub mod ping;
 pub mod probes;
 pub mod rights;
 pub mod secrets;

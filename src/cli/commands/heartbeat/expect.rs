@@ -1,0 +1,121 @@
+//! `muster heartbeat expect`, and the expectations in `muster heartbeat ls`.
+
+use std::time::Duration;
+
+use clap::builder::RangedU64ValueParser;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::cli::terminal::table::{self, format_duration};
+use crate::cli::{Context, Failure, Format, block_on};
+use crate::client::Client;
+use crate::cluster::{Directories, Snapshot};
+use crate::heartbeat::expected::{ExpectationState, ExpectationStatus, expectation_statuses};
+use crate::model::records::expectation::EXPECTED_DIR;
+use crate::model::records::heartbeat::HeartbeatName;
+use crate::model::{HEARTBEATS_DIR, MACHINES_DIR};
+use crate::ops::expectation::{self, ExpectRequest};
+
+/// Make it a problem if a heartbeat does not arrive in time
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = "The clock starts now. `muster heartbeat beat NAME` satisfies the expectation, and so does a \
+                        heartbeat of that name that stays alive. `muster heartbeat rm NAME` ends it.\n\n\
+                        Example:\n  muster heartbeat expect nightly-dump --every 1day --grace 1h"
+)]
+pub(super) struct Args {
+    /// Name of the heartbeat; the name of a template covers its instances
+    name: HeartbeatName,
+    /// Time between two beats
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = humantime::parse_duration)]
+    every: Duration,
+    /// Time by which a beat may be late
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = humantime::parse_duration)]
+    grace: Duration,
+    /// Number of instances that must beat
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = RangedU64ValueParser::<usize>::new().range(1..=100_000))]
+    min: usize,
+    /// Print a new secret URL for a job outside the cluster, and revoke the earlier one
+    #[arg(long)]
+    url: bool,
+}
+
+pub(super) fn run(Args { name, every, grace, min, url }: Args, context: &Context) -> Result<(), Failure> {
+    let client = Client::new(&context.client_settings()?)?;
+    let request = ExpectRequest { every, grace, min, wants_url: url };
+    let urls = block_on(async { Ok(expectation::expect(&client, &name, &request).await?) })?;
+    let (name, every, grace) = (name.canonical(), every.as_secs(), grace.as_secs());
+    let count = if min > 1 { format!(" from {min} instances") } else { String::new() };
+    let summary = format!(
+        "{name}: expected every {}{count}, with a grace period of {}",
+        format_duration(every),
+        format_duration(grace)
+    );
+    match urls.first() {
+        url if context.output == Format::Json => {
+            let document = json!({"name": name, "every_seconds": every, "grace_seconds": grace, "min": min, "url": url, "urls": urls});
+            jsonln!(document.to_string());
+        }
+        Some(url) => {
+            errln!(
+                "{summary}\nThis URL is shown only once. It works at every member, and counts as one instance:"
+            );
+            outln!("{url}");
+            errln!("After the job, run: curl -fsS --retry 5 --cacert ca.crt -X POST \"$URL/$?\"");
+        }
+        None => outln!("{summary}"),
+    }
+    Ok(())
+}
+
+/// Returns the expectations that match `name`, if the user may read them.
+pub(super) async fn read_statuses(
+    client: &Client,
+    name: Option<&str>,
+) -> Result<Vec<ExpectationStatus>, Failure> {
+    let only_expectations = Directories { required: &[], optional: &[EXPECTED_DIR] };
+    if Snapshot::load_permitted(client, only_expectations).await?.expectations.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut statuses =
+        expectation_statuses(&Snapshot::load(client, &[EXPECTED_DIR, HEARTBEATS_DIR, MACHINES_DIR]).await?);
+    statuses.retain(|status| name.is_none_or(|name| status.name.matches_service(name)));
+    Ok(statuses)
+}
+
+pub(super) fn render_table(statuses: &[ExpectationStatus], now: Timestamp) -> String {
+    let row = |status: &ExpectationStatus| {
+        let (record, last) = (&status.expectation, status.last.as_ref().map(|(_, receipt)| receipt));
+        let state = match status.state {
+            ExpectationState::OnTime => "on time".into(),
+            ExpectationState::Waiting => "waiting".into(),
+            ExpectationState::Overdue => "overdue".into(),
+            ExpectationState::Failed => {
+                format!("failed (status {})", last.map_or(0, |receipt| receipt.status))
+            }
+        };
+        vec![
+            status.name.to_string(),
+            state,
+            format_duration(record.every_seconds.into()),
+            format_duration(record.grace_seconds.into()),
+            format!("{} of {}", status.instances, record.min),
+            if record.token_hash.is_some() { "yes" } else { "no" }.into(),
+            last.map(|receipt| format!("{} ago", format_duration(receipt.at.age_seconds(now))))
+                .unwrap_or_default(),
+        ]
+    };
+    table::render(
+        &["EXPECTED", "STATE", "EVERY", "GRACE", "INSTANCES", "URL", "LAST BEAT"],
+        &Vec::from_iter(statuses.iter().map(row)),
+    )
+}
+
+pub(super) fn to_json(status: &ExpectationStatus) -> Value {
+    let record = &status.expectation;
+    json!({
+        "name": status.name, "state": status.state, "instances": status.instances, "min": record.min,
+        "every_seconds": record.every_seconds, "grace_seconds": record.grace_seconds, "since": record.since,
+        "has_url": record.token_hash.is_some(), "last": status.last.as_ref().map(|(_, receipt)| receipt),
+    })
+}

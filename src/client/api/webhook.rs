@@ -1,0 +1,100 @@
+//! Posts to the receivers of notifications.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use reqwest::header::{CONTENT_LENGTH, RETRY_AFTER};
+use reqwest::{StatusCode, redirect};
+
+use crate::client::request::RequestFailure;
+use crate::clock::wall_time;
+use crate::config::ClientTls;
+use crate::model::records::notify::ChannelUrl;
+use crate::trust;
+
+pub const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WebhookRequest {
+    pub headers: Vec<(&'static str, String)>,
+    pub body: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WebhookError {
+    /// Names only the URL's host. The response's body is left out, because error pages often quote the path.
+    pub text: String,
+    /// The request will fail again until somebody changes the channel or the receiver.
+    pub is_permanent: bool,
+    pub retry_after_seconds: Option<u64>,
+}
+
+impl WebhookError {
+    pub fn temporary(text: String) -> Self {
+        Self { text, is_permanent: false, retry_after_seconds: None }
+    }
+
+    pub fn permanent(text: String) -> Self {
+        Self { is_permanent: true, ..Self::temporary(text) }
+    }
+}
+
+/// Sends one POST. Trusts the system's CAs, presents no certificate and follows no redirect.
+pub async fn post(url: &ChannelUrl, request: WebhookRequest) -> Result<(), WebhookError> {
+    let host = url.host();
+    let describe = |error: reqwest::Error| {
+        WebhookError::temporary(match error.is_timeout() {
+            true => format!("{host} did not answer within {WEBHOOK_TIMEOUT:?}"),
+            false => format!("{host}: {}", RequestFailure::from_http(error).text),
+        })
+    };
+    let tls = trust::TlsClient::new(&ClientTls::default())
+        .map_err(|error| WebhookError::permanent(error.to_string()))?;
+    let http = crate::client::http::builder(&tls, url.expose().scheme() == "https")
+        .user_agent(concat!("muster/", env!("CARGO_PKG_VERSION")))
+        .redirect(redirect::Policy::none())
+        .timeout(WEBHOOK_TIMEOUT);
+    // Some servers refuse an empty POST that does not state its length.
+    let mut post =
+        http.build().map_err(describe)?.post(url.expose().clone()).header(CONTENT_LENGTH, request.body.len());
+    for (name, value) in request.headers {
+        post = post.header(name, value);
+    }
+    let response = post.body(request.body).send().await.map_err(describe)?;
+    let status = response.status();
+    if status.is_success() {
+        return Ok(());
+    }
+    let advice = if status.is_redirection() { ", and redirects are not followed" } else { "" };
+    let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+    Err(WebhookError {
+        text: format!("{host} answered {status}{advice}"),
+        is_permanent: !status.is_server_error() && status != StatusCode::TOO_MANY_REQUESTS,
+        retry_after_seconds: retry_after.and_then(|text| parse_retry_after(text, wall_time())),
+    })
+}
+
+/// Parses seconds or a date (RFC 9110, section 10.2.3). Fractions of a second are rounded up.
+fn parse_retry_after(text: &str, now: Timestamp) -> Option<u64> {
+    match text.parse::<f64>() {
+        Ok(seconds) => Some(seconds.ceil() as u64),
+        Err(_) => {
+            (jiff::fmt::rfc2822::parse(text).ok()?.timestamp().as_second() - now.as_second()).try_into().ok()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date() {
+        let now = "2026-01-31T12:00:00Z".parse().unwrap();
+        let texts = ["120", "0.3", "Sat, 31 Jan 2026 12:01:30 GMT", "Sat, 31 Jan 2026 11:00:00 GMT", "soon"];
+        assert_eq!(
+            texts.map(|text| parse_retry_after(text, now)),
+            [Some(120), Some(1), Some(90), None, None]
+        );
+    }
+}

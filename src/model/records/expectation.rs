@@ -1,0 +1,154 @@
+//! Expected heartbeats, below `/muster/expected`.
+//!
+//! Each beat leaves a *receipt*: a key that expires after the period and the grace period. A heartbeat is overdue when
+//! too few receipts are left. TTLs run on the cluster clock, so neither a store outage nor a wrong wall clock counts.
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::heartbeat::HeartbeatName;
+use crate::ids::MachineId;
+use crate::model::{Key, RecordTime};
+use crate::util::text::to_hex;
+
+pub const EXPECTED_DIR: &str = "/muster/expected";
+/// The receipts lie below the expectations, so that one read sees both. No encoded name begins with a dot.
+pub const RECEIPTS_DIR: &str = "/muster/expected/.receipts";
+pub const PING_PATH: &str = "/muster/v1/ping";
+
+pub const TOKEN_RANDOM_BYTES: usize = 24;
+
+/// `/muster/expected/NAME`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expectation {
+    pub every_seconds: u32,
+    pub grace_seconds: u32,
+    /// Number of instances that must beat. The ping URL is one instance.
+    pub min: usize,
+    pub since: RecordTime,
+    /// SHA-256 of the ping URL's token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token_hash: Option<String>,
+}
+
+impl Expectation {
+    pub fn key(name: &HeartbeatName) -> Key<Self> {
+        Key::new(format!("{EXPECTED_DIR}/{}", name.to_key_component()))
+    }
+
+    pub fn receipt_ttl_seconds(&self) -> u64 {
+        u64::from(self.every_seconds) + u64::from(self.grace_seconds)
+    }
+}
+
+/// `/muster/expected/.receipts/NAME/SOURCE`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Receipt {
+    pub at: RecordTime,
+    /// Exit status of the job.
+    pub status: u8,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReceiptSource {
+    /// Stands for all instances. Written at creation, after a store outage, and while enough heartbeats stay alive.
+    Timer,
+    Url,
+    Machine(MachineId),
+}
+
+impl ReceiptSource {
+    pub fn key(&self, name: &HeartbeatName) -> String {
+        let source = match self {
+            Self::Timer => "@timer",
+            Self::Url => "@url",
+            Self::Machine(id) => id.as_str(),
+        };
+        format!("{}/{source}", receipts_dir(name))
+    }
+}
+
+pub fn receipts_dir(name: &HeartbeatName) -> String {
+    format!("{RECEIPTS_DIR}/{}", name.to_key_component())
+}
+
+pub fn parse_expectation_key(key: &str) -> Option<HeartbeatName> {
+    HeartbeatName::from_key_component(key.strip_prefix(EXPECTED_DIR)?.strip_prefix('/')?)
+}
+
+pub fn parse_receipt_key(key: &str) -> Option<(HeartbeatName, ReceiptSource)> {
+    let (name, source) = key.strip_prefix(RECEIPTS_DIR)?.strip_prefix('/')?.split_once('/')?;
+    let source = match source {
+        "@timer" => ReceiptSource::Timer,
+        "@url" => ReceiptSource::Url,
+        id => ReceiptSource::Machine(id.parse().ok()?),
+    };
+    Some((HeartbeatName::from_key_component(name)?, source))
+}
+
+/// Returns the token of a ping URL. The token includes the name, so that an anonymous request costs one lookup.
+pub fn ping_token(name: &HeartbeatName, random: &[u8; TOKEN_RANDOM_BYTES]) -> String {
+    URL_SAFE_NO_PAD.encode([random.as_slice(), name.as_str().as_bytes()].concat())
+}
+
+pub fn hash_ping_token(token: &str) -> String {
+    to_hex(&Sha256::digest(token))
+}
+
+/// A request to a ping URL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ping {
+    pub name: HeartbeatName,
+    pub token_hash: String,
+    pub status: u8,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PingRefusal {
+    #[error("unknown token; `muster heartbeat expect --url` prints a new URL")]
+    UnknownToken,
+    #[error("only an exit status from 0 to 255 may follow the token")]
+    InvalidStatus,
+    #[error("too many pings with different statuses; send at most one a second")]
+    TooFrequent,
+}
+
+impl Ping {
+    /// Parses `TOKEN` or `TOKEN/STATUS`.
+    pub fn parse(path: &str) -> Result<Self, PingRefusal> {
+        let (token, status) = path.split_once('/').unwrap_or((path, "0"));
+        let name = || {
+            let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
+            str::from_utf8(bytes.get(TOKEN_RANDOM_BYTES..)?).ok()?.parse().ok()
+        };
+        Ok(Self {
+            name: name().ok_or(PingRefusal::UnknownToken)?,
+            token_hash: hash_ping_token(token),
+            status: status.parse().map_err(|_| PingRefusal::InvalidStatus)?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_and_tokens_round_trip_for_any_name() {
+        for name in ["dump", ".receipts", "a/b ü", "_x"] {
+            let name: HeartbeatName = name.parse().unwrap();
+            assert_ne!(Expectation::key(&name).path(), RECEIPTS_DIR);
+            assert_eq!(parse_expectation_key(Expectation::key(&name).path()), Some(name.clone()));
+            for source in
+                [ReceiptSource::Timer, ReceiptSource::Url, ReceiptSource::Machine("url".parse().unwrap())]
+            {
+                assert_eq!(parse_expectation_key(&source.key(&name)), None);
+                assert_eq!(parse_receipt_key(&source.key(&name)), Some((name.clone(), source)));
+            }
+            let token = ping_token(&name, &[255; TOKEN_RANDOM_BYTES]);
+            assert_eq!(Ping::parse(&format!("{token}/3")).map(|it| (it.name, it.status)), Ok((name, 3)));
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Completes a message with causes from the store's journal, and with log lines.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use jiff::tz::TimeZone;
+use tokio::time::timeout;
+
+use super::ledger::Batch;
+use super::message::{Details, Message};
+use crate::client::{AgentClient, Client};
+use crate::clock::wall_time;
+use crate::config::ClientSettings;
+use crate::ids::{MachineId, UnitName};
+use crate::model::records::machine::MachineInfo;
+use crate::model::{CLUSTER_NAME_KEY, Key, machine_info_key};
+use crate::status::logs::{LogQuery, read_history};
+use crate::status::problems::{Problem, ProblemKind, ProblemSubject};
+use crate::timeline::{self, EventKind, ExplanationSubject, TimelineEvent, TimelineQuery};
+
+/// Time after which a message goes out without a detail.
+const DETAIL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limit on the causes, and on the logs, that are looked up for one message.
+const MAX_LOOKUPS: usize = 3;
+const MAX_MACHINE_EVENTS: usize = 5000;
+const MAX_NAMED_MACHINES: usize = 4;
+const LOG_LINES: u32 = 8;
+const MAX_DETAIL_BYTES: usize = 200;
+const MAX_CLUSTER_NAME_BYTES: usize = 64;
+pub(super) const DEFAULT_CLUSTER_NAME: &str = "muster";
+
+fn shorten(text: &str, max_bytes: usize) -> String {
+    text[..text.floor_char_boundary(max_bytes)].replace(char::is_control, " ")
+}
+
+/// Returns `None` if the store does not answer.
+pub(super) async fn read_cluster_name(client: &Client) -> Option<String> {
+    let tree = client.with_stale_reads().read_tree(CLUSTER_NAME_KEY).await.ok()?;
+    let name = tree.files.get(CLUSTER_NAME_KEY).map(|file| file.value.trim()).filter(|name| !name.is_empty());
+    Some(shorten(name.unwrap_or(DEFAULT_CLUSTER_NAME), MAX_CLUSTER_NAME_BYTES))
+}
+
+/// Builds the message for `batch`. Reads logs only if `log_access` is given.
+pub(super) async fn build_message(
+    client: &Client,
+    log_access: Option<&ClientSettings>,
+    batch: &Batch,
+    cluster: &str,
+) -> Message {
+    let open = batch.incidents.values().filter(|incident| incident.ended.is_none());
+    let mut problems: Vec<_> = open.filter_map(|incident| incident.topic.problem()).collect();
+    problems.sort_by_key(|problem| (problem.severity, problem.kind));
+    let has_history = |it: &&&Problem| {
+        it.kind == ProblemKind::MachineUnreachable || it.cause.is_none() && it.unit().is_some()
+    };
+    let notes = problems.iter().filter(has_history).take(MAX_LOOKUPS).map(|problem| async move {
+        let note = timeout(DETAIL_TIMEOUT, describe_cause(client, &problem.subject)).await.ok()??;
+        Some((problem.subject.clone(), note))
+    });
+    let copies = problems
+        .iter()
+        .filter(|it| it.cause.is_none())
+        .filter_map(|it| Some((log_access?, &it.id, it.unit()?, it.machine.as_ref()?)));
+    let logs = copies.take(MAX_LOOKUPS).map(|(settings, id, unit, machine)| async move {
+        let lines = timeout(DETAIL_TIMEOUT, read_log(client, settings, unit, machine)).await;
+        let lines = lines.unwrap_or_else(|_| Err("timed out".into()));
+        (
+            id.clone(),
+            lines.unwrap_or_else(|error| {
+                vec![shorten(&format!("cannot read the log: {error}"), MAX_DETAIL_BYTES)]
+            }),
+        )
+    });
+    let (notes, logs) = tokio::join!(join_all(notes), join_all(logs));
+    let details = Details { notes: notes.into_iter().flatten().collect(), logs: logs.into_iter().collect() };
+    Message::compose(batch, &details, cluster, &wall_time().to_zoned(TimeZone::system()))
+}
+
+/// Returns `None` if the journal has nothing to add, or the store keeps none.
+async fn describe_cause(client: &Client, subject: &ProblemSubject) -> Option<String> {
+    match subject {
+        ProblemSubject::Machine(id) => {
+            let query = TimelineQuery {
+                machine: Some(id.to_string()),
+                limit: Some(MAX_MACHINE_EVENTS),
+                ..Default::default()
+            };
+            describe_moves(&timeline::fetch(client, &query).await.ok()?.events, id)
+        }
+        ProblemSubject::Unit(unit) => {
+            let why = timeline::fetch_explanation(client, &ExplanationSubject::Unit(unit.to_string()))
+                .await
+                .ok()?;
+            // The first entry repeats the problem, and a start long ago explains nothing.
+            let cause = why.causes.iter().skip(1).next_back()?;
+            let is_telling = !matches!(
+                cause.kind,
+                EventKind::StartRequested | EventKind::UnitSubmitted | EventKind::JobTriggered
+            );
+            is_telling.then(|| format!("Before that, {}.", shorten(&cause.text, MAX_DETAIL_BYTES)))
+        }
+        _ => None,
+    }
+}
+
+/// Says where units have gone since a machine became unreachable.
+fn describe_moves(events: &[TimelineEvent], id: &MachineId) -> Option<String> {
+    let lost = events.iter().rposition(|event| event.kind == EventKind::MachineLost)?;
+    let moves = events[lost..]
+        .iter()
+        .filter(|it| it.kind == EventKind::UnitMoved && it.from_machine.as_deref() == Some(id.as_str()));
+    let moves: BTreeMap<_, _> = moves
+        .filter_map(|it| Some((it.unit.as_deref()?, it.hostname.as_deref().or(it.machine.as_deref())?)))
+        .collect();
+    let hosts = Vec::from_iter(moves.values().copied().collect::<BTreeSet<_>>());
+    let hosts = match hosts.split_last()? {
+        (only, []) => only.to_string(),
+        (last, others) if hosts.len() <= MAX_NAMED_MACHINES => format!("{} and {last}", others.join(", ")),
+        _ => format!("{} machines", hosts.len()),
+    };
+    let noun = if moves.len() == 1 { "unit" } else { "units" };
+    Some(format!("{} {noun} moved to {}.", moves.len(), shorten(&hosts, MAX_DETAIL_BYTES)))
+}
+
+async fn read_log(
+    client: &Client,
+    settings: &ClientSettings,
+    unit: &UnitName,
+    machine: &MachineId,
+) -> Result<Vec<String>, String> {
+    let info = client.read_record(&Key::<MachineInfo>::new(machine_info_key(machine))).await;
+    let info = info.map_err(|error| error.to_string())?.ok_or("the machine is unreachable")?.record;
+    let agents = AgentClient::new(settings, [(machine, &info)], None).map_err(|error| error.to_string())?;
+    let query = LogQuery { units: vec![unit.clone()], lines: Some(LOG_LINES), ..LogQuery::default() };
+    let mut lines = Vec::new();
+    let outcome = read_history(&agents, std::slice::from_ref(machine), &query, |entry| {
+        lines.extend((lines.len() < LOG_LINES as usize).then(|| shorten(&entry.message, MAX_DETAIL_BYTES)));
+        Ok::<_, String>(())
+    });
+    let error = outcome.await?.errors.into_values().next();
+    error.map_or(Ok(lines), Err)
+}

@@ -1,0 +1,73 @@
+//! Elects the sender. Every candidate polls the lease, which also tells it whether the store has a quorum.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
+use crate::enrollment::certificates::is_rejected_by_members;
+use crate::model::records::notify::NOTIFY_LEASE_KEY;
+
+pub(super) const LEASE_TTL: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct LeaseState {
+    /// Counted from the request, so that the holder stops before the key can expire.
+    held_until: Option<Instant>,
+    /// Start of the current series of requests that the store has not served.
+    pub unavailable_since: Option<Instant>,
+}
+
+impl LeaseState {
+    pub fn is_held(&self) -> bool {
+        self.held_until.is_some_and(|until| Instant::now() < until)
+    }
+}
+
+/// Acquires the lease whenever it is free and renews it. `value` must be unique to this process.
+pub(super) async fn maintain(client: Client, value: String, state: watch::Sender<LeaseState>) {
+    loop {
+        let (started, before) = (Instant::now(), *state.borrow());
+        state.send_replace(match acquire_or_renew(&client, &value).await {
+            Ok(is_held) => {
+                LeaseState { held_until: is_held.then_some(started + LEASE_TTL), unavailable_since: None }
+            }
+            // The client logs denials. A removed member must not report that the others have no quorum.
+            Err(error)
+                if error.is_conflict() || error.is_denied() || is_rejected_by_members(&client).await =>
+            {
+                LeaseState::default()
+            }
+            Err(_) => LeaseState { unavailable_since: before.unavailable_since.or(Some(started)), ..before },
+        });
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn acquire_or_renew(client: &Client, value: &str) -> Result<bool, ClientError> {
+    let write =
+        PutOptions { value: Some(value.into()), ttl: Some(LEASE_TTL.as_secs()), ..PutOptions::default() };
+    let options =
+        match client.get(NOTIFY_LEASE_KEY, &GetOptions::linearizable()).await.map(|response| response.node) {
+            Ok(node) if node.value.as_deref() == Some(value) => {
+                PutOptions { value: None, refresh: true, prev_index: Some(node.modified_index), ..write }
+            }
+            // A key without a TTL would block all senders for ever.
+            Ok(node) if node.expiration.is_none() && !node.dir => {
+                PutOptions { prev_index: Some(node.modified_index), ..write }
+            }
+            Ok(_) => return Ok(false),
+            Err(error) if error.is_not_found() => PutOptions { prev_exist: Some(false), ..write },
+            Err(error) => return Err(error),
+        };
+    client.put(NOTIFY_LEASE_KEY, &options).await.map(|_| true)
+}
+
+pub(super) async fn release(client: &Client, value: String) {
+    let options = DeleteOptions { prev_value: Some(value), ..DeleteOptions::default() };
+    if let Err(error) = client.delete(NOTIFY_LEASE_KEY, &options).await {
+        tracing::debug!(%error, "cannot release the sender's lease; it will expire");
+    }
+}

@@ -1,0 +1,224 @@
+//! The incidents, and what each channel has been told of them. Decides when a message is due and what it covers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::pacing::{Timing, has_elapsed};
+use crate::ids::UnitName;
+use crate::model::RecordTime;
+use crate::model::options::UnitPatterns;
+use crate::model::records::notify::{Channel, ChannelContent, ChannelFormat, ChannelName, Mute, MuteScope};
+use crate::status::problems::{Problem, ProblemSubject};
+use crate::util::text::to_hex;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Topic {
+    Problem(Problem),
+    /// The sentences for the start and the end of a rollout.
+    Rollout {
+        start: String,
+        end: String,
+    },
+}
+
+impl Topic {
+    pub fn problem(&self) -> Option<&Problem> {
+        if let Self::Problem(problem) = self { Some(problem) } else { None }
+    }
+
+    fn is_for(&self, name: &ChannelName, content: &ChannelContent) -> bool {
+        let Some(problem) = self.problem() else { return content.reboots };
+        problem.subject != ProblemSubject::Channel(name.to_string()) && matches_units(problem, &content.units)
+    }
+
+    fn is_within(&self, scope: &MuteScope) -> bool {
+        let Some(problem) = self.problem() else { return *scope == MuteScope::default() };
+        scope.machine.as_ref().is_none_or(|id| {
+            problem.machine.as_ref() == Some(id)
+                || *problem.first_cause() == ProblemSubject::Machine(id.clone())
+        }) && scope
+            .heartbeat
+            .as_ref()
+            .is_none_or(|name| problem.subject == ProblemSubject::Heartbeat(name.to_string()))
+            && matches_units(problem, &scope.units)
+    }
+}
+
+/// A template stands for its instances, and an expected heartbeat for the service of its name.
+fn matches_units(problem: &Problem, patterns: &[String]) -> bool {
+    if patterns.is_empty() {
+        return true;
+    }
+    let names: [Option<UnitName>; 2] = match &problem.subject {
+        ProblemSubject::Unit(unit) => [Some(unit.clone()), unit.template()],
+        ProblemSubject::Heartbeat(name) => {
+            [".service", "@.service"].map(|suffix| format!("{name}{suffix}").parse().ok())
+        }
+        _ => return false,
+    };
+    let patterns = UnitPatterns::new(patterns);
+    names.iter().flatten().any(|name| patterns.matches(name))
+}
+
+/// A problem that has lasted long enough, or a rollout. The ledger keeps it until all its channels know of its end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Incident {
+    #[serde(flatten)]
+    pub topic: Topic,
+    pub since: RecordTime,
+    pub ended: Option<RecordTime>,
+    /// The problem is gone, but not yet for long enough. No further channel is told of it.
+    #[serde(skip)]
+    pub is_recovering: bool,
+    /// The channels that the incident concerns, each with the time at which it was last reported there.
+    pub reported: BTreeMap<ChannelName, Option<RecordTime>>,
+}
+
+impl Incident {
+    fn is_muted(&self, mutes: &[Mute], now: RecordTime) -> bool {
+        mutes.iter().any(|mute| now < mute.until && self.topic.is_within(&mute.scope))
+    }
+
+    fn is_news_for(&self, name: &ChannelName) -> bool {
+        self.reported.get(name).is_some_and(|at| at.is_none() || self.ended.is_some())
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChannelProgress {
+    revision: u32,
+    last_message: Option<RecordTime>,
+    /// Time since which the channel has had news.
+    news_since: Option<RecordTime>,
+}
+
+/// `/muster/notify/sent`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ledger {
+    pub incidents: BTreeMap<String, Incident>,
+    channels: BTreeMap<ChannelName, ChannelProgress>,
+}
+
+/// The content of one message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Batch {
+    /// Depends only on the ledger, so that the next sender repeats an unrecorded message with the same id.
+    pub id: String,
+    pub channel: ChannelName,
+    pub incidents: BTreeMap<String, Incident>,
+    /// Number of open problems that the channel knows of, and that the message leaves out.
+    pub other_open: usize,
+}
+
+impl Ledger {
+    /// Assigns the open incidents to their channels, and drops those that no channel waits for.
+    pub fn route(&mut self, channels: &BTreeMap<ChannelName, Channel>, mutes: &[Mute], now: RecordTime) {
+        self.channels
+            .retain(|name, progress| channels.get(name).is_some_and(|it| it.revision == progress.revision));
+        let receivers = || channels.iter().filter(|(_, channel)| channel.format != ChannelFormat::Ping);
+        let mut with_news = BTreeSet::new();
+        for incident in self.incidents.values_mut() {
+            let is_muted = incident.is_muted(mutes, now);
+            incident
+                .reported
+                .retain(|name, at| self.channels.contains_key(name) && (at.is_some() || !is_muted));
+            for (name, channel) in receivers().filter(|_| !is_muted) {
+                if incident.ended.is_none()
+                    && !incident.is_recovering
+                    && incident.topic.is_for(name, &channel.content)
+                {
+                    incident.reported.entry(name.clone()).or_default();
+                }
+                with_news.extend(incident.is_news_for(name).then_some(name));
+            }
+        }
+        self.incidents.retain(|_, incident| incident.ended.is_none() || !incident.reported.is_empty());
+        for (name, channel) in receivers() {
+            let progress = self.channels.entry(name.clone()).or_default();
+            progress.revision = channel.revision;
+            progress.news_since = with_news.contains(name).then_some(progress.news_since.unwrap_or(now));
+        }
+    }
+
+    /// Returns the message that is due on a channel. Call [`Self::route`] first.
+    pub fn due_batch(
+        &self,
+        name: &ChannelName,
+        mutes: &[Mute],
+        now: RecordTime,
+        timing: &Timing,
+    ) -> Option<Batch> {
+        let progress = self.channels.get(name)?;
+        if progress.last_message.is_some_and(|last| !has_elapsed(last, timing.interval, now)) {
+            return None;
+        }
+        let concerned = self
+            .incidents
+            .iter()
+            .filter(|(_, it)| it.reported.contains_key(name) && !it.is_muted(mutes, now));
+        let (mut listed, mut known): (Vec<_>, Vec<_>) = concerned.partition(|(_, it)| it.is_news_for(name));
+        known.retain(|(_, incident)| incident.topic.problem().is_some());
+        if known.iter().any(|(_, it)| it.reported[name].is_some_and(|at| has_elapsed(at, timing.repeat, now)))
+        {
+            listed.append(&mut known);
+        } else if listed.is_empty() || !has_elapsed(progress.news_since?, timing.collect, now) {
+            return None;
+        }
+        let states: Vec<_> =
+            listed.iter().map(|(id, incident)| (id, incident.since, incident.ended)).collect();
+        let identity =
+            serde_json::json!([name, progress.revision, progress.last_message, states]).to_string();
+        Some(Batch {
+            id: to_hex(&Sha256::digest(identity)[..8]),
+            channel: name.clone(),
+            incidents: listed.into_iter().map(|(id, incident)| (id.clone(), incident.clone())).collect(),
+            other_open: known.len(),
+        })
+    }
+
+    /// Records that `batch` has arrived. An incident that has changed since then remains news.
+    pub fn record_delivery(&mut self, batch: &Batch, now: RecordTime) {
+        let Some(progress) = self.channels.get_mut(&batch.channel) else { return };
+        (progress.last_message, progress.news_since) = (Some(now), None);
+        for (id, sent) in &batch.incidents {
+            let Some(incident) = self.incidents.get_mut(id) else { continue };
+            match sent.ended {
+                Some(_) => incident.reported.remove(&batch.channel),
+                None => incident.reported.insert(batch.channel.clone(), Some(now)),
+            };
+        }
+    }
+
+    /// Returns the ledger with which a member reports a lost quorum by itself. The channels keep their pace.
+    pub fn without_incidents(&self) -> Self {
+        let paced = |progress: &ChannelProgress| ChannelProgress { news_since: None, ..progress.clone() };
+        let channels = self.channels.iter().map(|(name, progress)| (name.clone(), paced(progress))).collect();
+        Self { incidents: BTreeMap::new(), channels }
+    }
+
+    /// Takes over what a member has reported without a quorum, so that only one sender reports the end.
+    pub fn merge(&mut self, other: &Self) {
+        for (name, theirs) in &other.channels {
+            let progress = self.channels.entry(name.clone()).or_insert_with(|| theirs.clone());
+            progress.last_message = progress.last_message.max(theirs.last_message);
+        }
+        for (id, theirs) in &other.incidents {
+            let incident = self.incidents.entry(id.clone()).or_insert_with(|| theirs.clone());
+            incident.ended = None;
+            for (name, at) in &theirs.reported {
+                let ours = incident.reported.entry(name.clone()).or_default();
+                *ours = (*ours).max(*at);
+            }
+        }
+    }
+
+    /// Returns whether the ledgers differ in more than wording. A text with a growing count is not worth a write.
+    pub fn differs_from(&self, other: &Self) -> bool {
+        let [ours, theirs] = [self, other]
+            .map(|ledger| ledger.incidents.iter().map(|(id, it)| (id, it.since, it.ended, &it.reported)));
+        self.channels != other.channels || ours.ne(theirs)
+    }
+}

@@ -1,0 +1,91 @@
+//! Reads the cluster's problems and rollouts.
+
+use std::collections::BTreeMap;
+
+use super::ledger::Topic;
+use super::tracker::{Observation, Presence, Sighting};
+use crate::client::Client;
+use crate::clock::wall_time;
+use crate::cluster::patch::PatchRecords;
+use crate::cluster::{RecordKey, Snapshot};
+use crate::heartbeat::expected::{ExpectationStatus, expectation_statuses};
+use crate::model::REBOOT_DIR;
+use crate::model::records::notify::Mute;
+use crate::model::records::reboot::{RebootGroup, RebootPhase, parse_group_from_key};
+use crate::status::report::ReportPart;
+use crate::status::report::live::StatusWatcher;
+
+pub(super) struct ClusterReading {
+    pub observation: Observation,
+    /// `None` if the records could not be read, as for `mutes`.
+    pub expectations: Option<Vec<ExpectationStatus>>,
+    pub mutes: Option<Vec<Mute>>,
+}
+
+/// Reads the problems. Reads the rollouts too with `wants_rollouts`, or if a channel reports them.
+pub(super) async fn read_cluster(
+    client: &Client,
+    watcher: &mut StatusWatcher<'_>,
+    wants_rollouts: bool,
+) -> ClusterReading {
+    let report = watcher.report().await;
+    let mut observation = Observation::of_problems(report.problems(wall_time()));
+    let ReportPart::Read(cluster) = &report.cluster else {
+        return ClusterReading { observation, expectations: None, mutes: None };
+    };
+    let snapshot = &cluster.view.snapshot;
+    if wants_rollouts || snapshot.channels.all_valid().any(|(_, channel)| channel.content.reboots) {
+        for (group, presence) in reboot_rollouts(snapshot) {
+            let [start, end] =
+                ["started", "ended"].map(|verb| format!("A reboot rollout has {verb} in group {group}"));
+            observation.sightings.push(Sighting {
+                id: format!("reboot-rollout/{group}"),
+                topic: Topic::Rollout { start, end },
+                presence,
+            });
+            observation.sightings.extend(patch_rollout(client, &group).await);
+        }
+    }
+    ClusterReading {
+        observation,
+        expectations: Some(expectation_statuses(snapshot)),
+        mutes: Some(mutes_of(snapshot)),
+    }
+}
+
+pub(super) fn mutes_of(snapshot: &Snapshot) -> Vec<Mute> {
+    snapshot.mutes.to_map().into_values().collect()
+}
+
+/// Lists all groups. A rollout lasts from the first machine's turn until no machine of the group waits.
+fn reboot_rollouts(snapshot: &Snapshot) -> BTreeMap<RebootGroup, Presence> {
+    let mut groups = BTreeMap::new();
+    for key in snapshot.keys_below(REBOOT_DIR) {
+        let Some(group) = parse_group_from_key(key) else { continue };
+        let presence = groups.entry(group).or_insert(Presence::Gone);
+        let Some(RecordKey::Reboot(id)) = RecordKey::parse(key) else { continue };
+        match snapshot.reboots.valid(&(id, key.clone())).filter(|record| record.patch.is_none()) {
+            Some(record) if record.phase >= RebootPhase::Draining => *presence = Presence::Present,
+            Some(_) if *presence == Presence::Gone => *presence = Presence::Suspended,
+            _ => {}
+        }
+    }
+    groups
+}
+
+/// Returns the group's latest patch rollout. Unreadable records are a problem of their own.
+async fn patch_rollout(client: &Client, group: &RebootGroup) -> Option<Sighting> {
+    let progress = PatchRecords::new(client, group).read_rollout().await.ok()?.current()?;
+    let number = progress.order.number;
+    let (presence, end) = match progress.is_active() {
+        true => (Presence::Present, format!("patch rollout {number} has ended")),
+        false => (Presence::Gone, progress.describe()),
+    };
+    let [start, end] =
+        [format!("patch rollout {number} has started"), end].map(|text| format!("In group {group}, {text}"));
+    Some(Sighting {
+        id: format!("patch-rollout/{group}/{number}"),
+        topic: Topic::Rollout { start, end },
+        presence,
+    })
+}

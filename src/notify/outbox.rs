@@ -1,0 +1,249 @@
+//! Makes the requests to the receivers: one at a time per channel, and each channel independently.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
+use std::path::Path;
+
+use tokio::task::JoinSet;
+
+use super::details::{DEFAULT_CLUSTER_NAME, build_message, read_cluster_name};
+use super::ledger::{Batch, Ledger};
+use super::message::Message;
+use super::pacing::{MIN_REQUEST_GAP_SECONDS, Timing, has_rested, may_attempt, record_attempt};
+use crate::client::webhook::{self, WebhookError, WebhookRequest};
+use crate::client::{Client, ClientError};
+use crate::cluster::Snapshot;
+use crate::config::ClientSettings;
+use crate::model::RecordTime;
+use crate::model::records::notify::{
+    Channel, ChannelFormat, ChannelName, ChannelUrl, DeliveryStatus, MAX_URL_BYTES, Mute, TestResult,
+};
+
+enum Payload {
+    Message(Batch),
+    Test(u32),
+    Ping,
+}
+
+pub(super) struct Attempt {
+    name: ChannelName,
+    revision: u32,
+    payload: Payload,
+    result: Result<(), WebhookError>,
+}
+
+struct ChannelState {
+    channel: Channel,
+    /// The URL from the secret, which stays in memory for the time without a quorum.
+    url: Option<ChannelUrl>,
+    status: DeliveryStatus,
+}
+
+pub(super) struct Outbox {
+    client: Client,
+    settings: ClientSettings,
+    timing: Timing,
+    hostname: String,
+    cluster: String,
+    channels: BTreeMap<ChannelName, ChannelState>,
+    requests: JoinSet<Attempt>,
+    busy: BTreeSet<ChannelName>,
+    /// Channels whose status has changed since it was stored.
+    unsaved: BTreeSet<ChannelName>,
+}
+
+impl Outbox {
+    pub fn new(client: &Client, settings: &ClientSettings, timing: Timing, hostname: &str) -> Self {
+        Self {
+            client: client.clone(),
+            settings: settings.clone(),
+            timing,
+            hostname: hostname.into(),
+            cluster: DEFAULT_CLUSTER_NAME.into(),
+            channels: BTreeMap::new(),
+            requests: JoinSet::new(),
+            busy: BTreeSet::new(),
+            unsaved: BTreeSet::new(),
+        }
+    }
+
+    /// Follows added, replaced and removed channels. Returns whether one is new.
+    pub fn set_channels(&mut self, channels: &BTreeMap<ChannelName, Channel>) -> bool {
+        self.channels
+            .retain(|name, state| channels.get(name).is_some_and(|it| it.revision == state.channel.revision));
+        let has_new = self.channels.len() < channels.len();
+        for (name, channel) in channels {
+            let status = DeliveryStatus { revision: channel.revision, ..DeliveryStatus::default() };
+            let state = self.channels.entry(name.clone()).or_insert(ChannelState {
+                channel: channel.clone(),
+                url: None,
+                status,
+            });
+            state.channel.test = channel.test;
+        }
+        has_new
+    }
+
+    /// Reads what this member needs to send without the store. A URL that stays missing fails its next request.
+    pub async fn prefetch(&mut self) {
+        let Some(cluster) = read_cluster_name(&self.client).await else { return };
+        self.cluster = cluster;
+        for (name, state) in
+            self.channels.iter_mut().filter(|(_, it)| it.url.is_none() && it.channel.url_file.is_none())
+        {
+            state.url = read_url(&self.client, name, &state.channel).await.ok();
+        }
+    }
+
+    /// Continues from the results that the previous sender has stored.
+    pub fn load_statuses(&mut self, records: &Snapshot) {
+        self.unsaved.clear();
+        for (name, state) in &mut self.channels {
+            let revision = state.channel.revision;
+            let stored = records.deliveries.valid(name).filter(|status| status.revision == revision);
+            state.status =
+                stored.cloned().unwrap_or(DeliveryStatus { revision, ..DeliveryStatus::default() });
+        }
+    }
+
+    pub async fn save_statuses(&mut self) -> Result<(), ClientError> {
+        for (name, state) in self.channels.iter().filter(|(name, _)| self.unsaved.contains(*name)) {
+            self.client.put_record(&name.delivery_key(), &state.status, None).await?;
+        }
+        self.unsaved.clear();
+        Ok(())
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.busy.is_empty()
+    }
+
+    pub fn send_messages(&mut self, ledger: &Ledger, mutes: &[Mute], now: RecordTime) {
+        let timing = self.timing;
+        self.send(|name, state| {
+            may_attempt(&state.status, now).then_some(())?;
+            ledger.due_batch(name, mutes, now, &timing.for_host(&state.channel.host)).map(Payload::Message)
+        });
+    }
+
+    /// Sends the requested tests, even during a backoff: a user has just repaired the receiver.
+    pub fn send_tests(&mut self, now: RecordTime) {
+        self.send(|_, ChannelState { channel, status, .. }| {
+            let id = channel.test.filter(|id| status.test.as_ref().is_none_or(|result| result.id != *id))?;
+            has_rested(status, MIN_REQUEST_GAP_SECONDS, now).then_some(Payload::Test(id))
+        });
+    }
+
+    /// Sends the due pings, unless messages cannot be delivered.
+    pub fn send_pings(&mut self, now: RecordTime) {
+        let is_ping = |state: &ChannelState| state.channel.format == ChannelFormat::Ping;
+        if self.channels.values().all(|state| is_ping(state) || state.status.retry.is_none()) {
+            let interval = self.timing.ping;
+            self.send(|_, state| {
+                // Healthchecks may drop more than five pings a minute.
+                let rest = if state.status.retry.is_some() { interval / 4 } else { interval };
+                (is_ping(state) && may_attempt(&state.status, now) && has_rested(&state.status, rest, now))
+                    .then_some(Payload::Ping)
+            });
+        }
+    }
+
+    fn send(&mut self, choose: impl Fn(&ChannelName, &ChannelState) -> Option<Payload>) {
+        for (name, state) in &self.channels {
+            if self.busy.contains(name) {
+                continue;
+            }
+            let Some(payload) = choose(name, state) else { continue };
+            self.busy.insert(name.clone());
+            let (name, channel, url) = (name.clone(), state.channel.clone(), state.url.clone());
+            let (client, cluster, hostname) =
+                (self.client.clone(), self.cluster.clone(), self.hostname.clone());
+            let log_access = channel.content.logs.then(|| self.settings.clone());
+            self.requests.spawn_local(async move {
+                let request = match &payload {
+                    Payload::Message(batch) => build_message(&client, log_access.as_ref(), batch, &cluster)
+                        .await
+                        .to_request(channel.format),
+                    Payload::Test(id) => {
+                        let cluster = read_cluster_name(&client).await.unwrap_or(cluster);
+                        Message::test(*id, &cluster, &hostname).to_request(channel.format)
+                    }
+                    Payload::Ping => WebhookRequest::default(),
+                };
+                let url =
+                    if let Some(url) = url { Ok(url) } else { read_url(&client, &name, &channel).await };
+                let result = match url {
+                    Ok(url) => webhook::post(&url, request).await,
+                    Err(error) => {
+                        Err(WebhookError { text: format!("on {hostname}: {}", error.text), ..error })
+                    }
+                };
+                Attempt { name, revision: channel.revision, payload, result }
+            });
+        }
+    }
+
+    /// Waits until a request ends. Returns `None` if none is running. Cancel-safe.
+    pub async fn next_attempt(&mut self) -> Option<Attempt> {
+        Some(self.requests.join_next().await?.expect("a request's task has panicked"))
+    }
+
+    /// Records the result of a request, and returns the message if one has arrived.
+    pub fn finish(
+        &mut self,
+        Attempt { name, revision, payload, result }: Attempt,
+        now: RecordTime,
+    ) -> Option<Batch> {
+        self.busy.remove(&name);
+        let status =
+            &mut self.channels.get_mut(&name).filter(|state| state.channel.revision == revision)?.status;
+        self.unsaved.insert(name.clone());
+        let retry_before = status.retry;
+        record_attempt(status, &result, now, &self.timing);
+        if let Err(error) = &result {
+            tracing::warn!(channel = %name, error = error.text, "cannot deliver a notification");
+        }
+        match payload {
+            Payload::Message(batch) if result.is_ok() => {
+                tracing::info!(channel = %name, id = batch.id, "delivered a notification");
+                return Some(batch);
+            }
+            Payload::Test(id) => {
+                // A test is not retried, so its temporary failure would stop the pings until the next message.
+                if result.as_ref().is_err_and(|error| !error.is_permanent) {
+                    status.retry = retry_before;
+                }
+                status.test = Some(TestResult { id, error: result.err().map(|error| error.text) });
+            }
+            Payload::Message(_) | Payload::Ping => {}
+        }
+        None
+    }
+}
+
+async fn read_url(
+    client: &Client,
+    name: &ChannelName,
+    channel: &Channel,
+) -> Result<ChannelUrl, WebhookError> {
+    if let Some(path) = &channel.url_file {
+        return read_url_file(path).map_err(WebhookError::permanent);
+    }
+    match client.secret_value_without_quorum(&name.secret_name(), channel.secret_version).await {
+        Ok(value) => ChannelUrl::parse(&value.0).map_err(WebhookError::permanent),
+        Err(error) => Err(WebhookError::temporary(format!("cannot read the URL: {error}"))),
+    }
+}
+
+pub fn read_url_file(path: &Path) -> Result<ChannelUrl, String> {
+    let read = || {
+        // Opening a pipe would block the sender.
+        if !path.metadata()?.is_file() {
+            return Err(std::io::Error::other("not a regular file"));
+        }
+        let mut bytes = Vec::new();
+        std::fs::File::open(path)?.take(MAX_URL_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+        ChannelUrl::parse(&bytes).map_err(std::io::Error::other)
+    };
+    read().map_err(|error| format!("cannot read a URL from {}: {error}", path.display()))
+}

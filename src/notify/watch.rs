@@ -1,0 +1,79 @@
+//! Hands messages to a local receiver, as `muster notify watch` does. It writes nothing to the store.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+
+use tokio::time::sleep;
+
+use super::details::{DEFAULT_CLUSTER_NAME, build_message, read_cluster_name};
+use super::ledger::Ledger;
+use super::message::Message;
+use super::observe::read_cluster;
+use super::pacing::{Timing, may_attempt, record_attempt};
+use super::tracker::Tracker;
+use crate::client::webhook::WebhookError;
+use crate::client::{Client, ClientError};
+use crate::clock::wall_time;
+use crate::cluster::Snapshot;
+use crate::config::ClientSettings;
+use crate::model::RecordTime;
+use crate::model::records::expectation::EXPECTED_DIR;
+use crate::model::records::notify::{Channel, ChannelContent, ChannelName, DeliveryStatus, NOTIFY_DIR};
+use crate::model::records::reboot::RebootGroup;
+use crate::status::report::live::StatusWatcher;
+
+/// Calls `deliver` with each message that a channel with `content` would get, and retries if it returns false.
+pub async fn watch<E: From<ClientError>>(
+    settings: &ClientSettings,
+    content: ChannelContent,
+    timing: Timing,
+    deliver: impl AsyncFn(&Message) -> Result<bool, E>,
+) -> Result<Infallible, E> {
+    let client = Client::new(settings)?;
+    let _endpoint_refresh = client.spawn_endpoint_refresh();
+    // Without these rights, mutes and expected heartbeats would be ignored silently.
+    if let Some(denial) =
+        Snapshot::load(&client, &[NOTIFY_DIR, EXPECTED_DIR]).await.err().filter(ClientError::is_denied)
+    {
+        return Err(denial.into());
+    }
+    let name: ChannelName = "muster-notify-watch".parse().expect("a valid name");
+    let channels =
+        BTreeMap::from([(name.clone(), Channel { content: content.clone(), ..Channel::default() })]);
+    let (ledger, mutes) = (RefCell::new(Ledger::default()), RefCell::new(Vec::new()));
+    let (now, group) = (|| RecordTime::new(wall_time()), RebootGroup::default());
+    let observe = async {
+        let (mut watcher, mut tracker) =
+            (StatusWatcher::open(&client, &group, false).await, Tracker::default());
+        loop {
+            let reading = read_cluster(&client, &mut watcher, content.reboots).await;
+            if let Some(current) = reading.mutes {
+                mutes.replace(current);
+            }
+            tracker.observe(&mut ledger.borrow_mut(), &reading.observation, now(), &timing);
+            ledger.borrow_mut().route(&channels, &mutes.borrow(), now());
+            sleep(timing.poll_interval()).await;
+        }
+    };
+    let send = async {
+        let mut cluster = read_cluster_name(&client).await.unwrap_or_else(|| DEFAULT_CLUSTER_NAME.into());
+        let mut status = DeliveryStatus::default();
+        loop {
+            sleep(timing.poll_interval()).await;
+            let batch = ledger.borrow().due_batch(&name, &mutes.borrow(), now(), &timing);
+            let Some(batch) = batch.filter(|_| may_attempt(&status, now())) else { continue };
+            cluster = read_cluster_name(&client).await.unwrap_or(cluster);
+            let message = build_message(&client, content.logs.then_some(settings), &batch, &cluster).await;
+            let result = deliver(&message).await?.then_some(()).ok_or(WebhookError::temporary(String::new()));
+            if result.is_ok() {
+                ledger.borrow_mut().record_delivery(&batch, now());
+            }
+            record_attempt(&mut status, &result, now(), &timing);
+        }
+    };
+    tokio::select! {
+        never = observe => never,
+        failed = send => failed,
+    }
+}

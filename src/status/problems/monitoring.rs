@@ -1,0 +1,56 @@
+//! Problems of expected heartbeats and of notification channels.
+
+use super::machines::host_name;
+use super::problem::{Problem, ProblemKind, ProblemSubject};
+use crate::heartbeat::expected::{ExpectationState, ExpectationStatus, expectation_statuses};
+use crate::model::records::expectation::ReceiptSource;
+use crate::status::duration::format_duration;
+use crate::status::invalid_records::shell_word;
+use crate::status::view::ClusterView;
+
+pub(super) fn heartbeat_problems(view: &ClusterView) -> impl Iterator<Item = Problem> {
+    let statuses = expectation_statuses(&view.snapshot).into_iter();
+    statuses.filter(ExpectationStatus::is_problem).map(|status| heartbeat_problem(view, status))
+}
+
+fn heartbeat_problem(view: &ClusterView, status: ExpectationStatus) -> Problem {
+    let ExpectationStatus { name, expectation, instances, state, last, .. } = status;
+    let problem = |kind, text: String| {
+        let (subject, command) = (
+            ProblemSubject::Heartbeat(name.to_string()),
+            format!("muster heartbeat ls {}", shell_word(name.as_str())),
+        );
+        Problem::new(format!("heartbeat/{name}"), kind, subject, format!("heartbeat {name} {text}"), command)
+    };
+    if let Some((source, receipt)) = last.filter(|_| state == ExpectationState::Failed) {
+        let machine = if let ReceiptSource::Machine(id) = source { Some(id) } else { None };
+        let place = machine.as_ref().map(|id| format!(" on {}", host_name(view, id))).unwrap_or_default();
+        let text = format!("failed{place}: exit status {}", receipt.status);
+        return Problem { machine, since: Some(receipt.at), ..problem(ProblemKind::HeartbeatFailed, text) };
+    }
+    let beats = match instances {
+        0 => "no beat".into(),
+        _ => format!("beats from only {instances} of {} instances", expectation.min),
+    };
+    let [period, every] =
+        [expectation.receipt_ttl_seconds(), expectation.every_seconds.into()].map(format_duration);
+    problem(
+        ProblemKind::HeartbeatOverdue,
+        format!("is overdue: {beats} within {period}, expected every {every}"),
+    )
+}
+
+pub(super) fn channel_problems(view: &ClusterView) -> impl Iterator<Item = Problem> {
+    view.snapshot.channels.all_valid().filter_map(|(name, channel)| {
+        let status =
+            view.snapshot.deliveries.valid(name).filter(|status| status.revision == channel.revision)?;
+        let since = Some(status.retry.filter(|retry| retry.is_problem)?.failing_since);
+        let text = format!("notification channel {name} is failing: {}", status.last_error.as_ref()?.text);
+        let (subject, command) =
+            (ProblemSubject::Channel(name.to_string()), format!("muster notify test {name}"));
+        Some(Problem {
+            since,
+            ..Problem::new(format!("channel/{name}"), ProblemKind::ChannelFailing, subject, text, command)
+        })
+    })
+}

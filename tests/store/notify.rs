@@ -1,0 +1,256 @@
+//! Notifications and expected heartbeats, with real stores and senders on loopback.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use crate::common::daemon::Daemon;
+use crate::common::etcd::Etcd;
+use crate::common::receiver::{NO_ANSWER, Receiver, URL_MARKER};
+use crate::common::store::Cluster;
+use crate::common::{TIMEOUT, http, wait_for};
+
+struct Fixture {
+    directory: tempfile::TempDir,
+    endpoints: String,
+    api: &'static str,
+    receiver: Receiver,
+}
+
+impl Fixture {
+    fn new(endpoints: String, api: &'static str) -> Self {
+        Self {
+            directory: tempfile::tempdir().expect("a directory"),
+            endpoints,
+            api,
+            receiver: Receiver::start("127.0.0.1"),
+        }
+    }
+
+    fn with_store(members: usize) -> (Self, Cluster) {
+        let mut fixture = Self::new(String::new(), "2");
+        fixture.ok("umask 077; head -c 32 /dev/urandom | base64 >key");
+        let key = fixture.directory.path().join("key").display().to_string();
+        let cluster = Cluster::start(members, &["--secret-key-file", &key]);
+        fixture.endpoints = Vec::from_iter(cluster.nodes.iter().map(|node| node.url())).join(",");
+        (fixture, cluster)
+    }
+
+    /// Returns a shell command in which `$M` is the program.
+    fn command(&self, script: &str) -> Command {
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).current_dir(&self.directory).envs([
+            ("M", env!("CARGO_BIN_EXE_muster")),
+            ("MUSTER_ENDPOINTS", &self.endpoints),
+            ("MUSTER_CLIENT_API", self.api),
+            ("MUSTER_TEST_NOTIFY_SPEED", "30"),
+        ]);
+        command
+    }
+
+    fn run(&self, script: &str) -> (i32, String) {
+        let output = self.command(script).output().expect("a shell");
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(!text.contains(URL_MARKER), "{script}: {text}");
+        (output.status.code().expect("an exit status"), text)
+    }
+
+    #[track_caller]
+    fn expect(&self, script: &str, status: i32, part: &str) -> String {
+        let (actual, text) = self.run(script);
+        assert!(actual == status && text.contains(part), "{script}: status {actual}: {text}");
+        text
+    }
+
+    #[track_caller]
+    fn ok(&self, script: &str) -> String {
+        self.expect(script, 0, "")
+    }
+
+    #[track_caller]
+    fn wait_for_output(&self, script: &str, part: &str) {
+        wait_for(&format!("{part} from {script}"), TIMEOUT, || self.run(script).1.contains(part));
+    }
+
+    fn start(&self, arguments: &str) -> Daemon {
+        Daemon::start(
+            &mut self.command(&format!("exec $M notify {arguments}")),
+            &self.directory.path().join("log"),
+        )
+    }
+
+    fn add(&self, name: &str, format: &str) {
+        self.ok(&format!("echo {} | $M notify add {name} --format {format}", self.receiver.url(name)));
+    }
+
+    fn fail_job(&self, name: &str) {
+        self.ok(&format!("$M heartbeat expect {name} --every 1day"));
+        self.wait_for_output(
+            &format!("$M heartbeat --machine m1 --name {name} -- false; $M heartbeat ls {name}"),
+            "failed (status 1)",
+        );
+    }
+
+    /// Returns the state and id of each problem in a message to the channel `ops`.
+    #[track_caller]
+    fn problems(&self, number: usize) -> Vec<String> {
+        let message = self.receiver.request("ops", number).json();
+        let problems = message["problems"].as_array().expect("a list").iter();
+        problems.map(|it| format!("{} {}", it["state"], it["id"]).replace('"', "")).collect()
+    }
+}
+
+#[test]
+fn every_format_is_delivered_beside_a_hanging_receiver_and_no_url_is_shown() {
+    let (it, cluster) = Fixture::with_store(1);
+    let _sender = it.start("serve");
+    let url = it.receiver.url("bad");
+    it.expect(&format!("echo '\"{url}\"' | $M notify add bad"), 64, "quotes");
+    it.expect(&format!("echo x{url} | $M notify add bad"), 64, "https://");
+    it.expect(&format!("$M notify add bad {url}"), 64, "standard input");
+    it.expect("$M notify test bad", 1, "not found");
+    it.ok("$M kv set /muster/settings/cluster/name 'a&b'");
+    for format in ["json", "slack", "discord", "ntfy", "ping"] {
+        it.add(format, format);
+    }
+    assert!(it.receiver.request("ping", 2).head.contains("content-length: 0"));
+    it.receiver.answer("a-hang", NO_ANSWER);
+    it.add("a-hang", "json");
+    it.fail_job("dump");
+    let [hang, json, slack, discord, ntfy] =
+        ["a-hang", "json", "slack", "discord", "ntfy"].map(|name| it.receiver.request(name, 1));
+    assert_in_time!(slack.at < hang.at + Duration::from_secs(5));
+    assert_eq!([&json.json()["cluster"], &json.json()["state"]], ["a&b", "open"]);
+    assert!(slack.body.starts_with(r#"{"text":"[a&amp;b] heartbeat dump failed on m1: exit status 1"#));
+    assert!(discord.body.contains(r#""allowed_mentions":{"parse":[]}"#));
+    assert!(ntfy.head.contains("x-title: a&b: problem") && ntfy.body.starts_with("heartbeat dump"));
+    it.wait_for_output("$M notify ls", "127.0.0.1 did not answer");
+    it.ok("$M notify ls -o json; $M timeline; $M secret ls; cat log");
+    it.expect(&format!("grep -rls {URL_MARKER} {}", cluster.directory().display()), 1, "");
+    it.ok("$M notify rm slack");
+    assert!(!it.ok("$M notify ls; $M secret ls").contains("slack"));
+}
+
+#[test]
+fn a_rejecting_receiver_is_a_problem_elsewhere_and_stops_the_pings() {
+    let (it, _cluster) = Fixture::with_store(1);
+    let _sender = it.start("serve");
+    it.receiver.answer("moved", "307 Moved\r\nLocation: /target/");
+    it.add("moved", "json");
+    it.expect("$M notify test moved", 1, "redirects are not followed");
+    it.expect("$M status", 1, "notification channel moved is failing");
+    it.add("ping", "ping");
+    it.receiver.answer("ops", "429 Slow\r\nRetry-After: 7");
+    it.add("ops", "json");
+    let first = it.receiver.request("ops", 1);
+    it.receiver.answer("ops", "204 None");
+    assert_eq!(it.problems(2), ["open channel/moved"]);
+    assert!(it.receiver.request("ops", 2).at >= first.at + Duration::from_secs(7));
+    assert!(it.receiver.requests("ping").is_empty() && it.receiver.requests("target").is_empty());
+    it.receiver.answer("moved", "200 OK");
+    it.expect("$M notify test moved", 0, "delivered");
+    it.receiver.request("ping", 1);
+}
+
+#[test]
+fn a_new_sender_repeats_only_what_was_not_recorded() {
+    let (it, _cluster) = Fixture::with_store(1);
+    it.receiver.answer("ops", NO_ANSWER);
+    it.add("ops", "json");
+    it.expect("$M notify ls", 0, "no sender is active");
+    it.ok("$M notify mute --for 1h --heartbeat muted");
+    it.fail_job("muted");
+    it.fail_job("dump");
+    let crashing = it.start("serve");
+    let unrecorded = it.receiver.request("ops", 1).json();
+    drop(crashing);
+    let sent = it.receiver.requests("ops").len();
+    it.receiver.answer("ops", "200 OK");
+    let mut sender = it.start("serve");
+    assert_eq!(it.receiver.request("ops", sent + 1).json()["id"], unrecorded["id"]);
+    let _others = [it.start("serve"), it.start("serve")];
+    assert!(sender.terminate().success());
+    it.ok("$M notify mute --for 1s --heartbeat muted");
+    assert_eq!(it.problems(sent + 2), ["open heartbeat/muted"]);
+    it.ok("$M heartbeat beat dump --machine m1");
+    assert_eq!(it.problems(sent + 3), ["resolved heartbeat/dump"]);
+}
+
+#[test]
+fn a_sender_that_starts_without_a_quorum_reports_it_and_no_heartbeat_becomes_overdue() {
+    let (it, mut cluster) = Fixture::with_store(3);
+    it.add("ops", "json");
+    it.add("ping", "ping");
+    it.ok("$M heartbeat expect dump --every 5s --grace 35s");
+    let expected_at = Instant::now();
+    cluster.nodes[0].request("GET", "/v2/keys/?quorum=true", None);
+    cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
+    let _sender = it.start("serve");
+    assert_eq!(it.problems(1), ["open quorum"]);
+    wait_for("the grace period to pass", TIMEOUT, || expected_at.elapsed() > Duration::from_secs(41));
+    assert_eq!([it.receiver.requests("ops").len(), it.receiver.requests("ping").len()], [1, 0]);
+    cluster.nodes[1..].iter_mut().for_each(|node| node.launch());
+    it.wait_for_output("$M heartbeat ls dump", "waiting");
+    assert!(it.problems(2).contains(&"resolved quorum".to_string()));
+    it.receiver.request("ping", 1);
+}
+
+#[test]
+fn a_ping_url_works_at_every_member_and_only_its_hash_is_stored() {
+    let (it, cluster) = Fixture::with_store(3);
+    it.ok("$M heartbeat expect dump --every 1s --grace 0s");
+    it.wait_for_output("$M status", "heartbeat dump is overdue");
+    it.expect("$M heartbeat ls dump", 1, "overdue");
+    it.expect("$M heartbeat expect dump --every 0s", 64, "--every");
+    let new_token = || {
+        it.ok("$M heartbeat expect dump --every 1day --url 2>/dev/null | sed 's,.*/,,'").trim().to_string()
+    };
+    let (replaced, token) = (new_token(), new_token());
+    let urls = Vec::from_iter(cluster.nodes.iter().map(|node| node.url()));
+    let ping = |member: usize, method, path: &str| {
+        http::request(&urls[member], method, &format!("/muster/v1/ping/{path}"), None).unwrap().status
+    };
+    assert_eq!(
+        [ping(0, "GET", &token), ping(0, "POST", &replaced), ping(0, "POST", &format!("{token}/x"))],
+        [405, 404, 400]
+    );
+    it.expect("$M heartbeat ls dump", 0, "waiting");
+    let index = || cluster.nodes[0].request("GET", "/v2/keys/", None).index();
+    let (before, started) = (index(), Instant::now());
+    assert!((0..30).all(|count| ping(count % 3, "POST", &token) == 200));
+    assert_eq!(ping(1, "POST", &format!("{token}/3")), 200);
+    assert!(index() - before <= started.elapsed().as_secs() + 2);
+    it.expect("$M status", 1, "heartbeat dump failed: exit status 3");
+    assert_eq!(ping(2, "POST", &format!("{token}/0")), 200);
+    it.expect("$M heartbeat ls dump --expected -o json", 0, r#""state":"on_time""#);
+    it.expect(&format!("grep -rls -e {token} {}", cluster.directory().display()), 1, "");
+    it.expect("$M heartbeat rm dump", 0, "no longer expected");
+    assert_eq!(ping(0, "POST", &token), 404);
+}
+
+#[test]
+fn watch_retries_its_command_with_the_json() {
+    let (it, _cluster) = Fixture::with_store(1);
+    let _watch = it.start("watch --exec 'if mkdir tried; then exit 1; fi; cat >>messages'");
+    it.fail_job("dump");
+    it.wait_for_output("cat messages", r#""state":"open""#);
+    it.ok("$M heartbeat rm dump");
+    it.wait_for_output("cat messages", r#""state":"resolved""#);
+    assert_eq!(it.ok("cat messages").lines().count(), 2);
+}
+
+#[test]
+fn with_etcd_the_url_comes_from_a_file() {
+    let Some(etcd) = Etcd::start() else { return };
+    for api in ["2", "3"] {
+        let it = Fixture::new(etcd.url(), api);
+        let _sender = it.start("serve");
+        it.expect(&format!("echo {} | tee url | $M notify add ops", it.receiver.url("ops")), 1, "--url-file");
+        it.expect("$M heartbeat expect dump --url", 1, "omit --url");
+        it.ok("$M notify add ops --url-file url");
+        it.fail_job("dump");
+        assert_eq!(it.problems(1), ["open heartbeat/dump"]);
+        it.ok("$M heartbeat beat dump --machine m1");
+        assert_eq!(it.problems(2), ["resolved heartbeat/dump"]);
+        it.ok("$M notify rm ops && $M heartbeat rm dump");
+    }
+}
