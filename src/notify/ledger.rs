@@ -70,9 +70,9 @@ pub struct Incident {
     pub topic: Topic,
     pub since: RecordTime,
     pub ended: Option<RecordTime>,
-    /// The problem is gone, but not yet for long enough. No further channel is told of it.
+    /// This sender has seen that the problem still lasts. Otherwise no further channel is told of it.
     #[serde(skip)]
-    pub is_recovering: bool,
+    pub is_current: bool,
     /// The channels that the incident concerns, each with the time at which it was last reported there.
     pub reported: BTreeMap<ChannelName, Option<RecordTime>>,
 }
@@ -127,7 +127,7 @@ impl Ledger {
                 .retain(|name, at| self.channels.contains_key(name) && (at.is_some() || !is_muted));
             for (name, channel) in receivers().filter(|_| !is_muted) {
                 if incident.ended.is_none()
-                    && !incident.is_recovering
+                    && incident.is_current
                     && incident.topic.is_for(name, &channel.content)
                 {
                     incident.reported.entry(name.clone()).or_default();

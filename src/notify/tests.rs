@@ -148,6 +148,15 @@ fn a_successor_repeats_only_an_unrecorded_message_and_keeps_its_id() {
 }
 
 #[test]
+fn a_new_channel_hears_nothing_of_problems_that_ended_while_no_sender_ran() {
+    let mut sender = VirtualSender::default();
+    sender.run(600, &lost_machine(2));
+    let mut later = sender.successor();
+    later.channel.revision += 1;
+    assert!([later.run_with(4, &Observation::default()), later.run(600, &[])].concat().is_empty());
+}
+
+#[test]
 fn a_receiver_that_was_down_gets_one_summary() {
     let mut sender =
         VirtualSender { receiver_error: Some(WebhookError::temporary("503".into())), ..Default::default() };

@@ -92,7 +92,9 @@ impl Tracker {
         let unsent = unsent_machine_causes(ledger);
         for Sighting { id, topic, presence } in &observation.sightings {
             match ledger.incidents.get_mut(id).filter(|incident| incident.ended.is_none()) {
-                Some(incident) if *presence != Presence::Suspended => incident.topic = topic.clone(),
+                Some(incident) if *presence != Presence::Suspended => {
+                    (incident.topic, incident.is_current) = (topic.clone(), true)
+                }
                 None if *presence == Presence::Present => {
                     let first = Candidate { first_seen: now, last_seen: now, present_seconds: 0 };
                     let known = self.candidates.entry(id.clone());
@@ -141,7 +143,7 @@ impl Tracker {
         let recent = self.gone_since.iter().filter(|(_, since)| !has_elapsed(**since, timing.recovery, now));
         let recovering: BTreeSet<_> = recent.filter_map(|(id, _)| cause(&ledger.incidents[id])).collect();
         for (id, incident) in &mut ledger.incidents {
-            incident.is_recovering = self.gone_since.contains_key(id);
+            incident.is_current = !self.gone_since.contains_key(id);
             let Some(since) = self.gone_since.get(id) else { continue };
             let is_held = cause(incident).is_some_and(|cause| recovering.contains(&cause));
             if has_elapsed(*since, timing.recovery * if is_held { 2 } else { 1 }, now) {
@@ -171,9 +173,8 @@ fn open_incident(ledger: &mut Ledger, id: &str, topic: &Topic, first_seen: Recor
         ledger.incidents.remove(&oldest);
     }
     let since = topic.problem().and_then(|problem| problem.since).unwrap_or(first_seen).min(first_seen);
-    ledger.incidents.insert(
-        id.into(),
-        Incident { topic: topic.clone(), since, ended: None, is_recovering: false, reported },
-    );
+    ledger
+        .incidents
+        .insert(id.into(), Incident { topic: topic.clone(), since, ended: None, is_current: true, reported });
     true
 }
