@@ -31,7 +31,9 @@ Secret=db
 SecretEnvironment=TOKEN=token";
 
 const COMMANDS: &str = "ExecStartPre=sh /srv/check %d
-ExecStart=sh -c 'sh /srv/check %d && exec sleep infinity'";
+ExecStart=sh -c 'sh /srv/check %d && exec sleep infinity'
+ExecReload=sh /srv/check %d
+ExecReload=sh /srv/check $CREDENTIALS_DIRECTORY";
 
 const CONTAINER: &str = "[Container]
 Image=localhost/box:1
@@ -103,12 +105,8 @@ fn moved_unit_leaves_nothing_behind(lab: &Lab) {
 
 fn every_command_of_a_service_gets_the_exact_bytes(lab: &Lab) {
     let admin = lab.machine(1);
-    for (name, lines) in [
-        // systemd hides the credentials from a reload command in a sandbox.
-        ("dynamic", "DynamicUser=yes\nExecReload=+sh /srv/check %d"),
-        ("named", "User=daemon\nExecReload=sh /srv/check %d"),
-    ] {
-        let text = format!("[Service]\n{lines}\n{COMMANDS}\n{OPTIONS}\n[X-Fleet]\nGlobal=true");
+    for (name, user) in [("dynamic", "DynamicUser=yes"), ("named", "User=daemon")] {
+        let text = format!("[Service]\n{user}\n{COMMANDS}\n{OPTIONS}\n[X-Fleet]\nGlobal=true");
         admin.write(&format!("/srv/{name}.service"), &text);
     }
     shell(admin, &format!("muster unit start --wait 3m {SERVICES}"));

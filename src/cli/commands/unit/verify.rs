@@ -11,7 +11,6 @@ use crate::cli::Failure;
 use crate::cli::arguments::unit_name;
 use crate::cli::temp_dir::PrivateTempDir;
 use crate::ids::UnitName;
-use crate::model::options::credentials::hidden_credential_warnings;
 use crate::model::unitfile::lint;
 use crate::model::unitfile::quadlet::{self, QuadletFiles};
 use crate::systemd::quadlet_generator::{self, GeneratorError};
@@ -61,7 +60,6 @@ pub(in crate::cli) async fn verify_unit_texts(texts: &[(UnitName, String)]) -> R
     for (unit, text) in texts {
         lint::check_unit_file(text).map_err(|error| Failure::new(format!("{unit}: {error}")))?;
         print_warnings(unit, lint::compatibility_warnings(text));
-        print_warnings(unit, hidden_credential_warnings(text));
         if let Ok(Some(files)) = QuadletFiles::parse(text) {
             verify_quadlet(unit, &files).await?;
             files_to_analyze.push((unit.clone(), quadlet::to_systemd_analyze_input(text)));

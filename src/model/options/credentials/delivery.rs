@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use super::sandbox::SANDBOX_CREDENTIALS_DIR;
 use super::{CredentialOptions, CredentialSource, DIRECTORY_PLACEHOLDER, SecretShape};
 use crate::ids::SecretName;
 use crate::model::unitfile::attached_files;
@@ -79,6 +80,10 @@ impl CredentialOptions {
             (attached_files::remove_all(&text), String::new(), String::new());
         for (name, source) in &self.credentials {
             service += &format!("LoadCredential={name}:{directory}/{}\n", source.delivered_path());
+        }
+        if self.needs_sandbox_mount {
+            service += &format!("BindReadOnlyPaths=-%d:{SANDBOX_CREDENTIALS_DIR}\n");
+            service += &format!("Environment=CREDENTIALS_DIRECTORY={SANDBOX_CREDENTIALS_DIR}\n");
         }
         if !self.variables.is_empty() {
             let section = if self.is_container { &mut container } else { &mut service };

@@ -3,14 +3,14 @@
 //! - `parse` reads these options, and the settings that use their files and secrets.
 //! - `container` has podman's syntax for those settings.
 //! - `delivery` decides which files the agent writes, and points the unit's text at them.
-//! - `warnings` finds the commands from which systemd hides the files.
+//! - `sandbox` finds the commands from which systemd hides the files.
 
 mod container;
 mod delivery;
 mod parse;
+mod sandbox;
 #[cfg(test)]
 mod tests;
-mod warnings;
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,6 @@ use crate::model::unitfile::attached_files::{AttachedFiles, is_noncharacter};
 use container::MountTarget;
 pub use delivery::{DeliveredFile, SecretValues, environment_file_line};
 pub use parse::attach_files;
-pub use warnings::hidden_credential_warnings;
 
 /// systemd's limit for all credentials of a unit (systemd.exec(5)).
 pub const MAX_CREDENTIAL_BYTES: usize = 1 << 20;
@@ -65,6 +64,8 @@ pub struct CredentialOptions {
     /// The version of each secret. A text that is not stored yet has none.
     pub secrets: BTreeMap<SecretName, Option<u64>>,
     is_container: bool,
+    /// Whether some commands can reach the credentials only through a bind mount.
+    needs_sandbox_mount: bool,
     /// Sources of the files in `%d`, by name.
     credentials: BTreeMap<String, CredentialSource>,
     variables: BTreeMap<String, SecretName>,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::container::{
     MountTarget, SECRETS_DIR, SecretTarget, VolumeSetting, parse_podman_secret, podman_secret_name,
 };
+use super::sandbox::{commands_without_credentials, redirect_specifier};
 use super::{
     CredentialOptions, CredentialSource, DIRECTORY_PLACEHOLDER, MAX_CREDENTIAL_BYTES, PAGE_BYTES, SecretShape,
 };
@@ -129,6 +130,10 @@ impl<'a> CredentialParser<'a> {
         if parser.options.is_container {
             parser.add_implied_mounts();
         }
+        if !parser.options.credentials.is_empty() {
+            parser.read_all("Service", "ExecCondition", Self::require_no_credential)?;
+            parser.redirect_sandboxed_commands();
+        }
         Ok(parser)
     }
 
@@ -252,6 +257,23 @@ impl<'a> CredentialParser<'a> {
         match entry.value.split(':').next().filter(|name| self.options.credentials.contains_key(*name)) {
             Some(name) => Err(format!("[X-Muster] already provides %d/{name}; remove this line")),
             None => Ok(()),
+        }
+    }
+
+    fn require_no_credential(&mut self, entry: &'a UnitFileEntry) -> Result<(), String> {
+        match self.options.credentials.keys().find(|name| entry.value.contains(&format!("%d/{name}"))) {
+            Some(name) => {
+                Err(format!("this command runs before systemd creates %d/{name}; use ExecStartPre="))
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn redirect_sandboxed_commands(&mut self) {
+        let commands = commands_without_credentials(self.entries);
+        self.options.needs_sandbox_mount = !commands.is_empty();
+        for entry in commands.into_iter().filter(|entry| entry.value.contains("%d")) {
+            self.rewrite(entry, &[redirect_specifier(&entry.value)]);
         }
     }
 

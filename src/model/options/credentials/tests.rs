@@ -71,6 +71,7 @@ fn refusal_names_the_cause() {
         ("File=../a", "leaves the unit's folder"),
         ("File=/etc/a", "leaves the unit's folder"),
         ("File=missing", "line 2: File=missing: missing was not found"),
+        ("File=a\n[Service]\nExecCondition=x %d/a", "use ExecStartPre="),
         ("File=%i.conf", "specifiers"),
         ("File=\"a b\"", "only ASCII"),
         ("File=a/db\nSecret=db", "also delivered as %d/db"),
@@ -112,13 +113,9 @@ fn values_must_fit_their_use() {
 }
 
 #[test]
-fn commands_that_cannot_read_credentials_get_a_warning() {
-    for (lines, count) in [
-        ("ExecReload=a %d/b\nPrivateTmp=no", 0),
-        ("ExecReload=a %d/b\nDynamicUser=yes", 1),
-        ("ExecReload=-+a %d/b\nExecStartPre=a %d/b\nExecStop=date +%%d/%%m\nDynamicUser=yes", 0),
-        ("ExecCondition=a %d/b", 1),
-    ] {
-        assert_eq!(hidden_credential_warnings(&format!("[Service]\n{lines}")).len(), count, "{lines}");
-    }
+fn only_a_sandboxed_service_gets_a_second_mount() {
+    let text = "[X-Muster]\nFile=b\n[Service]\nExecStart=a %d/b\nExecReload=a %d/b +%%d\nPrivateTmp=yes\n";
+    assert!(rewritten(text).contains("ExecStart=a %d/b\nExecReload=a /run/muster-credentials/b +%%d\n"));
+    assert!(rewritten(text).contains("BindReadOnlyPaths=-%d:/run/muster-credentials\n"));
+    assert!(!rewritten(&format!("{text}PrivateTmp=no")).contains("muster-credentials"));
 }
