@@ -12,6 +12,10 @@ use crate::model::records::expectation::{Expectation, Receipt, ReceiptSource};
 use crate::model::records::heartbeat::{HeartbeatName, HeartbeatSource, parse_heartbeat_key};
 use crate::model::{MACHINES_DIR, RecordTime};
 
+/// Longest period for which a running command counts as a service. With a longer one it is a job, which may hang or be
+/// killed, so that only its end counts.
+const MAX_SERVICE_PERIOD_SECONDS: u32 = 5 * 60;
+
 pub async fn write_receipt(
     client: &Client,
     name: &HeartbeatName,
@@ -108,8 +112,13 @@ fn judge(
     // The key of a single beat stands in for a missing receipt, unless its TTL is too long to tell when the beat came.
     let others = snapshot.heartbeats.all_valid().filter(|((beat, id), record)| {
         belongs(beat)
-            && (record.source != HeartbeatSource::Beat
-                || record.ttl <= u64::from(expectation.every_seconds) && !has_receipt(id))
+            && match record.source {
+                HeartbeatSource::Beat => {
+                    record.ttl <= u64::from(expectation.every_seconds) && !has_receipt(id)
+                }
+                HeartbeatSource::Command => expectation.every_seconds <= MAX_SERVICE_PERIOD_SECONDS,
+                HeartbeatSource::Unit | HeartbeatSource::Agent => true,
+            }
     });
     let live: BTreeSet<_> =
         of_agents.iter().filter(|(beat, _)| belongs(beat)).chain(others.map(|(key, _)| key)).collect();
@@ -179,6 +188,13 @@ mod tests {
     fn a_long_ttl_does_not_hide_a_missing_beat() {
         assert_eq!(state(1, &[beat("heartbeats/web/m1", "beat", 10)]), OnTime);
         assert_eq!(state(1, &[beat("heartbeats/web/m1", "beat", 90_000)]), Overdue);
+    }
+
+    #[test]
+    fn a_nightly_command_that_hangs_is_overdue() {
+        let nightly = format!(r#"{{"every_seconds":86400,"grace_seconds":5,"min":1,"since":"{TIME}"}}"#);
+        let keys = [beat("heartbeats/web/m1", "command", 10), ("/muster/expected/web".into(), nightly)];
+        assert_eq!([state(1, &keys[..1]), state(1, &keys)], [OnTime, Overdue]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
 use crate::enrollment::certificates::is_rejected_by_members;
-use crate::model::records::notify::NOTIFY_LEASE_KEY;
+use crate::model::records::notify::{NOTIFY_LEASE_KEY, SENDER_ALIVE_KEY, SENDER_ALIVE_TTL_SECONDS};
 
 pub(super) const LEASE_TTL: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -28,9 +28,14 @@ impl LeaseState {
 
 /// Acquires the lease whenever it is free and renews it. `value` must be unique to this process.
 pub(super) async fn maintain(client: Client, value: String, state: watch::Sender<LeaseState>) {
+    let mut announced_at: Option<Instant> = None;
     loop {
         let (started, before) = (Instant::now(), *state.borrow());
-        state.send_replace(match acquire_or_renew(&client, &value).await {
+        let outcome = acquire_or_renew(&client, &value).await;
+        if matches!(outcome, Ok(true)) && announced_at.is_none_or(|at| at.elapsed() >= LEASE_TTL) {
+            announced_at = announce(&client).await.is_ok().then_some(started);
+        }
+        state.send_replace(match outcome {
             Ok(is_held) => {
                 LeaseState { held_until: is_held.then_some(started + LEASE_TTL), unavailable_since: None }
             }
@@ -63,6 +68,15 @@ async fn acquire_or_renew(client: &Client, value: &str) -> Result<bool, ClientEr
             Err(error) => return Err(error),
         };
     client.put(NOTIFY_LEASE_KEY, &options).await.map(|_| true)
+}
+
+async fn announce(client: &Client) -> Result<(), ClientError> {
+    let create = PutOptions { ttl: Some(SENDER_ALIVE_TTL_SECONDS), ..PutOptions::default() };
+    let refresh = PutOptions { refresh: true, prev_exist: Some(true), ..create.clone() };
+    match client.put(SENDER_ALIVE_KEY, &refresh).await {
+        Err(error) if error.is_not_found() => client.put(SENDER_ALIVE_KEY, &create).await.map(drop),
+        refreshed => refreshed.map(drop),
+    }
 }
 
 pub(super) async fn release(client: &Client, value: String) {

@@ -11,7 +11,7 @@ use crate::client::webhook::WebhookRequest;
 use crate::model::RecordTime;
 use crate::model::records::notify::ChannelFormat;
 use crate::status::format_duration;
-use crate::status::problems::{Problem, ProblemSubject};
+use crate::status::problems::{Problem, ProblemKind, ProblemSubject};
 use crate::util::text::strip_controls_per_line;
 
 /// Discord counts 2,000 characters, which are at least as many bytes.
@@ -182,15 +182,16 @@ fn paragraph(
     let (first, incident) = group[0];
     let (text, since) = (&first.text, format_time(incident.since, now));
     let reminder = if is_known { "Still open: " } else { "" };
-    let mut headline =
-        match (incident.ended, text.strip_suffix(" is unreachable").filter(|name| !name.contains(':'))) {
-            (Some(ended), _) => {
-                let duration = format_duration(incident.since.age_seconds(ended.into()));
-                format!("Resolved at {}, after {duration}: {text}.", format_time(ended, now))
-            }
-            (None, Some(name)) => format!("{reminder}{name} has been unreachable since {since}."),
-            (None, None) => format!("{reminder}{text} (since {since})."),
-        };
+    let mut headline = match (incident.ended, first.kind) {
+        (Some(ended), _) => {
+            let duration = format_duration(incident.since.age_seconds(ended.into()));
+            format!("Resolved at {}, after {duration}: {text}.", format_time(ended, now))
+        }
+        (None, ProblemKind::MachineUnreachable | ProblemKind::MemberUnreachable) => {
+            format!("{reminder}{} since {since}.", text.replacen(" is ", " has been ", 1))
+        }
+        (None, _) => format!("{reminder}{text} (since {since})."),
+    };
     let is_open = incident.ended.is_none();
     headline
         .extend(details.notes.get(first.first_cause()).filter(|_| is_open).map(|note| format!(" {note}")));

@@ -124,6 +124,15 @@ impl Outbox {
             may_attempt(&state.status, now).then_some(())?;
             ledger.due_batch(name, mutes, now, &timing.for_host(&state.channel.host)).map(Payload::Message)
         });
+        // A retry that has found nothing to send, because of a mute, must not hold up the pings.
+        for (name, ChannelState { channel, status, .. }) in &mut self.channels {
+            let is_moot = channel.format != ChannelFormat::Ping
+                && !self.busy.contains(name)
+                && may_attempt(status, now);
+            if is_moot && status.retry.take_if(|retry| !retry.is_problem).is_some() {
+                self.unsaved.insert(name.clone());
+            }
+        }
     }
 
     /// Sends the requested tests, even during a backoff: a user has just repaired the receiver.

@@ -23,6 +23,7 @@ use crate::clock::wall_time;
 use crate::cluster::{Directories, Snapshot, SnapshotFeed};
 use crate::config::ClientSettings;
 use crate::heartbeat::expected::{ExpectationStatus, expectation_statuses};
+use crate::ids::MachineId;
 use crate::model::records::expectation::EXPECTED_DIR;
 use crate::model::records::notify::{NOTIFY_DIR, OUTAGES_DIR, SENT_KEY, SenderLease};
 use crate::model::records::reboot::RebootGroup;
@@ -56,6 +57,7 @@ fn now() -> RecordTime {
 pub async fn run_sender(
     settings: &ClientSettings,
     hostname: String,
+    machine: Option<MachineId>,
     timing: Timing,
     stop: CancellationToken,
 ) -> Result<(), ClientError> {
@@ -67,6 +69,7 @@ pub async fn run_sender(
         reloaded_at: None,
         outbox: Outbox::new(&client, settings, timing, &hostname),
         identity: SenderLease { hostname, instance: random_u64() as u32 },
+        machine,
         candidacy: None,
         term: None,
         outage: None,
@@ -96,6 +99,7 @@ struct Sender {
     client: Client,
     timing: Timing,
     identity: SenderLease,
+    machine: Option<MachineId>,
     feed: SnapshotFeed,
     records: Snapshot,
     reloaded_at: Option<Instant>,
@@ -225,12 +229,16 @@ impl Sender {
             }
         });
         let text = format!(
-            "the store has no quorum, as seen from {}: too few members are running or can reach each other",
+            "{} finds no quorum of the store: too few members are running, or it is cut off from them",
             self.identity.hostname
         );
         let problem =
             Problem::new("quorum", ProblemKind::NoQuorum, ProblemSubject::Store, text, "muster member ls");
-        let observation = Observation::of_problems(vec![Problem { since: Some(outage.since), ..problem }]);
+        let observation = Observation::of_problems(vec![Problem {
+            since: Some(outage.since),
+            machine: self.machine.clone(),
+            ..problem
+        }]);
         let timing = Timing { delay: self.timing.delay.saturating_sub(MIN_OUTAGE.as_secs()), ..self.timing };
         let mutes = mutes_of(&self.records);
         outage.tracker.observe(&mut outage.ledger, &observation, now(), &timing);

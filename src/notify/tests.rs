@@ -189,6 +189,18 @@ fn retry_after_and_rejections_slow_the_attempts() {
 }
 
 #[test]
+fn the_end_names_the_reported_problem_and_its_whole_duration() {
+    let (mut sender, pending) = (VirtualSender::default(), [unit("db", ProblemKind::UnitPending)]);
+    for (seconds, problems) in [(100, &pending[..]), (70, &[]), (100, &pending)] {
+        sender.run(seconds, problems);
+    }
+    sender.run(4, &[unit("db", ProblemKind::UnitFailed)]);
+    let end = sender.run(600, &[]).remove(0);
+    assert_eq!(end["problems"][0]["kind"], "unit_pending");
+    assert!(end["text"].as_str().unwrap().contains("after 4m34s"), "{end}");
+}
+
+#[test]
 fn a_flapping_unit_is_one_open_problem() {
     let (mut sender, failed) = (VirtualSender::default(), [unit("web", ProblemKind::UnitFailed)]);
     let messages: Vec<_> =

@@ -77,6 +77,8 @@ pub struct Tracker {
     candidates: BTreeMap<String, Candidate>,
     /// Open incidents whose problem is gone, each with the time at which it was first missing.
     gone_since: BTreeMap<String, RecordTime>,
+    /// Open incidents whose problem has changed its kind, each with the time of the change.
+    changed_since: BTreeMap<String, RecordTime>,
     observed_at: Option<RecordTime>,
 }
 
@@ -90,10 +92,20 @@ impl Tracker {
     ) {
         let step = self.observed_at.replace(now).map_or(0, |before| before.age_seconds(now.into()));
         let unsent = unsent_machine_causes(ledger);
+        let changed_before = std::mem::take(&mut self.changed_since);
         for Sighting { id, topic, presence } in &observation.sightings {
             match ledger.incidents.get_mut(id).filter(|incident| incident.ended.is_none()) {
                 Some(incident) if *presence != Presence::Suspended => {
-                    (incident.topic, incident.is_current) = (topic.clone(), true)
+                    incident.is_current = true;
+                    // A recovering unit passes through other states, but the end must name what was reported.
+                    let since = changed_before.get(id).copied().unwrap_or(now);
+                    let [old, new] =
+                        [&incident.topic, topic].map(|it| it.problem().map(|problem| problem.kind));
+                    if old == new || has_elapsed(since, timing.delay, now) {
+                        incident.topic = topic.clone();
+                    } else {
+                        self.changed_since.insert(id.clone(), since);
+                    }
                 }
                 None if *presence == Presence::Present => {
                     let first = Candidate { first_seen: now, last_seen: now, present_seconds: 0 };
@@ -165,7 +177,10 @@ fn unsent_machine_causes(ledger: &Ledger) -> BTreeSet<ProblemSubject> {
 
 /// Returns false if the ledger is full. An incident whose end some channel has not heard of simply continues.
 fn open_incident(ledger: &mut Ledger, id: &str, topic: &Topic, first_seen: RecordTime) -> bool {
-    let reported = ledger.incidents.remove(id).map(|earlier| earlier.reported).unwrap_or_default();
+    let (first_seen, reported) = ledger
+        .incidents
+        .remove(id)
+        .map_or((first_seen, BTreeMap::new()), |earlier| (earlier.since, earlier.reported));
     if ledger.incidents.len() >= MAX_INCIDENTS {
         // The backlog of a dead receiver must not keep new problems from the others.
         let ended = ledger.incidents.iter().filter_map(|(id, incident)| Some((incident.ended?, id))).min();

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use super::expectation::whole_seconds;
 use super::{OpsError, current_user_at_host};
-use crate::client::Client;
+use crate::client::{Client, PutOptions};
 use crate::clock::wall_time;
 use crate::cluster::Snapshot;
 use crate::model::records::notify::{
-    CHANNELS_DIR, Channel, ChannelContent, ChannelFormat, ChannelName, ChannelUrl, MUTES_DIR, Mute, MuteScope,
+    CHANNELS_DIR, Channel, ChannelContent, ChannelFormat, ChannelName, ChannelUrl, MUTES_DIR, Mute,
+    MuteScope, SENDER_ALIVE_KEY, SENDER_ALIVE_TTL_SECONDS,
 };
 use crate::model::records::secret::{SecretValue, SetSecretRequest};
 use crate::model::{Key, RecordTime};
@@ -55,6 +56,11 @@ pub async fn add_channel(
         Channel { revision, format, host: url.host().into(), secret_version, url_file, content, test: None };
     if old.is_some_and(|old| channel == Channel { revision, test: None, ..old.clone() }) {
         return Ok("unchanged");
+    }
+    if channels.is_empty() {
+        // The idle senders need a moment to start.
+        let options = PutOptions { ttl: Some(SENDER_ALIVE_TTL_SECONDS), ..PutOptions::default() };
+        client.put(SENDER_ALIVE_KEY, &options).await?;
     }
     client.put_record(&name.key(), &channel, None).await?;
     if secret_version.is_none() && old.is_some_and(|old| old.secret_version.is_some()) {

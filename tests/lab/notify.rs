@@ -74,7 +74,10 @@ fn planned_work_gives_no_message() {
     let (lab, receiver) = start_lab();
     let one = lab.machine(1);
     let write = |version: u32| {
-        one.write("/root/web@.service", &format!("{DAEMON}\nEnvironment=V={version}\n[X-Muster]\nReplicas=2"))
+        one.write(
+            "/root/web@.service",
+            &format!("{DAEMON}\nEnvironment=V={version}\n[X-Muster]\nReplicas=2\nUpdate=rolling"),
+        )
     };
     write(1);
     one.ok(&["muster unit start /root/web@.service"]);
@@ -101,7 +104,7 @@ fn logs_roles_and_a_lost_quorum() {
     add_channel(one, &receiver, "ping", "--format ping");
     receiver.request("ping", 1);
     lab.machines().skip(1).for_each(|machine| machine.kill());
-    expect_message(&receiver, "quorum", 1, "open", &["no quorum, as seen from m1"]);
+    expect_message(&receiver, "quorum", 1, "open", &["m1 finds no quorum"]);
     assert!(!one.succeeds(&[&format!(
         "journalctl -o export | grep -a {URL_MARKER} || grep -r {URL_MARKER} /var/lib/muster"
     )]));
@@ -118,7 +121,9 @@ fn only_a_channel_with_logs_gets_them(one: Machine<'_>, receiver: &Receiver) {
 }
 
 fn only_root_manages_channels(one: Machine<'_>, receiver: &Receiver) {
-    one.ok(&["cd /root && muster user cert operator && muster user cert viewer"]);
+    for role in ["operator", "viewer"] {
+        one.ok(&[&format!("muster user cert {role} --out /root && muster user grant {role} --roles {role}")]);
+    }
     for (command, expected) in [
         ("notify ls", [true, true]),
         ("notify mute --for 1h --units crash", [true, false]),

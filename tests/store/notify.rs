@@ -152,6 +152,20 @@ fn a_rejecting_receiver_is_a_problem_elsewhere_and_stops_the_pings() {
 }
 
 #[test]
+fn pings_resume_when_an_undelivered_message_is_muted() {
+    let (it, _cluster) = Fixture::with_store(1);
+    it.receiver.answer("ops", "503 Busy\r\nRetry-After: 20");
+    it.add("ops", "json");
+    it.fail_job("dump");
+    let _sender = it.start("serve");
+    it.wait_for_output("$M notify ls", "retrying");
+    it.ok("$M notify mute --for 1h");
+    it.receiver.answer("ops", "200 OK");
+    it.add("ping", "ping");
+    it.receiver.request("ping", 1);
+}
+
+#[test]
 fn a_new_sender_repeats_only_what_was_not_recorded() {
     let (it, _cluster) = Fixture::with_store(1);
     it.receiver.answer("ops", NO_ANSWER);
@@ -160,6 +174,7 @@ fn a_new_sender_repeats_only_what_was_not_recorded() {
     it.ok("$M notify mute --for 1h --heartbeat muted");
     it.fail_job("muted");
     it.fail_job("dump");
+    it.expect("$M kv rm /muster/notify/alive; $M status", 1, "notifications are not sent");
     let crashing = it.start("serve");
     let unrecorded = it.receiver.request("ops", 1).json();
     drop(crashing);

@@ -20,6 +20,9 @@ pub const SENT_KEY: &str = "/muster/notify/sent";
 /// Directory in which members hand over what they have sent without a quorum.
 pub const OUTAGES_DIR: &str = "/muster/notify/outages";
 pub const NOTIFY_LEASE_KEY: &str = "/muster/lease/notify";
+/// Key that expires when no sender has held the lease for a while. Unlike the lease, it outlasts a change of sender.
+pub const SENDER_ALIVE_KEY: &str = "/muster/notify/alive";
+pub const SENDER_ALIVE_TTL_SECONDS: u64 = 60;
 
 const MAX_CHANNEL_NAME_BYTES: usize = 32;
 pub const MAX_URL_BYTES: usize = 4096;

@@ -59,6 +59,7 @@ pub fn cluster_problems(sources: &ProblemSources<'_>, now: Timestamp) -> Vec<Pro
     let mut problems = store::store_problems(sources.store, view, now);
     problems.extend(record_problems(view));
     problems.extend(monitoring::heartbeat_problems(view).chain(monitoring::channel_problems(view)));
+    problems.extend(monitoring::sender_problem(view));
     problems.extend(machines::machine_problems(view, now));
     problems.extend(sources.reboots.iter().flat_map(|group| reboots::reboot_problems(group, view, now)));
     problems

@@ -4,6 +4,7 @@ use super::machines::host_name;
 use super::problem::{Problem, ProblemKind, ProblemSubject};
 use crate::heartbeat::expected::{ExpectationState, ExpectationStatus, expectation_statuses};
 use crate::model::records::expectation::ReceiptSource;
+use crate::model::records::notify::SENDER_ALIVE_KEY;
 use crate::status::duration::format_duration;
 use crate::status::invalid_records::shell_word;
 use crate::status::view::ClusterView;
@@ -52,5 +53,18 @@ pub(super) fn channel_problems(view: &ClusterView) -> impl Iterator<Item = Probl
             since,
             ..Problem::new(format!("channel/{name}"), ProblemKind::ChannelFailing, subject, text, command)
         })
+    })
+}
+
+pub(super) fn sender_problem(view: &ClusterView) -> Option<Problem> {
+    (!view.snapshot.channels.is_empty() && !view.snapshot.indexes.contains_key(SENDER_ALIVE_KEY)).then(|| {
+        let text = "notifications are not sent: no muster-notify.service is working";
+        Problem::new(
+            "notification-sender",
+            ProblemKind::ChannelFailing,
+            ProblemSubject::Cluster,
+            text,
+            "systemctl status muster-notify",
+        )
     })
 }

@@ -92,7 +92,7 @@ fn state_word(status: &DeliveryStatus) -> &'static str {
     match status.retry {
         Some(retry) if retry.is_problem => "failing",
         Some(_) => "retrying",
-        None if status.last_error.as_ref().map(|error| error.at) > status.last_delivery => "test failed",
+        None if status.last_error.as_ref().map(|error| error.at) > status.last_delivery => "failed",
         None if status.last_delivery.is_some() => "healthy",
         None => "untested",
     }

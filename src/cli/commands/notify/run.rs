@@ -8,6 +8,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::io::AsyncWriteExt;
 
+use crate::agent::presence::facts;
 use crate::cli::terminal::signals::ShutdownSignals;
 use crate::cli::{Context, Failure, Format};
 use crate::config::{ClientSettings, KeyPairFiles};
@@ -31,7 +32,7 @@ pub(super) async fn serve(context: &Context) -> Result<(), Failure> {
     let hostname = nix::unistd::gethostname()?.to_string_lossy().into_owned();
     tokio::spawn(watchdog::keep_alive(Vec::new()));
     systemd::notify::ready();
-    Ok(Box::pin(notify::run_sender(&settings, hostname, timing(), stop)).await?)
+    Ok(Box::pin(notify::run_sender(&settings, hostname, facts::machine_id().ok(), timing(), stop)).await?)
 }
 
 /// Replaces the certificate of an enrolled machine with that of its store node, which may read the channels' URLs.
