@@ -102,7 +102,6 @@ async fn run_services(
     let (saved, saved_sender, _saver) = open_saved_units(settings, &info);
     let (losses, lost) = watch::channel(HealthReports::default());
     let files = AgentFiles::open(&settings.run_directory, &settings.systemd_directory)?;
-    let events = UnitEventLog::open(&settings.run_directory);
     let context = DriverContext {
         client: client.clone(),
         systemd,
@@ -113,12 +112,12 @@ async fn run_services(
         assignments: Mirror::open(&client, &model::assignments_dir(&info.id)),
         saved_units: saved_sender,
         states,
-        events: events.clone(),
+        events: UnitEventLog::open(&settings.run_directory),
         id_claim: id_claim.clone(),
         health_reports: lost,
         metrics: metrics.clone(),
     };
-    let executor = RunExecutor::new(&context, &info.boot_id);
+    let (executor, events) = (RunExecutor::new(&context, &info.boot_id), context.events.clone());
     let directory = Mirror::open(&client, &model::machine_dir(&info.id));
     let heartbeats =
         UnitHeartbeatSender::new(&context, settings, directory.clone(), published.clone(), losses);

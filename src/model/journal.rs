@@ -291,6 +291,8 @@ pub enum TimelineKey<'a> {
     /// The value is the machine.
     PatchReport(&'a str),
     SchedulerLease,
+    /// The record of a secret, which does not hold its value.
+    Secret(&'a str),
     /// Any other record, such as a budget or a join token. The values are the record's kind and name, for display.
     Record(&'static str, &'a str),
 }
@@ -325,6 +327,7 @@ impl<'a> TimelineKey<'a> {
             ["patch", group, "progress"] => Self::PatchProgress(group),
             ["patch", _, "machines", id] => Self::PatchReport(id),
             ["lease", "engine"] => Self::SchedulerLease,
+            ["settings", "secrets", name] => Self::Secret(name),
             ["budgets", name] => Self::Record("budget", name),
             ["expected", name] => Self::Record("expectation of heartbeat", name),
             ["notify", "mutes", id] => Self::Record("notification mute", id),
@@ -384,6 +387,7 @@ pub fn journal_topics_for_key(key: &str, values: [&[u8]; 2]) -> Vec<String> {
         | TimelineKey::PatchProgress(_)
         | TimelineKey::SchedulerLease
         | TimelineKey::Flag
+        | TimelineKey::Secret(_)
         | TimelineKey::Record(..) => {}
     }
     topics

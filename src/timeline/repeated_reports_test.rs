@@ -88,3 +88,15 @@ fn repeats_fold_until_the_next_request() {
         fold_repeats(scenario.events()).iter().map(|it| it.repeats.map_or(1, |it| it.count)).collect();
     assert_eq!(counts, [4, 4, 1, 1, 1, 1, 1]);
 }
+
+#[test]
+fn a_new_version_of_a_secret_is_named_but_pruning_is_not() {
+    let mut scenario = Scenario::with_running_unit();
+    for versions in [json!({"1": {}, "2": {}}), json!({"2": {}}), json!({})] {
+        scenario.set("settings/secrets/db", json!({"version": 2, "versions": versions}));
+    }
+    scenario.set("units/web.service", json!({"hash": "b", "options": {"secrets": {"db": 2}}}));
+    for text in ["secret db got", "secret db was removed", "new unit file: version 2 of secret db"] {
+        assert_eq!(scenario.count(text), 1, "{text}");
+    }
+}

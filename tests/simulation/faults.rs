@@ -165,7 +165,10 @@ impl World {
             Fault::Outage(_) => self.faults.outage_ends_at = end,
             Fault::LagWatches(prefix, _) => self.faults.lagging_watches.push((number, prefix, end)),
             Fault::ClearHistory => self.store.cleared_index = self.store.keyspace.index(),
-            Fault::SetClockError(error) => machine.clock_error = SignedDuration::from_secs(error),
+            Fault::SetClockError(error) => {
+                machine.clock_error = SignedDuration::from_secs(error);
+                self.history.timeline.wrong_clocks.insert(number);
+            }
             Fault::LoseBus => self.disconnect_bus(number),
             Fault::DelaySignals(_) => machine.bus.signals_delayed_until = end,
             Fault::DelayNextShutdown(time) => machine.shutdown_delay = time,

@@ -61,6 +61,8 @@ struct UnreportedTransition {
 #[derive(Default)]
 pub struct TimelineCheck {
     pub events: Vec<TimelineEvent>,
+    /// The machines whose wall clock has jumped, which falsifies the age of their events.
+    pub wrong_clocks: BTreeSet<usize>,
     interpreter: JournalInterpreter,
     unreported: Vec<UnreportedTransition>,
     /// Number of ends of each copy, of any kind, that no event has used.
@@ -153,7 +155,9 @@ impl TimelineCheck {
                 event.reason.is_some() && self.take(copy, &[Failed, Terminated]) && self.take_any_end(copy)
             }
             (EventKind::UnitStopped, _) => self.take_any_end(copy),
-            (EventKind::UnitDuplicated, _) => self.duplicated.contains(copy) || may_be_outdated,
+            (EventKind::UnitDuplicated, _) => {
+                self.duplicated.contains(copy) || may_be_outdated || self.wrong_clocks.contains(&copy.0)
+            }
             (EventKind::UnitReported, Some(State::Running | State::Starting)) => {
                 self.running.contains(copy) || has_just_ended || may_be_outdated
             }

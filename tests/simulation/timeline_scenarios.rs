@@ -39,6 +39,19 @@ fn a_healed_partition_shows_two_copies_and_no_start() {
 }
 
 #[test]
+fn a_copy_that_crashes_during_a_partition_still_counts_as_a_second_one() {
+    check(async || {
+        launch(&[QUICK, BASE]).await;
+        inject(1, Partition(seconds(70)));
+        wait(55).await;
+        inject(1, Crash(name(QUICK.unit)));
+        inject(1, Crash(name(BASE.unit)));
+        wait(45).await;
+        expect(&[(1, "two copies of quick.service"), (1, "two copies of base.service")]);
+    });
+}
+
+#[test]
 fn a_power_loss_differs_from_a_partition() {
     check(async || {
         launch(&[QUICK]).await;

@@ -175,6 +175,7 @@ impl JournalInterpreter {
             TimelineKey::PatchProgress(group) => patching::progress_event(&change, group),
             TimelineKey::PatchReport(id) => patching::report_event(&change, id),
             TimelineKey::SchedulerLease => machines::scheduler_lease_event(&change),
+            TimelineKey::Secret(name) => units::secret_event(&change, name),
             TimelineKey::Record(noun, name) => generic_record_event(&change, noun, name),
         };
         event.into_iter().collect()

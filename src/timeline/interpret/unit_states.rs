@@ -17,6 +17,9 @@ use crate::timeline::event::{EventKind, MAX_EVENTS, State, TimelineEvent};
 /// Age from which an event is marked as reported late.
 const MIN_LATE_SECONDS: i64 = 3;
 
+/// A slow write makes its events appear later by up to this time.
+const MAX_WRITE_DELAY: SignedDuration = SignedDuration::from_secs(10);
+
 /// The timeline's knowledge of one unit on one machine.
 #[derive(Debug, Default)]
 struct KnownCopy {
@@ -26,8 +29,8 @@ struct KnownCopy {
     is_lost: bool,
     /// Whether the scheduler has taken the unit from this machine.
     is_replaced: bool,
-    /// A machine that has run the unit since this copy was lost and replaced.
-    successor: Option<String>,
+    /// A machine that has run the unit since this copy was lost and replaced, and the time of its first report.
+    successor: Option<(String, Timestamp)>,
 }
 
 #[derive(Debug, Default)]
@@ -89,6 +92,7 @@ impl UnitStateInterpreter {
         let [old, new] = [&record.old, &record.new].map(|report| report.get("state").unwrap_or(report));
         let change = StateChange { record, unit, machine, old, new };
         let mut events = self.transitions(&change);
+        let duplicate = self.copies.get(unit).and_then(|copies| change.duplicate(copies, &events));
         let is_job = self.scheduled_jobs.contains(unit);
         let copy = self.copy(unit, machine);
         events.extend(change.obstacle(copy.is_lost));
@@ -100,14 +104,14 @@ impl UnitStateInterpreter {
             });
         }
         copy.state = events.iter().rev().find_map(|event| event.state).or(copy.state);
-        events.extend(change.health_events());
+        events.extend(duplicate.into_iter().chain(change.health_events()));
         (copy.is_lost, copy.successor) = (false, None);
         let copies = self.copies.entry(unit.into()).or_default();
         if record.raw.is_removal() {
             copies.remove(machine);
         } else if !new["main_pid"].is_null() {
             for other in copies.values_mut().filter(|other| other.is_lost && other.is_replaced) {
-                other.successor = Some(machine.into());
+                other.successor.get_or_insert_with(|| (machine.into(), record.blank.time));
             }
         }
         if copies.is_empty() {
@@ -208,7 +212,7 @@ impl StateChange<'_> {
     }
 
     /// Describes a state that appears without a start or end, as it does when a machine registers again.
-    fn first_report(&self, copy: &KnownCopy) -> Vec<TimelineEvent> {
+    fn first_report(&self, copy: &KnownCopy) -> Option<TimelineEvent> {
         let has_process = !self.new["main_pid"].is_null();
         let statement = match systemd_state(self.new) {
             Some(state @ (State::Running | State::Starting)) if has_process || state == State::Running => {
@@ -222,35 +226,52 @@ impl StateChange<'_> {
                 let finished = copy.state.filter(|state| *state == State::Finished);
                 self.statement("does not run", finished.unwrap_or(State::Stopped))
             }
-            _ => return Vec::new(),
+            _ => return None,
         };
-        let duplicate = copy.successor.as_ref().filter(|_| has_process).map(|other| {
-            let [host, other] = [self.machine, other.as_str()].map(|id| self.record.hostname(id));
-            let text = format!(
-                "two copies of {} ran at once: on {other}, and on {host} while it was unreachable",
-                self.unit
-            );
-            TimelineEvent { text, ..self.event(EventKind::UnitDuplicated, "").into_warning() }
+        Some(statement)
+    }
+
+    /// Returns the event for a returning copy that has run beside its successor. `transitions` are the starts and ends
+    /// that it brings, and `copies` are all copies of the unit.
+    fn duplicate(
+        &self,
+        copies: &BTreeMap<String, KnownCopy>,
+        transitions: &[TimelineEvent],
+    ) -> Option<TimelineEvent> {
+        let (other, seen_at) = copies.get(self.machine)?.successor.as_ref()?;
+        let is_other_running =
+            copies.get(other).is_some_and(|it| !it.is_lost && it.state == Some(State::Running));
+        let still_runs = !self.new["main_pid"].is_null() && (transitions.is_empty() || is_other_running);
+        // The time of a mere stop is unreliable, because systemd may have unloaded the unit.
+        let has_ended_later = transitions.iter().find(|it| it.true_time() > *seen_at).is_some_and(|next| {
+            matches!(next.kind, EventKind::UnitFinished | EventKind::UnitFailed)
+                && next.true_time().duration_since(*seen_at) > MAX_WRITE_DELAY
         });
-        std::iter::once(statement).chain(duplicate).collect()
+        let [host, other] = [self.machine, other.as_str()].map(|id| self.record.hostname(id));
+        let text = format!(
+            "two copies of {} ran at once: on {other}, and on {host} while it was unreachable",
+            self.unit
+        );
+        let event = TimelineEvent { text, ..self.event(EventKind::UnitDuplicated, "").into_warning() };
+        (still_runs || has_ended_later).then_some(event)
     }
 
     /// Describes a state that contradicts the last event, as it does after a quick reboot or `systemctl reset-failed`.
-    fn unseen_end(&self, copy: &KnownCopy, is_job: bool) -> Vec<TimelineEvent> {
+    fn unseen_end(&self, copy: &KnownCopy, is_job: bool) -> Option<TimelineEvent> {
         let is_removed = self.record.raw.is_removal();
         let is_idle = systemd_state(self.new) == Some(State::Stopped) && self.new["problem"].is_null();
         // A queued start job also counts as starting, so only an event proves that a start has begun.
         let verb = match copy.state.or(systemd_state(self.old).filter(|state| *state != State::Starting)) {
             _ if is_removed && self.is_adopted() => {
-                return vec![self.statement("is no longer observed", State::Unknown)];
+                return Some(self.statement("is no longer observed", State::Unknown));
             }
             Some(State::Running | State::Starting) if is_removed || is_idle => "no longer runs",
             Some(State::Failed) if is_removed => "is no longer reported",
             // The agent resets a failed job before each run.
             Some(State::Failed) if is_idle && !is_job => "is inactive",
-            _ => return Vec::new(),
+            _ => return None,
         };
-        vec![self.statement(verb, State::Stopped)]
+        Some(self.statement(verb, State::Stopped))
     }
 
     fn health_events(&self) -> Vec<TimelineEvent> {

@@ -23,7 +23,8 @@ pub(super) fn unit_record_events(change: &RecordChange, unit: &str) -> Vec<Timel
     } else if change.is_field_changed("hash") {
         let revision = new["history"].as_array().and_then(|history| history.last()).unwrap_or(&Value::Null);
         let number = revision["revision"].as_u64().map(|it| format!(" (revision {it})")).unwrap_or_default();
-        let mut changed = event(EventKind::UnitChanged, &format!("got a new unit file{number}"));
+        let mut changed = event(EventKind::UnitChanged, &format!("got a new unit file{number}"))
+            .with_reason(&new_secret_versions(old, new));
         changed.user = changed.user.or(revision["by"].as_str().map(String::from));
         events.push(changed);
     }
@@ -55,6 +56,27 @@ pub(super) fn unit_record_events(change: &RecordChange, unit: &str) -> Vec<Timel
     };
     events.extend(other_request.map(|(kind, what)| event(kind, what)));
     events
+}
+
+/// Names the secrets whose pinned version differs between two unit records.
+fn new_secret_versions(old: &Value, new: &Value) -> String {
+    let pinned = new["options"]["secrets"].as_object().into_iter().flatten();
+    let changed = pinned.filter(|(name, version)| old["options"]["secrets"][name.as_str()] != **version);
+    changed
+        .map(|(name, version)| format!("version {version} of secret {name}"))
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+pub(super) fn secret_event(change: &RecordChange, name: &str) -> Option<TimelineEvent> {
+    let exists = |record: &Value| record["versions"].as_object().is_some_and(|versions| !versions.is_empty());
+    let what = match (exists(&change.old), exists(&change.new)) {
+        (true, false) => "was removed".to_string(),
+        (_, true) if change.is_field_changed("version") => format!("got version {}", change.new["version"]),
+        (_, true) if change.is_field_changed("selection") => "got a new selection of machines".to_string(),
+        _ => return None,
+    };
+    Some(change.event(EventKind::RecordChanged, format!("secret {name} {what}")))
 }
 
 pub(super) fn preemption_event(change: &RecordChange, unit: &str) -> Option<TimelineEvent> {
