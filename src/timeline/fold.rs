@@ -6,6 +6,7 @@ use jiff::SignedDuration;
 
 use super::event::EventKind::{self, *};
 use super::event::{Repeats, TimelineEvent};
+use super::explain::is_template_of;
 
 /// Shortest series that is folded.
 const MIN_REPEATS: usize = 3;
@@ -13,7 +14,7 @@ const MIN_REPEATS: usize = 3;
 /// A longer pause between two equal events begins a new series.
 const MAX_PAUSE: SignedDuration = SignedDuration::from_hours(2);
 
-/// Any other event of a unit, such as a request or a move, ends the series of that unit.
+/// Any other event of a unit or its template, such as a request or a move, ends the series of that unit.
 const REPEATING_KINDS: [EventKind; 18] = [
     UnitStarting,
     UnitStarted,
@@ -43,6 +44,9 @@ pub fn fold_repeats(events: Vec<TimelineEvent>) -> Vec<TimelineEvent> {
         let unit = event.unit.as_deref();
         if !REPEATING_KINDS.contains(&event.kind) {
             open_by_unit.remove(&unit);
+            if let Some(template) = unit.filter(|unit| unit.contains("@.")) {
+                open_by_unit.retain(|other, _| !other.is_some_and(|other| is_template_of(template, other)));
+            }
             all_series.push(vec![at]);
             continue;
         }

@@ -100,3 +100,10 @@ fn a_new_version_of_a_secret_is_named_but_pruning_is_not() {
         assert_eq!(scenario.count(text), 1, "{text}");
     }
 }
+
+#[test]
+fn an_incomplete_registration_is_no_second_loss() {
+    let mut scenario = Scenario::with_running_unit();
+    scenario.expire_machine("m2").report_events("inactive", 0, &[]).expire_machine("m2");
+    assert_eq!(scenario.count("became unreachable"), 1);
+}

@@ -39,15 +39,16 @@ impl InvocationTracker {
         let has_ended = ENDED_SUB_STATES.iter().any(|prefix| status.sub.starts_with(prefix));
         let is_new = !invocation.id.is_empty() && invocation.id != self.id;
         let mut events = Vec::new();
-        if std::mem::replace(&mut self.restarts, status.restarts) < status.restarts
-            && is_new
-            && self.is_running
-        {
+        let restarts = status.restarts.saturating_sub(std::mem::replace(&mut self.restarts, status.restarts));
+        if restarts > 0 && is_new && self.is_running {
             let (kind, reason) = unseen_end(status.last_exit.as_deref().filter(|_| !has_ended));
             events.push(event(kind, invocation.activated_us, reason));
         }
         let activation = self.observe_activation(invocation, is_new);
-        events.extend(activation.map(|kind| event(kind, invocation.activated_us, String::new())));
+        let missed =
+            (restarts > 1).then(|| format!("{restarts} restarts since the agent last read its state"));
+        events
+            .extend(activation.map(|kind| event(kind, invocation.activated_us, missed.unwrap_or_default())));
         if is_new {
             self.is_interrupted &= !self.is_running;
             self.id.clone_from(&invocation.id);

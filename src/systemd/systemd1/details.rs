@@ -126,6 +126,9 @@ impl DbusServiceManager {
             if is_restarting || restarts > 0 {
                 let queried = status.exit_status.and_then(|exit| describe_exit(&result, exit.into()));
                 status.last_exit = queried.or(self.last_exits.follow(&status.name));
+            } else if status.is_alive() {
+                // The first restart can also be faster than a query.
+                self.last_exits.follow(&status.name);
             } else {
                 self.last_exits.forget(&status.name);
             }

@@ -11,7 +11,7 @@ use zbus::OwnedVariant;
 use crate::ids::UnitName;
 use crate::model::records::unit::describe_exit;
 
-/// Has an entry for each service that had restarted when it was last queried.
+/// Has an entry for each service that was running or had restarted when it was last queried.
 #[derive(Clone, Default)]
 pub(super) struct LastExits(Arc<Mutex<BTreeMap<UnitName, Option<String>>>>);
 

@@ -33,7 +33,9 @@ impl KnownAgent {
 }
 
 pub(super) fn presence_events(change: &RecordChange, id: &str) -> Vec<TimelineEvent> {
-    if !change.raw.is_removal() {
+    // A directory can also expire before its agent has completed the registration.
+    let had_info = change.raw.removed_more || change.raw.removed.iter().any(|key| key.ends_with("/info"));
+    if !change.raw.is_removal() || change.raw.action == "expire" && !had_info {
         return Vec::new();
     }
     let host = change.hostname(id);

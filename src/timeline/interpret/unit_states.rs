@@ -259,7 +259,7 @@ impl StateChange<'_> {
     /// Describes a state that contradicts the last event, as it does after a quick reboot or `systemctl reset-failed`.
     fn unseen_end(&self, copy: &KnownCopy, is_job: bool) -> Option<TimelineEvent> {
         let is_removed = self.record.raw.is_removal();
-        let is_idle = systemd_state(self.new) == Some(State::Stopped) && self.new["problem"].is_null();
+        let is_idle = self.new["active"] == "inactive" && self.new["problem"].is_null();
         // A queued start job also counts as starting, so only an event proves that a start has begun.
         let verb = match copy.state.or(systemd_state(self.old).filter(|state| *state != State::Starting)) {
             _ if is_removed && self.is_adopted() => {
