@@ -306,7 +306,12 @@ fn omitted_prefixes_and_pgp_keys_are_recorded_without_values() {
     let cluster = Cluster::start(1, &["--journal-omit-values", "/app/private/*,/m"]);
     let node = &cluster.nodes[0];
     let pgp = "-----BEGIN+PGP+PRIVATE+KEY+BLOCK-----marker";
-    for (key, value) in [("/app/private/a", "marker"), ("/musterx", "marker"), ("/app/key", pgp)] {
+    for (key, value) in [
+        ("/app/private/a", "marker"),
+        ("/musterx", "marker"),
+        ("/muster/secrets/a", "marker"),
+        ("/app/key", pgp),
+    ] {
         put(node, key, value);
         put(node, key, value);
         assert_eq!(history(node, key, "value"), ["-", "-"]);

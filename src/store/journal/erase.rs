@@ -6,17 +6,20 @@ use super::entry::{StoredEntry, StoredEntryBody};
 use super::part::JournalPart;
 use super::read::SearchTarget;
 use crate::model::erasure::Erasures;
+use crate::model::records::secret::CIPHERTEXTS_DIR;
 use crate::model::{LOCKSMITH_DIR, ROOT};
 
-/// Returns whether `store.journal_omit_values` applies to `key`. The timeline needs the values of Muster's own keys, so
+/// Returns whether the journal leaves out the values of `key`. The timeline needs the values of Muster's own keys, so
 /// a prefix such as `/` spares them.
 pub fn is_omitted(prefixes: &[String], key: &[u8]) -> bool {
     let is_below =
         |directory: &str| key.strip_prefix(directory.as_bytes()).is_some_and(|it| it.starts_with(b"/"));
-    prefixes.iter().any(|prefix| {
-        key.starts_with(prefix.as_bytes())
-            && [ROOT, LOCKSMITH_DIR].iter().all(|own| !is_below(own) || prefix.starts_with(own))
-    })
+    // A removed version of a secret must not stay for months beside its key.
+    is_below(CIPHERTEXTS_DIR)
+        || prefixes.iter().any(|prefix| {
+            key.starts_with(prefix.as_bytes())
+                && [ROOT, LOCKSMITH_DIR].iter().all(|own| !is_below(own) || prefix.starts_with(own))
+        })
 }
 
 /// Returns `chunk` without the erased values, or `None` if it has none.

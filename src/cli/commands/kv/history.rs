@@ -46,7 +46,8 @@ pub(super) struct KeyHistoryArgs {
 /// Erase the past values of a key on all members
 ///
 /// The values leave each member's journal, watch history, log and snapshot. The times and authors of the changes stay.
-/// So does the present value: remove or replace the key first. Backups are not changed. Requires the root role.
+/// So does the present value: remove or replace the key first. Backups and v3 keys are not changed.
+/// Requires the root role.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit status 5 means that some members have not erased the values yet. They do so without a further command."
