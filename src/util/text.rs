@@ -1,5 +1,15 @@
 //! Conversions of text: hexadecimal digits, percent escapes and terminal control sequences.
 
+/// Ends of the header lines of PEM and of OpenPGP (RFC 9580, section 6.2.1).
+const PRIVATE_KEY_MARKERS: [&[u8]; 3] =
+    [b"PRIVATE KEY-----", b"PGP PRIVATE KEY BLOCK-----", b"PGP SECRET KEY BLOCK-----"];
+
+pub fn holds_private_key(value: &[u8]) -> bool {
+    value.contains(&b'-')
+        && (0..value.len())
+            .any(|at| value[at] == b'P' && PRIVATE_KEY_MARKERS.iter().any(|it| value[at..].starts_with(it)))
+}
+
 pub fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

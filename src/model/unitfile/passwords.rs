@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::model::options::credentials::CredentialOptions;
 use crate::model::unitfile;
+use crate::util::text::holds_private_key;
 
 /// Endings of the names of variables that usually hold a password.
 const NAME_ENDINGS: [&str; 16] = [
@@ -36,9 +37,15 @@ pub fn password_warnings(text: &str) -> Vec<String> {
         warnings.push("every machine and viewer can read the value of SetCredential=; store it with `muster secret set` and use Secret=".into());
     }
     let files = CredentialOptions::of_unit_file(text).unwrap_or_default().files;
+    for (path, _) in files.iter().filter(|(_, content)| holds_private_key(content)) {
+        warnings.push(format!(
+            "{path} holds a private key, which every machine and viewer can read; use `muster secret set` with Secret="
+        ));
+    }
     let texts = files.values().filter_map(|content| str::from_utf8(content).ok());
     let lines = texts.flat_map(|text| text.trim_start_matches('\u{feff}').lines());
-    let assignments = values("Environment").flat_map(str::split_whitespace).chain(lines);
+    let assignments =
+        values("Environment").chain(values("PodmanArgs")).flat_map(str::split_whitespace).chain(lines);
     let names: BTreeSet<&str> = assignments.filter_map(password_variable).collect();
     if !names.is_empty() {
         let verb = if names.len() == 1 { "looks like a password" } else { "look like passwords" };
@@ -52,20 +59,20 @@ pub fn password_warnings(text: &str) -> Vec<String> {
     warnings
 }
 
-/// Returns the name in `NAME=VALUE` if the value is probably a password, and no path, reference or switch.
+/// Returns the name in `NAME=VALUE` or `NAME: VALUE` if the value is probably a password, and no path or switch.
 fn password_variable(assignment: &str) -> Option<&str> {
-    let (name, value) = assignment.split_once('=')?;
+    let (name, value) = assignment.trim_start_matches("--env=").split_once(['=', ':'])?;
     let [name, value] =
         [name.trim_start_matches("export "), value].map(|it| it.trim().trim_matches(['"', '\'']));
     let is_literal =
         |value: &str| !value.is_empty() && !["/", "%d", "${", "file:"].iter().any(|it| value.starts_with(it));
-    let upper = format!("_{}", name.to_ascii_uppercase());
+    let upper = format!("_{}", name.to_ascii_uppercase().replace(['.', '-'], "_"));
     let is_named_so = NAME_ENDINGS.iter().any(|ending| upper.ends_with(ending))
         && is_literal(value)
         && unitfile::parse_bool(value).is_none();
     let is_in_url =
         url::Url::parse(value).is_ok_and(|url| url.password().is_some_and(|it| !it.starts_with('$')));
-    let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    let is_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
     (is_name && (is_named_so || is_in_url)).then_some(name)
 }
 
@@ -77,6 +84,7 @@ mod tests {
     fn passwords_are_named_without_their_values() {
         for line in [
             "SetCredential=db:hunter2",
+            "PodmanArgs=--env=db.api-key=hunter2",
             "Environment=A=1 \"db_password=hunter2 x\"",
             "Environment=PASS='hunter2'",
             "Environment=DB=postgres://app:hunter2@db/app",

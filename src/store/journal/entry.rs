@@ -9,16 +9,13 @@ use jiff::Timestamp;
 use crate::keyspace::{Deadline, EventAction, Key, KeyspaceEvent, NodeKind, NodeWithTtl, TreeNode};
 use crate::model::journal::JournalPosition;
 use crate::model::records::token::TOKENS_DIR;
+use crate::util::text::holds_private_key;
 
 /// Maximum size of a value that the journal stores. A change with a larger value is recorded without the value.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// Placeholder that the journal stores instead of a join token's key, because the real key contains the secret's hash.
 const MASKED_TOKEN_KEY: &[u8] = b"/muster/tokens/(secret)";
-
-/// Ends of the header lines of PEM and of OpenPGP (RFC 9580, section 6.2.1).
-const PRIVATE_KEY_MARKERS: [&[u8]; 3] =
-    [b"PRIVATE KEY-----", b"PGP PRIVATE KEY BLOCK-----", b"PGP SECRET KEY BLOCK-----"];
 
 /// Key actions in the order of their on-disk tags: an action's index in this list is the tag of its journal entries.
 const ACTIONS_BY_TAG: [EventAction; 7] = [
@@ -101,12 +98,6 @@ pub fn is_token_key(key: &[u8]) -> bool {
 
 fn mask_token_key(key: &Key) -> &[u8] {
     if is_token_key(key.as_bytes()) { MASKED_TOKEN_KEY } else { key.as_bytes() }
-}
-
-fn holds_private_key(value: &[u8]) -> bool {
-    value.contains(&b'-')
-        && (0..value.len())
-            .any(|at| value[at] == b'P' && PRIVATE_KEY_MARKERS.iter().any(|it| value[at..].starts_with(it)))
 }
 
 impl<'a> StoredNode<'a> {
