@@ -10,11 +10,14 @@ use super::{ApiCall, ApiResult, json_response};
 use crate::client::{Client, GetOptions, KeyNode};
 use crate::clock::wall_time;
 use crate::cluster::patch::{PatchRecordError, PatchRecords};
-use crate::heartbeat::list::list_heartbeats;
+use crate::cluster::{Directories, Snapshot};
+use crate::heartbeat::expected::expectation_statuses;
+use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
 use crate::ids::{MachineId, UnitName};
 use crate::model::records::certificate::{
     ADMISSIONS_DIR, AdmissionRecord, REVOCATIONS_DIR, admission_to_revocation_key,
 };
+use crate::model::records::expectation::EXPECTED_DIR;
 use crate::model::records::job::RunStartInfo;
 use crate::model::records::machine::MachineInfo;
 use crate::model::records::reboot::RebootGroup;
@@ -151,9 +154,7 @@ pub async fn show_machine(call: &ApiCall, client: &Client) -> ApiResult {
         return Err(ApiError::not_found(format!("machine {} not found", id.short())));
     }
     let heartbeats = list_heartbeats(client, None).await.map_err(ApiError::unavailable)?.heartbeats;
-    let heartbeats = heartbeats.iter().filter(|it| it.machine == id).map(|it| {
-        json!({ "name": it.name, "state": it.state, "address": it.address, "seconds_left": it.remaining_ttl })
-    });
+    let heartbeats = heartbeats.iter().filter(|it| it.machine == id).map(heartbeat_json);
     json_response(json!({
         "id": id,
         "boot_id": info.as_ref().map(|info| &info.boot_id),
@@ -178,6 +179,32 @@ pub async fn show_cluster_name(call: &ApiCall) -> ApiResult {
 
 pub async fn list_secrets(client: &Client) -> ApiResult {
     json_response(secret_rows(&ClusterView::load(client).await?))
+}
+
+fn heartbeat_json(beat: &HeartbeatStatus) -> Value {
+    let HeartbeatStatus { name, machine, state, address, remaining_ttl, .. } = beat;
+    json!({ "name": name, "machine": machine, "state": state, "address": address, "seconds_left": remaining_ttl })
+}
+
+pub async fn show_heartbeats(client: &Client) -> ApiResult {
+    // The roles of version 0.2 allow no expectations.
+    let directories =
+        Directories { required: &[model::HEARTBEATS_DIR, model::MACHINES_DIR], optional: &[EXPECTED_DIR] };
+    let statuses = expectation_statuses(&Snapshot::load_permitted(client, directories).await?);
+    let live = list_heartbeats(client, None).await.map_err(ApiError::unavailable)?.heartbeats;
+    let expected = statuses.into_iter().map(|it| {
+        json!({
+            "name": it.name,
+            "state": it.state,
+            "every_seconds": it.expectation.every_seconds,
+            "instances": it.instances,
+            "min": it.expectation.min,
+            "last": it.last.map(|(_, receipt)| receipt),
+        })
+    });
+    json_response(
+        json!({ "expected": Vec::from_iter(expected), "live": Vec::from_iter(live.iter().map(heartbeat_json)) }),
+    )
 }
 
 pub async fn show_patch_rollout(call: &ApiCall, client: &Client) -> ApiResult {

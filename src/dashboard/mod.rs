@@ -222,6 +222,7 @@ async fn route(call: &ApiCall) -> ApiResult {
         ("GET", "patch") => Box::pin(details::show_patch_rollout(call, client)).await,
         ("GET", "reboot-plan") => Box::pin(details::show_reboot_plan(call, client)).await,
         ("GET", "secrets") => Box::pin(details::list_secrets(client)).await,
+        ("GET", "heartbeats") => Box::pin(details::show_heartbeats(client)).await,
         ("GET", "store") => keys::show_store_status(client).await,
         ("GET", "keys") => keys::list_keys(call, client, account).await,
         ("GET", "key-search") => Box::pin(keys::search_keys(call, client, account)).await,

@@ -69,6 +69,7 @@ async fn a_user_lists_and_finds_only_granted_keys() {
         "key-search?key=/other&q=b",
         "unit-usage?copies=a.service/m1",
         "log-file?unit=a.service",
+        "heartbeats",
         "secrets",
     ] {
         let (status, refusal) = nora.get(route).await;
