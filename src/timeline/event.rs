@@ -97,6 +97,7 @@ pub enum EventKind {
     UnitHealthy,
     /// The unit is in a crash loop.
     UnitRestarting,
+    CrashLoopEnded,
     /// The scheduler has ordered a run of a job because of its schedule, or as a retry.
     JobTriggered,
     UpdateStarted,

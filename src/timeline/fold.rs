@@ -1,6 +1,6 @@
 //! Folds the events that repeat, such as those of a crash loop, so that they do not bury the others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::SignedDuration;
 
@@ -66,10 +66,20 @@ pub fn fold_repeats(events: Vec<TimelineEvent>) -> Vec<TimelineEvent> {
             all_series.push(vec![at]);
         }
     }
+    // Without their starts, single ends would read as if the unit had stopped twice in a row.
+    let copy_at = |at: usize| (&events[at].unit, &events[at].machine);
+    let long_series = all_series.iter().filter(|series| series.len() >= MIN_REPEATS).map(|series| series[0]);
+    let with_folded_ends: BTreeSet<_> = long_series
+        .filter(|at| matches!(events[*at].kind, UnitStopped | UnitFinished | UnitFailed))
+        .map(copy_at)
+        .collect();
+    let may_fold = |at: usize| {
+        !matches!(events[at].kind, UnitStarting | UnitStarted) || with_folded_ends.contains(&copy_at(at))
+    };
     let mut kept = BTreeMap::new();
     for series in all_series {
         match series[..] {
-            [first, .., last] if series.len() >= MIN_REPEATS => {
+            [first, .., last] if series.len() >= MIN_REPEATS && may_fold(first) => {
                 kept.insert(last, Some(Repeats { count: series.len(), since: events[first].true_time() }));
             }
             _ => kept.extend(series.iter().map(|at| (*at, None))),

@@ -70,7 +70,10 @@ fn a_failing_check_counts_after_the_start_period() {
             json!({"active": "active", "failing_check": check, "events": []}),
         );
     }
-    assert_eq!(scenario.explain_lines(WEB)[1], "web.service is unhealthy on m2: status 503");
+    assert_eq!(
+        scenario.explain_lines(WEB),
+        ["web.service is unhealthy on m2", "its health check failed: status 503"]
+    );
     scenario.report_events("active", 0, &[]);
     assert_eq!((scenario.count("unhealthy"), scenario.count("healthy again")), (1, 1));
 }
@@ -106,4 +109,16 @@ fn an_incomplete_registration_is_no_second_loss() {
     let mut scenario = Scenario::with_running_unit();
     scenario.expire_machine("m2").report_events("inactive", 0, &[]).expire_machine("m2");
     assert_eq!(scenario.count("became unreachable"), 1);
+}
+
+#[test]
+fn a_crash_loop_is_the_state_while_it_lasts() {
+    let mut scenario = Scenario::with_running_unit();
+    let looping = json!({"active": "active", "crash_loop": {}, "events": []});
+    scenario.crash(WEB, "m2", 3).start(WEB, "m2").report_unit_state(WEB, "m2", looping);
+    assert_eq!(
+        scenario.explain_lines(WEB)[..2],
+        ["web.service is restarting on m2", "web.service failed on m2: exit status 3"]
+    );
+    assert_eq!(scenario.report_events("active", 0, &[]).explain_lines(WEB)[0], "web.service runs on m2");
 }

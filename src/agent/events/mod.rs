@@ -92,11 +92,11 @@ impl UnitEventLog {
     /// Queues the events that `status` reveals. The past of a unit is not reported if the unit is not installed, or if an
     /// agent without this log has carried out a request for it.
     pub(super) fn observe(&self, status: &UnitStatus, is_installed: bool, has_completed_request: bool) {
-        if has_completed_request && status.invocation.is_none() {
-            return;
-        }
         let (mut queues, now) = (self.queues(), wall_time());
         let is_first = !queues.contains_key(&status.name);
+        if is_first && has_completed_request && status.invocation.is_none() {
+            return;
+        }
         let queue = queues.entry(status.name.clone()).or_default();
         let before = queue.tracker.clone();
         let events = queue.tracker.observe(status, now);

@@ -31,7 +31,11 @@ pub(super) struct InvocationTracker {
 impl InvocationTracker {
     /// Returns the events since the previous status, oldest first.
     pub fn observe(&mut self, status: &UnitStatus, now: Timestamp) -> Vec<UnitEvent> {
-        let Some(invocation) = &status.invocation else { return Vec::new() };
+        let Some(invocation) = &status.invocation else {
+            // The brief status of a unit that is being removed has no timestamp.
+            let has_stopped = status.since_us == 0 && status.active.is_inactive();
+            return if has_stopped { Vec::from_iter(self.observe_removal(now)) } else { Vec::new() };
+        };
         let event = |kind, time_us: u64, reason| {
             let time = Timestamp::from_microsecond(time_us.cast_signed()).ok().filter(|_| time_us > 0);
             UnitEvent { kind, time: time.unwrap_or(now), reason }
@@ -75,7 +79,7 @@ impl InvocationTracker {
         std::mem::replace(&mut self.is_interrupted, mark) != mark
     }
 
-    /// Returns the stop of a unit that the agent has removed, unless its end is already known.
+    /// Returns the stop of a unit that the agent removes, unless its end is already known.
     pub fn observe_removal(&mut self, now: Timestamp) -> Option<UnitEvent> {
         let stop = UnitEvent { kind: UnitEventKind::Stopped, time: now, reason: String::new() };
         std::mem::take(&mut self.is_running).then_some(stop)

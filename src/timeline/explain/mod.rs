@@ -67,8 +67,11 @@ pub(super) fn explain(subject: &ExplanationSubject, name: &str, events: &[Timeli
             (Some(state), Some(events[at].true_time()), summary);
         explanation.causes = causes.iter().map(|at| event_to_cause(&events[*at])).collect();
         explanation.notes = history.unit_notes(at);
+        if let ExplanationSubject::Machine(id) = subject {
+            explanation.notes.extend(history.member_note(id, name));
+        }
         if events[at].kind == MachineLost {
-            history.explain_machine_loss(at, name, &mut explanation);
+            EventHistory::explain_machine_loss(name, &mut explanation);
         }
         // Mention the last change of a failed unit's file. Repeated failures and moves can hide it from the causes.
         if state == State::Failed
@@ -87,7 +90,18 @@ fn event_to_cause(event: &TimelineEvent) -> Cause {
     let role = if event.condition.is_some() { "changed" } else { "asked for" };
     let by = event.user.as_ref().map(|user| format!(", {role} by {user}")).unwrap_or_default();
     let TimelineEvent { index, time, kind, .. } = *event;
-    Cause { index, time, kind, user: event.user.clone(), text: format!("{}{by}", event.text) }
+    let check = event
+        .reason
+        .as_ref()
+        .filter(|_| kind == UnitUnhealthy)
+        .map(|it| format!("its health check failed: {it}"));
+    Cause {
+        index,
+        time,
+        kind,
+        user: event.user.clone(),
+        text: check.unwrap_or(format!("{}{by}", event.text)),
+    }
 }
 
 /// Ranks a unit state by how much attention it needs. For a unit with several instances or machines, `muster why`
@@ -224,22 +238,8 @@ impl<'a> EventHistory<'a> {
         };
         let event = &self.events[at];
         let (state, host) = (event.state?, machine_name_of(event));
-        let health = self.last_unit_event_on_machine(
-            end,
-            event.machine.as_deref(),
-            &[UnitUnhealthy, UnitHealthy, HeartbeatUp],
-        );
-        if let Some(check) =
-            health.filter(|it| *it > at && self.has_kind(*it, &[UnitUnhealthy]) && state == State::Running)
-        {
-            return own_cause(check, state, &format!("runs on {host} but fails its health check"));
-        }
-        let heartbeat =
-            self.last_unit_event_on_machine(end, event.machine.as_deref(), &[HeartbeatUp, HeartbeatLost]);
-        if let Some(lost) =
-            heartbeat.filter(|it| *it > at && self.has_kind(*it, &[HeartbeatLost]) && state == State::Running)
-        {
-            return own_cause(lost, state, &format!("runs on {host} without a heartbeat"));
+        if let Some(degraded) = self.health_state(at) {
+            return Some(degraded);
         }
         let summary = match state {
             State::Failed if event.kind == UnitBlocked => {
@@ -260,6 +260,27 @@ impl<'a> EventHistory<'a> {
             causes.insert(0, rollback);
         }
         Some(ExplainedState { at, state, summary, causes })
+    }
+
+    /// Returns the unit's state if a crash loop, a failing check or a lost heartbeat overrides the event at index `at`.
+    fn health_state(&self, at: usize) -> Option<ExplainedState> {
+        let event = &self.events[at];
+        let (state, host) = (event.state?, machine_name_of(event));
+        let last = |kinds: &[EventKind]| {
+            self.last_unit_event_on_machine(self.events.len(), event.machine.as_deref(), kinds)
+        };
+        let ongoing = |kinds: &[EventKind]| last(kinds).filter(|it| self.events[*it].kind == kinds[0]);
+        let of_this_run =
+            |kinds: &[EventKind]| ongoing(kinds).filter(|it| *it > at && state == State::Running);
+        let (at, cause, what) = if let Some(since) = ongoing(&[UnitRestarting, CrashLoopEnded, UnitLost]) {
+            (since, last(&[UnitFailed, UnitStopped]).unwrap_or(since), format!("is restarting on {host}"))
+        } else if let Some(check) = of_this_run(&[UnitUnhealthy, UnitHealthy, HeartbeatUp]) {
+            (check, check, format!("is unhealthy on {host}"))
+        } else {
+            let lost = of_this_run(&[HeartbeatLost, HeartbeatUp])?;
+            (lost, lost, format!("runs on {host} without a heartbeat"))
+        };
+        Some(ExplainedState { at, state, summary: format!("{} {what}", self.unit), causes: vec![cause] })
     }
 
     /// Returns the unit's state if it waits for a condition. `located` is an event that names the unit's machine.

@@ -34,19 +34,23 @@ impl EventHistory<'_> {
         notes
     }
 
-    /// Says how the loss of a machine at index `at` was noticed, and what its store member reveals about the cause.
-    pub(super) fn explain_machine_loss(&self, at: usize, name: &str, explanation: &mut Explanation) {
+    /// Returns the outage of the machine's store member, if it has begun since the machine last came online.
+    pub(super) fn member_note(&self, id: &str, name: &str) -> Option<String> {
+        let is_of_member = |it: &TimelineEvent| {
+            matches!(it.kind, MemberDown | MemberUp) && it.hostname.as_deref() == Some(name)
+        };
+        let online = self.last_machine_event(self.events.len(), Some(id), &[MachineUp]);
+        let at = self.last_matching(self.events.len(), is_of_member).filter(|it| Some(*it) > online)?;
+        self.has_kind(at, &[MemberDown]).then(|| self.events[at].text.clone())
+    }
+
+    /// Says how the loss of a machine was noticed, and what cannot be known about its cause.
+    pub(super) fn explain_machine_loss(name: &str, explanation: &mut Explanation) {
         let is_announced = explanation.causes.len() > 1;
         if let Some(loss) = explanation.causes.first_mut() {
             let detail = if is_announced { "" } else { ", without announcing a stop or reboot" };
             loss.text = format!("the agent of {name} stopped renewing its registration{detail}");
         }
-        let is_of_member = |it: &TimelineEvent| {
-            matches!(it.kind, MemberDown | MemberUp) && it.hostname.as_deref() == Some(name)
-        };
-        let online = self.last_machine_event(at, self.events[at].machine.as_deref(), &[MachineUp]);
-        let member = self.last_matching(self.events.len(), is_of_member).filter(|it| Some(*it) > online);
-        explanation.notes.extend(member.map(|it| self.events[it].text.clone()));
         let check = format!("run `systemctl status muster-agent` on {name}");
         explanation.notes.push(match is_announced {
             true => check,

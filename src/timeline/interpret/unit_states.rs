@@ -289,6 +289,8 @@ impl StateChange<'_> {
         if let (Value::Null, crash_loop @ Value::Object(_)) = (&old["crash_loop"], &new["crash_loop"]) {
             let event = self.event(EventKind::UnitRestarting, "keeps restarting").into_error();
             events.push(event.with_reason(str_or_empty(&crash_loop["last_exit"])));
+        } else if old["crash_loop"].is_object() && new["crash_loop"].is_null() {
+            events.push(self.event(EventKind::CrashLoopEnded, "no longer counts as restarting"));
         }
         if !new["lost"].is_null() && new["lost"] != old["lost"] {
             let verb = if old["lost"].is_null() && !self.record.is_new() {
