@@ -53,7 +53,7 @@ pub(super) fn attached_file(content: &[u8]) {
     assert_eq!(options.files["a"], content);
     assert_eq!(
         options.rewrite_unit_file(&text, ""),
-        format!("{UNIT}\n[Service]\nLoadCredential=a:/files/a\n")
+        format!("{UNIT}\n[Service]\nLoadCredential=a:/files/a\nEnvironment=CREDENTIALS_DIRECTORY=%d\n")
     );
 }
 

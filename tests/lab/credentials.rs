@@ -94,7 +94,9 @@ fn files_with_marker(machine: Machine<'_>, more_paths: &str) -> String {
 
 fn moved_unit_leaves_nothing_behind(lab: &Lab) {
     let admin = lab.machine(1);
-    admin.write("/srv/mover.service", &format!("[Service]\n{COMMANDS}\n{OPTIONS}"));
+    // The move ends only if this check passes.
+    let check = "Heartbeat=yes\nHealthCheck=/usr/bin/cmp /srv/db %d/db";
+    admin.write("/srv/mover.service", &format!("[Service]\n{COMMANDS}\n{OPTIONS}\n{check}"));
     shell(admin, "muster unit start --wait 3m mover");
     let old = lab.machine_running("mover.service");
     assert!(files_with_marker(old, "/run/muster").contains("secrets/db"));
@@ -133,6 +135,8 @@ fn wait_for_services(machine: Machine<'_>) {
 
 fn container_reads_its_secrets_without_root(admin: Machine<'_>, host: Machine<'_>) {
     shell(host, "lab-image localhost/box:1; printf podman | podman secret create own -");
+    admin.write("/srv/other.container", "[Container]\nImage=localhost/box:1\nSecret=db,type=env");
+    assert!(shell(admin, "muster unit submit other 2>&1").contains("add Secret=db to [X-Muster]"));
     admin.write("/srv/box.container", &format!("{CONTAINER}\nSecretEnvironment=LINES=token"));
     assert!(shell(admin, "! muster unit submit box 2>&1").contains("has a line break"));
     admin.write("/srv/box.container", &format!("{CONTAINER}\nKeyEnvironment=FLAG=/muster/flags/box"));

@@ -177,7 +177,7 @@ async fn fetch_secrets(client: &Client, options: &CredentialOptions) -> Result<S
         let value = client.secret_value(name, Some(version)).await.map_err(|error| {
             let message = format!("cannot fetch secret {name}: {error}");
             match error {
-                ClientError::Http { status: 403 | 404 | 409, .. } => DeliveryError::Value(message),
+                ClientError::Http { status: 403 | 404 | 409 | 412, .. } => DeliveryError::Value(message),
                 _ => DeliveryError::Unreachable(message),
             }
         })?;
@@ -196,7 +196,12 @@ struct SecretSealer<'a> {
 
 impl SecretSealer<'_> {
     async fn seal(&self, values: &SecretValues) -> io::Result<SealedSecrets> {
-        let base64 = self.run("encrypt", &values.values().flatten().copied().collect::<Vec<u8>>()).await?;
+        let plain: Vec<u8> = values.values().flatten().copied().collect();
+        // Try twice, because the next chance comes only with the next version or boot.
+        let base64 = match self.run("encrypt", &plain).await {
+            Ok(base64) => base64,
+            Err(_) => self.run("encrypt", &plain).await?,
+        };
         let ciphertext = String::from_utf8(base64).map_err(io::Error::other)?;
         Ok(SealedSecrets { lengths: values.values().map(Vec::len).collect(), ciphertext })
     }
@@ -220,7 +225,8 @@ impl SecretSealer<'_> {
         write_private(&directory.join("input"), input, 0o400)?;
         let command = TransientCommand {
             purpose: "seal",
-            argv: [SYSTEMD_CREDS_PATH, verb, "--name", &self.name, "input", "output"]
+            // A copy that is bound to PCRs would be lost in the reboot after a firmware update.
+            argv: [SYSTEMD_CREDS_PATH, verb, "--tpm2-pcrs=", "--name", &self.name, "input", "output"]
                 .map(String::from)
                 .into(),
             environment: BTreeMap::new(),

@@ -154,6 +154,13 @@ fn require_matching_check(option: &UnitFileEntry, entries: &[UnitFileEntry]) -> 
     if is_used { Ok(()) } else { Err(option.error(format!("requires HealthCheck={needed}"))) }
 }
 
+/// Expands `%d/` in a command check, if the unit has files or secrets. Other units may mean the text literally.
+fn expand_credentials_dir(command: &str, entries: &[UnitFileEntry]) -> String {
+    let has_credentials =
+        entries.iter().any(|it| &*it.section == MUSTER_SECTION && matches!(&*it.key, "File" | "Secret"));
+    if has_credentials { command.replace("%d/", "/run/credentials/%n/") } else { command.into() }
+}
+
 /// Parses the heartbeat options of a unit file. Returns `None` if the unit has no heartbeat.
 pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOptions>, UnitFileError> {
     let entries = unitfile::parse(text)?;
@@ -170,7 +177,7 @@ pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOpti
     for entry in heartbeat_entries {
         require_matching_check(entry, &entries)?;
         let value = match entry.key == "HealthCheck" && is_command(&entry.value) {
-            true => command_line::expand_specifiers(unit, &entry.value),
+            true => command_line::expand_specifiers(unit, &expand_credentials_dir(&entry.value, &entries)),
             false => expand_specifiers(unit, &entry.value),
         };
         // A template's value with `%i` can be validated only for an instance.

@@ -8,6 +8,8 @@ use crate::cluster::MachineLookup;
 use crate::cluster::machine_infos;
 use crate::ids::UnitName;
 use crate::model;
+use crate::model::options::credentials::{credential_warnings, podman_secret_names};
+use crate::model::records::secret;
 use crate::model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
 use crate::model::unitfile::passwords::password_warnings;
 use crate::model::unitfile::reserved_units::reserved_name_reason;
@@ -59,6 +61,10 @@ pub(super) async fn admit(
     for effect in offered {
         let passwords = effect.new_file().into_iter().flat_map(|file| password_warnings(&file.text));
         warnings.extend(passwords.map(|warning| format!("{}: {warning}", effect.change.unit)));
+        if let Some(file) = effect.new_file() {
+            let found = undelivered_credential_warnings(client, file).await;
+            warnings.extend(found.iter().map(|warning| format!("{}: {warning}", effect.change.unit)));
+        }
         require_unscheduled_timer_service(client, effect, effects).await?;
         if effect.change.request == UnitCommand::Submit && effect.change.unit.is_template() {
             warnings.extend(outdated_instances_warning(records, effect, &names));
@@ -203,6 +209,19 @@ async fn require_job_support(client: &Client, unit: &UnitName, record: &UnitReco
     let reason =
         format!("the agent on {} is from a release without Schedule=; upgrade Muster there", old.hostname);
     Err(OpsError::refused(unit, reason))
+}
+
+async fn undelivered_credential_warnings(client: &Client, file: &ParsedUnit) -> Vec<String> {
+    let mut warnings = credential_warnings(&file.text);
+    for name in podman_secret_names(&file.text) {
+        // A failed read only loses the warning.
+        if !file.record.options.secrets.contains_key(&name)
+            && matches!(client.read_value(&secret::record_key(&name)).await, Ok(Some(_)))
+        {
+            warnings.push(format!("Secret={name} names podman's own secret; add Secret={name} to [X-Muster] to use the cluster's"));
+        }
+    }
+    warnings
 }
 
 /// Rejects units with files or secrets while a registered agent would start them without.

@@ -23,6 +23,7 @@ mod wait;
 pub(in crate::cli) use drain::drain;
 pub(in crate::cli) use list::{COLUMNS, row_cells, simple_table as table};
 pub(in crate::cli) use preview::DryRunArgs;
+pub(in crate::cli) use source::read_attached_file;
 pub(super) use update_watch::wait_for_states_and_updates;
 pub(in crate::cli) use verify::verify_unit_texts;
 pub(super) use wait::DEFAULT_TIMEOUT;

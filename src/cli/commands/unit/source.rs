@@ -124,7 +124,7 @@ fn read_unit_file(path: &Path) -> Result<Option<String>, Failure> {
 
 /// Reads a file that travels with the unit file `unit_path`. Refuses a link that leaves the unit's folder, because a
 /// folder from another author could otherwise publish any file of this computer.
-fn read_attached_file(unit_path: &Path, name: &str) -> Result<Option<Vec<u8>>, String> {
+pub(in crate::cli) fn read_attached_file(unit_path: &Path, name: &str) -> Result<Option<Vec<u8>>, String> {
     let read_error = |error: std::io::Error| format!("cannot read {name}: {error}");
     let folder = unit_path.with_file_name(".").canonicalize().map_err(read_error)?;
     let path = match folder.join(name).canonicalize() {

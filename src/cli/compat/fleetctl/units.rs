@@ -11,8 +11,9 @@ use super::wait::{UnitStateWaiter, wait_until_units_active};
 use crate::agent::api::fleet::entity::{self, FleetApiUnit, UnitOption};
 use crate::cli::Failure;
 use crate::cli::arguments::{expand_all_braces, unit_name};
-use crate::cli::commands::unit::verify_unit_texts;
+use crate::cli::commands::unit::{read_attached_file, verify_unit_texts};
 use crate::ids::UnitName;
+use crate::model::options::credentials::attach_files;
 use crate::model::unitfile;
 
 /// Expands braces and pairs each argument with its unit name.
@@ -33,6 +34,7 @@ fn read_unit_file_options(path: &Path) -> Result<Option<Vec<UnitOption>>, Failur
     let text = std::fs::read(path)
         .map_err(|error| error.to_string())
         .and_then(|bytes| unitfile::decode(&bytes))
+        .and_then(|text| attach_files(text, |name| read_attached_file(path, name)))
         .map_err(|error| Failure::new(format!("cannot read {}: {error}", path.display())))?;
     Ok(Some(entity::parse_options(&text)))
 }

@@ -84,6 +84,9 @@ impl CredentialOptions {
         if self.needs_sandbox_mount {
             service += &format!("BindReadOnlyPaths=-%d:{SANDBOX_CREDENTIALS_DIR}\n");
             service += &format!("Environment=CREDENTIALS_DIRECTORY={SANDBOX_CREDENTIALS_DIR}\n");
+        } else if !self.credentials.is_empty() {
+            // systemd 257 does not set the variable for reload and stop commands.
+            service += "Environment=CREDENTIALS_DIRECTORY=%d\n";
         }
         if !self.variables.is_empty() {
             let section = if self.is_container { &mut container } else { &mut service };

@@ -4,6 +4,7 @@
 //! - `container` has podman's syntax for those settings.
 //! - `delivery` decides which files the agent writes, and points the unit's text at them.
 //! - `sandbox` finds the commands from which systemd hides the files.
+//! - `warnings` finds likely mistakes in a new unit file.
 
 mod container;
 mod delivery;
@@ -11,6 +12,7 @@ mod parse;
 mod sandbox;
 #[cfg(test)]
 mod tests;
+mod warnings;
 
 use std::collections::BTreeMap;
 
@@ -21,6 +23,7 @@ use crate::model::unitfile::attached_files::{AttachedFiles, is_noncharacter};
 use container::MountTarget;
 pub use delivery::{DeliveredFile, SecretValues, environment_file_line};
 pub use parse::attach_files;
+pub use warnings::{credential_warnings, podman_secret_names};
 
 /// systemd's limit for all credentials of a unit (systemd.exec(5)).
 pub const MAX_CREDENTIAL_BYTES: usize = 1 << 20;

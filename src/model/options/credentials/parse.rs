@@ -156,7 +156,8 @@ impl<'a> CredentialParser<'a> {
     fn read_credentials(&mut self, entry: &'a UnitFileEntry) -> Result<(), String> {
         for word in split_words(&entry.value).map(unquote) {
             let (name, source) = if entry.key == "File" {
-                let path = normalize_path(word)?;
+                let prefix = if word == entry.value { String::new() } else { format!("{word}: ") };
+                let path = normalize_path(word).map_err(|problem| prefix + &problem)?;
                 (path.rsplit('/').next().unwrap_or_default().to_string(), self.add_file(path, entry))
             } else {
                 (word.to_string(), CredentialSource::Secret(self.add_secret(word)?))
@@ -284,9 +285,8 @@ impl<'a> CredentialParser<'a> {
         for entry in self.entries.iter().filter(|it| attached_files::section_path(&it.section).is_none()) {
             let is_inside = &*entry.section == "Container"
                 && matches!(&*entry.key, "Exec" | "Entrypoint" | "Environment" | "HealthCmd");
-            for rest in entry.value.split("%d/").skip(1) {
-                let name = rest.split(|c: char| !c.is_ascii_alphanumeric() && !"-_.@+".contains(c)).next();
-                *reaches_process.entry(name.unwrap_or_default()).or_default() |= is_inside;
+            for name in mentioned_credentials(&entry.value).filter(|_| entry.key != "HealthCheck") {
+                *reaches_process.entry(name).or_default() |= is_inside;
             }
         }
         for (name, source) in &self.options.credentials {
@@ -349,13 +349,25 @@ impl<'a> CredentialParser<'a> {
 }
 
 /// Returns the assignments to a list option after the last empty one, which cancels all earlier ones.
-fn effective_entries<'a>(entries: &'a [UnitFileEntry], section: &str, key: &str) -> Vec<&'a UnitFileEntry> {
+pub(super) fn effective_entries<'a>(
+    entries: &'a [UnitFileEntry],
+    section: &str,
+    key: &str,
+) -> Vec<&'a UnitFileEntry> {
     let all: Vec<_> = entries.iter().filter(|entry| &*entry.section == section && entry.key == key).collect();
     all.rsplit(|entry| entry.value.is_empty()).next().unwrap_or_default().to_vec()
 }
 
+/// Returns the name in each `%d/NAME` of a value.
+pub(super) fn mentioned_credentials(value: &str) -> impl Iterator<Item = &str> {
+    let rests = value.split("%%").flat_map(|part| part.split("%d/").skip(1));
+    let names = rests
+        .filter_map(|rest| rest.split(|c: char| !c.is_ascii_alphanumeric() && !"-_.@+".contains(c)).next());
+    names.filter(|name| !name.is_empty())
+}
+
 /// Splits a value at the white space outside of quotes. The words keep their quotes.
-fn split_words(value: &str) -> impl Iterator<Item = &str> {
+pub(super) fn split_words(value: &str) -> impl Iterator<Item = &str> {
     let mut open_quote = None;
     let is_separator = move |c: char| {
         if open_quote.take_if(|quote| *quote == c).is_none() && matches!(c, '"' | '\'') {
@@ -366,6 +378,6 @@ fn split_words(value: &str) -> impl Iterator<Item = &str> {
     value.split(is_separator).filter(|word| !word.is_empty())
 }
 
-fn unquote(word: &str) -> &str {
+pub(super) fn unquote(word: &str) -> &str {
     word.trim_matches(['"', '\''])
 }

@@ -43,7 +43,7 @@ fn service_loads_credentials_and_variables() {
         rewritten(&format!("[Service]\nEnvironmentFile=-%d/a.env\n{own}")),
         format!(
             "[Service]\nEnvironmentFile=/D/environment/0\n{own}\n[Service]\nLoadCredential=a.env:/D/files/conf/a.env\n\
-             LoadCredential=db:/D/secrets/db\nEnvironmentFile=/D/variables\n"
+             LoadCredential=db:/D/secrets/db\nEnvironment=CREDENTIALS_DIRECTORY=%d\nEnvironmentFile=/D/variables\n"
         )
     );
 }
@@ -118,4 +118,15 @@ fn only_a_sandboxed_service_gets_a_second_mount() {
     assert!(rewritten(text).contains("ExecStart=a %d/b\nExecReload=a /run/muster-credentials/b +%%d\n"));
     assert!(rewritten(text).contains("BindReadOnlyPaths=-%d:/run/muster-credentials\n"));
     assert!(!rewritten(&format!("{text}PrivateTmp=no")).contains("muster-credentials"));
+}
+
+#[test]
+fn warning_names_the_missing_line() {
+    let warnings =
+        |lines: &str| credential_warnings(&format!("[X-Muster]\nSecret=db\n[Service]\n{lines}")).concat();
+    assert!(warnings("ExecStart=a %d/bd").contains("Secret=bd"));
+    assert!(warnings("ExecStart=-%d/db").contains("/bin/sh"));
+    assert!(warnings("EnvironmentFile=a.env").contains("add File=a.env"));
+    assert_eq!(warnings("ExecStart=a %d/db +%%d/x\nEnvironmentFile=-/a"), "");
+    assert_eq!(warnings("ExecStart=a %d/b\nImportCredential=*"), "");
 }
