@@ -10,14 +10,15 @@ use super::{
 use crate::client::Client;
 use crate::cluster::MachineLookup;
 use crate::ids::{SecretName, UnitName};
-use crate::model::lookup;
 use crate::model::records::secret::{
     SecretSelection, SetSecretRequest, SetSecretResponse, is_reserved, versions_in_use,
 };
-use crate::model::records::unit::UnitRecord;
+use crate::model::records::unit::{DesiredUnitState, UnitRecord};
 use crate::model::records::update::stable_version;
+use crate::model::{lookup, replicas};
 use crate::schedule::ClusterState;
 use crate::schedule::budget::{budget_slots_for_stop, read_budgets, reserve_slots};
+use crate::schedule::planner::constraints::unmet_machine_constraint;
 use crate::status::ClusterView;
 use crate::status::update_status::{UpdateState, UpdateStatus};
 
@@ -55,6 +56,32 @@ pub async fn resolve_selection(
         selection.machines.insert(id);
     }
     Ok(selection)
+}
+
+/// Fails if `selection` has none of the machines on which a started user of the secret could run.
+pub fn require_machines_for_units(
+    view: &ClusterView,
+    name: &SecretName,
+    selection: &SecretSelection,
+) -> Result<(), OpsError> {
+    let cluster = ClusterState::new(&view.snapshot);
+    for (unit, record) in cluster.units_to_schedule().filter(|(_, it)| it.options.secrets.contains_key(name))
+    {
+        let mut options = record.options.clone();
+        options.secrets.remove(name);
+        let mut fitting = cluster
+            .machines
+            .iter()
+            .filter(|(id, it)| unmet_machine_constraint(&options, id, it).is_none())
+            .peekable();
+        if fitting.peek().is_some() && !fitting.any(|(id, it)| selection.includes(id, &it.secrets.labels)) {
+            return Err(OpsError::Refused(format!(
+                "nothing was changed: no selected machine could run {unit}; only labels from `muster machine label` count; \
+                 use --force to override"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Fails for the secret of a notification channel, whose record would no longer match it.
@@ -100,20 +127,28 @@ pub enum SecretStep {
     Submit {
         revision: u64,
     },
+    /// Like `Submit`, for a finished oneshot service, which would run again.
+    Rerun {
+        revision: u64,
+    },
     /// An earlier command has begun this update.
     Follow {
         update_id: u64,
     },
     /// A new update would undo the user's pause.
     Paused,
+    /// The unit has the newest version, and has failed.
+    Failed,
     UpToDate,
 }
 
-/// Returns a step for each unit that uses the secret.
+/// Returns a step for each unit that uses the secret. Rolling updates come first, because only they can revert.
 pub fn plan_steps(view: &ClusterView, name: &SecretName) -> Vec<(UnitName, SecretStep)> {
     let users =
         view.snapshot.units.all_valid().filter(|(_, it)| versions_in_use(it).any(|(used, _)| used == name));
-    users.map(|(unit, record)| (unit.clone(), plan_step(view, unit, record, name))).collect()
+    let mut users = Vec::from_iter(users);
+    users.sort_by_key(|(_, record)| record.options.update.is_none());
+    users.into_iter().map(|(unit, record)| (unit.clone(), plan_step(view, unit, record, name))).collect()
 }
 
 fn plan_step(view: &ClusterView, unit: &UnitName, record: &UnitRecord, name: &SecretName) -> SecretStep {
@@ -123,7 +158,17 @@ fn plan_step(view: &ClusterView, unit: &UnitName, record: &UnitRecord, name: &Se
     let current = SecretStep::Submit { revision: current_revision(record) };
     let status = UpdateStatus::latest_for_template(view, unit).filter(|it| it.state != UpdateState::Done);
     let Some((status, request)) = status.zip(record.update.as_ref()) else {
-        return if is_outdated(pinned) { current } else { SecretStep::UpToDate };
+        let should_run = record.desired == DesiredUnitState::Launched && !record.options.job.is_scheduled();
+        let copies = replicas::copies(unit, Some(record), |it| view.is_stored(it));
+        let states = || copies.iter().filter_map(|it| view.states.get(it)).flat_map(|it| it.values());
+        let has_finished = copies.iter().any(|it| view.is_finished(it)) || states().any(|it| it.finished);
+        let has_failed = states().any(|it| it.active.is_failed() || it.sub.starts_with("auto-restart"));
+        return match is_outdated(pinned) {
+            true if should_run && has_finished => SecretStep::Rerun { revision: current_revision(record) },
+            true => current,
+            false if should_run && has_failed => SecretStep::Failed,
+            false => SecretStep::UpToDate,
+        };
     };
     let stable_id = stable_version(request, view.updates.get(unit));
     let stable = request.previous.iter().find(|it| it.id == stable_id);

@@ -7,6 +7,7 @@ use serde::Serialize;
 use super::ClusterView;
 use crate::ids::{MachineId, SecretName, UnitName};
 use crate::model::RecordTime;
+use crate::model::options::UnitOptions;
 use crate::model::records::secret::{SecretRecord, SecretSelection, is_reserved, versions_in_use};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -78,6 +79,27 @@ fn versions_by_user(view: &ClusterView) -> BTreeMap<&SecretName, BTreeMap<UnitNa
         }
     }
     users
+}
+
+/// Returns the secrets that both options have, in different versions, each with the old and the new version.
+pub fn changed_versions<'a>(
+    old: &'a UnitOptions,
+    new: &'a UnitOptions,
+) -> impl Iterator<Item = (&'a SecretName, u64, u64)> {
+    let both =
+        old.secrets.iter().filter_map(|(name, from)| Some((name, (*from)?, (*new.secrets.get(name)?)?)));
+    both.filter(|(_, from, to)| from != to)
+}
+
+/// Returns the command that restores the last healthy value, if an update to a new version of a secret has failed.
+pub fn restore_command(view: &ClusterView, template: &UnitName) -> Option<String> {
+    let record = view.units.get(template)?;
+    let request = record.update.as_ref()?;
+    let progress =
+        view.updates.get(template).filter(|it| it.target == request.id && it.phase.has_failed())?;
+    let stable = request.previous.iter().find(|it| it.id == progress.stable)?;
+    let (name, version, _) = changed_versions(&stable.options, &record.options).next()?;
+    Some(format!("muster secret get {name} --version {version} | muster secret set {name}"))
 }
 
 pub fn is_selected(view: &ClusterView, selection: &SecretSelection, id: &MachineId) -> bool {

@@ -112,7 +112,15 @@ fn an_interrupted_rotation_finishes_under_load(lab: &Lab) {
 
 fn a_wrong_password_reverts_after_one_replica(lab: &Lab) {
     let (one, before) = (lab.machine(1), replica_invocations(lab));
-    expect(one, &set("wrong", "db"), 1, "reverted to revision 2");
+    one.write("/root/a.service", &format!("{SLEEP}Secret=db"));
+    one.write("/root/once.service", "[Service]\nType=oneshot\nExecStart=/bin/true\n[X-Muster]\nSecret=db");
+    expect(one, "muster unit start a.service once.service", 0, "");
+    expect(one, &set("wrong", "db --on role=typo"), 1, "nothing was changed");
+    let text = expect(one, &set("wrong", "db"), 1, "reverted to revision 2");
+    for part in ["not updated: a.service;", "once.service: has finished", "secret get db --version 2"] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+    expect(one, "muster unit destroy a once", 0, "");
     let after = replica_invocations(lab);
     assert_eq!((after.len(), after.iter().filter(|id| before.contains(id)).count()), (5, 4));
     expect(one, "muster secret ls", 0, "web@.service (still on version 2)");
@@ -140,7 +148,7 @@ fn an_unselected_machine_is_denied(lab: &Lab) {
     expect(four, &format!("{assign} && {muster} secret get key"), 1, "not selected for secret key");
     expect(four, &format!("{muster} machine label m4 role=vault"), 1, "Insufficient credentials");
     assert!(!four.succeeds(&["systemctl", "is-active", "--quiet", "vault"]));
-    let denials = "journalctl -o json MUSTER_AUDIT_ACTION=secret MUSTER_AUDIT_OUTCOME=denied";
+    let denials = "journalctl -o json MUSTER_AUDIT_ACTION='secret get' MUSTER_AUDIT_OUTCOME=denied";
     wait_for("the audit entry", TIMEOUT, || {
         lab.machines().any(|it| shell(it, denials).1.contains("secrets/key"))
     });

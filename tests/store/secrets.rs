@@ -106,9 +106,13 @@ fn units_follow_the_versions_of_their_secrets() {
     store.run("unit update app/web@.service", 0, "no update");
     store.run("unit submit app/web@.service", 0, "already submitted");
     store.run("unit submit --replace app/web@.service", 0, "already submitted");
+    store.write_unit(2);
+    store.run("unit diff app/web@.service", 2, "+Version=db:2");
+    store.run("apply app --dry-run", 2, "secret db: version 1 -> 2");
     store.pipe(b"two", "secret set db --no-block", 0, "rolling update");
     store.assert_unit(1, 2);
     store.end_update(false);
+    store.run("unit rollback web@", 1, "differs only in the versions of secrets");
 
     // A failed unit file does not return with the next secret.
     store.write_unit(2);

@@ -18,6 +18,7 @@ use crate::ids::UnitName;
 use crate::schedule::budget::{BudgetError, budget_slots_for_stop, read_budgets, reserve_slots};
 use crate::schedule::{self, ClusterState, PlacementAction};
 use crate::status::ClusterView;
+use crate::status::secrets::changed_versions;
 use crate::util::concurrent::run_concurrently;
 
 pub use plan::{ApplyAction, ApplyPlan, ApplyStep, FolderFile, UnitFolder};
@@ -96,6 +97,12 @@ pub async fn check_folder_plan(
         dependency_depths(&checked.effects.iter().filter_map(|it| it.new_record()).collect::<Vec<_>>());
     for step in &mut plan.steps {
         step.notes.extend(notes.iter().filter(|(unit, _)| *unit == step.unit).map(|(_, note)| note.clone()));
+        let effect = checked.effects.iter().find(|it| it.change.unit == step.unit);
+        if let Some((before, after)) = effect.and_then(|it| it.before.as_ref().zip(it.after.as_ref())) {
+            let changed = changed_versions(&before.options, &after.options);
+            step.notes
+                .extend(changed.map(|(name, from, to)| format!("secret {name}: version {from} -> {to}")));
+        }
         step.depth = depths.get(&step.unit).copied().unwrap_or_default();
     }
     Ok(())

@@ -34,9 +34,15 @@ impl<'a> SecretPinner<'a> {
         file: &mut ParsedUnit,
         stored: Option<&UnitRecord>,
     ) -> Result<(), OpsError> {
-        let mut records = BTreeMap::new();
+        let (mut records, mut refusals) = (BTreeMap::new(), Vec::new());
         for name in file.record.options.secrets.keys() {
-            records.insert(name.clone(), self.require_secret(unit, name).await?);
+            match self.require_secret(name).await {
+                Err(OpsError::Refused(reason)) => refusals.push(reason),
+                record => records.extend([(name.clone(), record?)]),
+            }
+        }
+        if !refusals.is_empty() {
+            return Err(OpsError::refused(unit, refusals.join("; ")));
         }
         let mut versions: BTreeMap<_, _> =
             records.iter().map(|(name, it)| (name.clone(), it.version)).collect();
@@ -64,12 +70,9 @@ impl<'a> SecretPinner<'a> {
         Ok(())
     }
 
-    async fn require_secret(&mut self, unit: &UnitName, name: &SecretName) -> Result<SecretRecord, OpsError> {
+    async fn require_secret(&mut self, name: &SecretName) -> Result<SecretRecord, OpsError> {
         if is_reserved(name) {
-            return Err(OpsError::refused(
-                unit,
-                format!("secret {name} is reserved for a notification channel"),
-            ));
+            return Err(OpsError::Refused(format!("secret {name} is reserved for a notification channel")));
         }
         let snapshot = match &mut self.snapshot {
             Some(snapshot) => snapshot,
@@ -85,7 +88,7 @@ impl<'a> SecretPinner<'a> {
             Some(error) => format!("cannot use secret {name}: {error}"),
             None => format!("secret {name} does not exist; run `muster secret set {name}`"),
         };
-        Err(OpsError::refused(unit, reason))
+        Err(OpsError::Refused(reason))
     }
 }
 

@@ -26,6 +26,15 @@ pub async fn rollback_change(
     };
     // The earlier file gets the newest secrets, because an old password may have been revoked.
     SecretPinner::new(client).pin(unit, &mut file, None).await?;
+    if to.is_none() && file.record.hash == record.hash && !record.options.secrets.is_empty() {
+        return Err(OpsError::refused(
+            unit,
+            format!(
+                "revision {number} differs only in the versions of secrets, and a rollback keeps the newest secrets; run \
+             `muster secret set` for an old value, or use --to for an earlier file (see `muster unit history {unit}`)"
+            ),
+        ));
+    }
     // If the earlier file has no `Update=`, keep the current policy, so that the rollback is a rolling update too.
     let options = &mut file.record.options;
     if options.update.is_none() && options.replicas.is_some() {

@@ -12,6 +12,7 @@ use crate::model::records::unit::DesiredUnitState;
 use crate::status::conditions::condition_state;
 use crate::status::invalid_records::shell_word;
 use crate::status::job_status::job_state;
+use crate::status::secrets::restore_command;
 use crate::status::update_status::UpdateStatus;
 use crate::status::view::ClusterView;
 
@@ -170,7 +171,8 @@ fn update_problem(view: &ClusterView, template: &UnitName) -> Option<Problem> {
     let status =
         has_failed_update(view, template).then(|| UpdateStatus::latest_for_template(view, template))??;
     let text = format!("{template}: {}", status.failure_summary());
-    let command = format!("muster unit rollback {}", shell_word(template.as_str()));
+    let command = restore_command(view, template)
+        .unwrap_or_else(|| format!("muster unit rollback {}", shell_word(template.as_str())));
     let problem = Problem::new(
         format!("update/{template}"),
         ProblemKind::UpdateFailed,

@@ -141,12 +141,18 @@ async fn run_audited_for_user(
     requester: (Option<String>, bool),
     handler: impl Future<Output = Response>,
 ) -> Response {
-    let action = audit_action_for_path(head.path);
+    let subject = audit_action_for_path(head.path);
+    let action = match (subject, head.method) {
+        ("secret", &Method::GET) => "secret get",
+        ("secret", &Method::PUT) => "secret set",
+        ("secret", &Method::DELETE) => "secret remove",
+        _ => subject,
+    };
     let is_read = matches!(*head.method, Method::GET | Method::HEAD | Method::OPTIONS);
     // Every machine sends this request periodically, so it is audited only if TTL refreshes are audited too.
     let is_routine = head.path == b"/muster/v1/certificates";
     // Audit these reads too: a backup holds all data, and the CA key allows any impersonation.
-    let reads_secrets = matches!(action, "backup" | "authority's key" | "secret");
+    let reads_secrets = matches!(subject, "backup" | "authority's key" | "secret");
     if is_read && !reads_secrets || !api.store.audit().should_log(is_routine) {
         return handler.await;
     }
@@ -161,7 +167,7 @@ async fn run_audited_for_user(
     let response = handler.await;
     let outcome = match response.status() {
         StatusCode::UNAUTHORIZED => AuditOutcome::Denied,
-        StatusCode::FORBIDDEN if matches!(action, "secret" | "secret key") => AuditOutcome::Denied,
+        StatusCode::FORBIDDEN if matches!(subject, "secret" | "secret key") => AuditOutcome::Denied,
         status if status.is_success() => AuditOutcome::Done,
         status if status.is_server_error() => AuditOutcome::Unknown,
         _ => AuditOutcome::Refused,

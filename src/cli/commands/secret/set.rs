@@ -18,7 +18,7 @@ use crate::ops::secret::{self, SecretStep};
 use crate::ops::{ChangeOrigin, OpsError, UnitEffect, current_revision};
 use crate::status::ClusterView;
 use crate::status::progress::AwaitedUnitState;
-use crate::status::secrets::is_selected;
+use crate::status::secrets::{is_selected, restore_command};
 
 const BUDGET_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -50,8 +50,12 @@ pub(super) struct SetArgs {
     all_machines: bool,
 
     /// Only store the version; units keep theirs
-    #[arg(long, conflicts_with_all = ["no_block", "wait", "force"])]
+    #[arg(long, conflicts_with_all = ["no_block", "wait", "rerun"])]
     no_update: bool,
+
+    /// Also update oneshot services that have finished, which runs them again
+    #[arg(long)]
+    rerun: bool,
 
     #[command(flatten)]
     how: WaitArgs,
@@ -70,6 +74,9 @@ pub(super) async fn run(client: &Client, args: &SetArgs, format: Format) -> Resu
         true => Some(secret::resolve_selection(client, &view, &args.on, &args.machine).await?),
         false => None,
     };
+    if let Some(selection) = selection.as_ref().filter(|_| !args.how.force) {
+        secret::require_machines_for_units(&view, name, selection)?;
+    }
     let request = SetSecretRequest { value, selection };
     let version = secret::set_secret(client, &view, name, &request).await?.version;
     // The reply may be that of a repeated request, which finds its own version.
@@ -101,7 +108,10 @@ pub(super) async fn run(client: &Client, args: &SetArgs, format: Format) -> Resu
             json!({"name": name, "version": version, "is_new": is_new, "machines": machines, "units": units})
         );
     }
-    update_units(client, &view, steps, args).await
+    if steps.len() > 1 {
+        outln!("{name}: used by {}", Vec::from_iter(steps.iter().map(|it| it.0.as_str())).join(" "));
+    }
+    update_units(client, &view, &steps, args).await
 }
 
 fn read_value(name: &SecretName) -> Result<SecretValue, Failure> {
@@ -119,78 +129,96 @@ fn read_value(name: &SecretName) -> Result<SecretValue, Failure> {
     Ok(SecretValue(value))
 }
 
-/// Updates the units in rounds, as many in each as the budgets allow. A round whose units fail is the last.
+/// Updates one unit after the other, so that a wrong value stops at the first.
 async fn update_units(
     client: &Client,
     view: &ClusterView,
-    steps: Vec<(UnitName, SecretStep)>,
+    steps: &[(UnitName, SecretStep)],
     args: &SetArgs,
 ) -> Result<(), Failure> {
-    let (mut pending, mut goals, mut failures, mut skipped) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut failures, mut skipped) = (Vec::new(), Vec::new());
     for (unit, step) in steps {
         match step {
             SecretStep::UpToDate => outln!("{unit}: up to date"),
             _ if args.no_update => {
                 outln!("{unit}: keeps its version; repeat without --no-update to update it")
             }
-            SecretStep::Submit { revision } => pending.push((unit, revision)),
-            SecretStep::Follow { update_id } => {
-                outln!(
-                    "{unit}: the update was requested earlier; `muster unit resume {unit}` retries a failed one"
-                );
-                goals.push((unit, AwaitedUnitState::Started(update_id)));
+            SecretStep::Rerun { .. } if !args.rerun => {
+                outln!("{unit}: has finished and keeps its version; --rerun runs it again with the new one")
             }
-            SecretStep::Paused => {
-                failures
-                    .push(Failure::new(format!("{unit}: an update is paused; resume it or roll it back")));
-                skipped.push(unit);
-            }
+            _ if !failures.is_empty() && !args.how.no_block => skipped.push(unit.as_str()),
+            _ => failures.extend(take_step(client, view, unit, *step, args.how).await.err()),
         }
     }
-    let caller = ChangeOrigin { ignores_budgets: args.how.force, ..ChangeOrigin::default() };
-    let (mut last_progress, mut is_wait_reported) = (Instant::now(), false);
+    if !skipped.is_empty() {
+        let names = skipped.join(" ");
+        failures.push(Failure::new(format!(
+            "not updated: {names}; repeat the command, with --no-block to go on despite failures"
+        )));
+    }
+    if !failures.is_empty()
+        && let Ok(now) = ClusterView::load(client).await
+        && let Some(command) = steps.iter().find_map(|(unit, _)| restore_command(&now, unit))
+    {
+        failures.push(Failure::new(format!(
+            "the new value stays the newest; retry it with `muster unit resume`, or go back with `{command}`"
+        )));
+    }
+    combine_failures(failures)
+}
+
+async fn take_step(
+    client: &Client,
+    view: &ClusterView,
+    unit: &UnitName,
+    step: SecretStep,
+    how: WaitArgs,
+) -> Result<(), Failure> {
+    let goals = match step {
+        SecretStep::Submit { revision } | SecretStep::Rerun { revision } => {
+            let effect = submit_within_budgets(client, view, unit, revision, how).await?;
+            outln!("{unit}: {}", describe_effect(&effect, view, revision));
+            effect.goals()
+        }
+        SecretStep::Follow { update_id } => {
+            outln!("{unit}: the update was requested earlier");
+            vec![(unit.clone(), AwaitedUnitState::Started(update_id))]
+        }
+        SecretStep::Paused => {
+            return Err(Failure::new(format!("{unit}: an update is paused; resume it or roll it back")));
+        }
+        SecretStep::Failed => {
+            return Err(Failure::new(format!(
+                "{unit}: has failed with this version; run `muster unit status {unit}`"
+            )));
+        }
+        SecretStep::UpToDate => Vec::new(),
+    };
+    wait_for_states_and_updates(client, goals, how).await
+}
+
+async fn submit_within_budgets(
+    client: &Client,
+    view: &ClusterView,
+    unit: &UnitName,
+    revision: u64,
+    how: WaitArgs,
+) -> Result<UnitEffect, Failure> {
+    let caller = ChangeOrigin { ignores_budgets: how.force, ..ChangeOrigin::default() };
+    let (began, mut is_wait_reported) = (Instant::now(), false);
     loop {
-        let has_time = last_progress.elapsed() < args.how.wait.unwrap_or(DEFAULT_TIMEOUT);
-        for (unit, revision) in std::mem::take(&mut pending) {
-            match secret::update_unit(client, view, &unit, revision, &caller).await {
-                Ok(effect) => {
-                    outln!("{unit}: {}", describe_effect(&effect, view, revision));
-                    goals.extend(effect.goals());
-                }
-                Err(OpsError::OverBudget(reason)) if has_time => {
-                    if !std::mem::replace(&mut is_wait_reported, true) {
-                        errln!("{unit}: waiting for {reason}");
-                    }
-                    pending.push((unit, revision));
-                }
-                Err(error) => {
-                    failures.push(match error {
-                        OpsError::OverBudget(reason) => {
-                            Failure::new(format!("{unit}: timed out: {reason}; use --force to override"))
-                        }
-                        other => other.into(),
-                    });
-                    skipped.push(unit);
-                }
-            }
+        let reason = match secret::update_unit(client, view, unit, revision, &caller).await {
+            Err(OpsError::OverBudget(reason)) => reason,
+            outcome => return Ok(outcome?),
+        };
+        if began.elapsed() >= how.wait.unwrap_or(DEFAULT_TIMEOUT) {
+            return Err(Failure::new(format!("{unit}: timed out: {reason}; use --force to override")));
         }
-        let has_progress = !goals.is_empty();
-        let waited = wait_for_states_and_updates(client, std::mem::take(&mut goals), args.how).await;
-        if waited.is_err() || pending.is_empty() {
-            failures.extend(waited.err());
-            break;
+        if !std::mem::replace(&mut is_wait_reported, true) {
+            errln!("{unit}: waiting for {reason}");
         }
-        last_progress = if has_progress { Instant::now() } else { last_progress };
         tokio::time::sleep(BUDGET_RETRY_DELAY).await;
     }
-    let names =
-        Vec::from_iter(skipped.iter().chain(pending.iter().map(|it| &it.0)).map(UnitName::as_str)).join(" ");
-    failures.extend(
-        (!names.is_empty())
-            .then(|| Failure::new(format!("not updated: {names}; repeat the command to update them"))),
-    );
-    combine_failures(failures)
 }
 
 fn describe_effect(effect: &UnitEffect, view: &ClusterView, revision: u64) -> String {
@@ -200,6 +228,8 @@ fn describe_effect(effect: &UnitEffect, view: &ClusterView, revision: u64) -> St
         "restarting all copies at once; replicas with Update=rolling restart in steps"
     } else if view.machine_running_unit(&effect.change.unit).is_some() {
         "restarting"
+    } else if effect.was_started() && effect.after.as_ref().is_some_and(|it| !it.options.job.is_scheduled()) {
+        "starting"
     } else {
         "gets the version at its next start"
     };

@@ -183,7 +183,7 @@ struct UnitActionArgs {
 pub(super) struct WaitArgs {
     /// Do not wait for the result
     #[arg(long)]
-    no_block: bool,
+    pub no_block: bool,
 
     /// How long to wait, such as 5m [default: 90s]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", conflicts_with = "no_block")]

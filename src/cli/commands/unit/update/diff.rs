@@ -36,11 +36,12 @@ pub(super) async fn print_diff(
     };
     let local = if to.is_none() { source::read_local_unit(argument, unit)? } else { None };
     let (old, new) = match local {
-        Some(local) => {
-            let new = LabeledText {
-                label: format!("{unit} (local file)"),
-                text: ops::text_with_stored_versions(&local, &record),
-            };
+        Some(mut local) => {
+            match ops::SecretPinner::new(client).pin(unit, &mut local, Some(&record)).await {
+                Err(ops::OpsError::Refused(reason)) => errln!("muster: warning: {reason}"),
+                pinned => pinned?,
+            }
+            let new = LabeledText { label: format!("{unit} (local file)"), text: local.text };
             (revision(from.unwrap_or(ops::current_revision(&record))).await?, new)
         }
         None => {
