@@ -433,7 +433,7 @@ fn invalid_backup_is_rejected_without_side_effects() {
     let mut flipped = whole.clone();
     flipped[whole.len() / 2] ^= 4;
     let (newer, older, ahead) = (
-        [&b"muster backup 3 0.1\n"[..], &whole[20..]].concat(),
+        [&b"muster backup 4 0.1\n"[..], &whole[20..]].concat(),
         [&b"muster backup 0\n"[..], &whole[20..]].concat(),
         [&b"muster backup 2 9.9\n"[..], &whole[20..]].concat(),
     );

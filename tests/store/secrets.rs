@@ -141,6 +141,9 @@ fn values_survive_a_backup_only_with_the_key() {
     old.pipe(&value, "secret set db", 0, "stored version 1");
     old.run("backup with", 0, "Secret key: included");
     old.run("backup without --no-secret-key", 0, "Secret key: not included");
+    for (file, header) in [("with", b"muster backup 3 "), ("without", b"muster backup 2 ")] {
+        assert!(fs::read(old.0.directory().join(file)).expect("a backup").starts_with(header));
+    }
     old.run("restore --yes without", 0, "1 of 1 secret(s)");
     let directory = old.0.directory().display();
     new.run(&format!("restore --yes {directory}/without"), 0, "0 of 1 secret(s)");

@@ -24,6 +24,9 @@ const FILE_KIND: &str = "backup";
 
 const FORMAT_VERSION: u16 = 2;
 
+/// Format of a backup with [`BackupInfo::secret_keys`], so that version 0.2 calls it too new instead of damaged.
+const KEYED_FORMAT_VERSION: u16 = 3;
+
 /// Target size of one checksummed frame in a backup file. The encoder starts a new frame once this size is reached.
 const TARGET_FRAME_BYTES: usize = 1 << 20;
 
@@ -164,9 +167,9 @@ impl BackupEncoder {
     /// `info` does not fit in a frame.
     pub fn begin(info: &BackupInfo, version: Version) -> Result<(Self, Bytes), BackupError> {
         let mut writer = Self { hash: Sha256::new(), records: 0, current_frame: Vec::new(), version };
+        let format_version = if info.secret_keys.is_empty() { FORMAT_VERSION } else { KEYED_FORMAT_VERSION };
         let mut output =
-            FileHeader { kind: FILE_KIND, format_version: FORMAT_VERSION, min_reader_version: version }
-                .to_bytes();
+            FileHeader { kind: FILE_KIND, format_version, min_reader_version: version }.to_bytes();
         let info =
             with_encoding_version(version, || format::encode(info)).map_err(BackupError::corruption_error)?;
         append_frame(&mut output, &info)?;
@@ -334,7 +337,13 @@ impl BackupReader {
         let (version, length) = if self.is_legacy_format {
             (form1::CONVERTED_RECORD_VERSION, form1::FORMAT_1_HEADER_LINE.len())
         } else {
-            let Some((line, length)) = FileHeader::parse(FILE_KIND, FORMAT_VERSION, &self.buffer)? else {
+            let header = match FileHeader::parse(FILE_KIND, FORMAT_VERSION, &self.buffer) {
+                Err(FileFormatError::NewFormat { .. }) => {
+                    FileHeader::parse(FILE_KIND, KEYED_FORMAT_VERSION, &self.buffer)
+                }
+                header => header,
+            };
+            let Some((line, length)) = header? else {
                 return Ok(false);
             };
             (line.min_reader_version, length)
@@ -515,7 +524,7 @@ mod tests {
         assert_eq!(read(b"\x1f\x8b", 4096), Err(BackupError::NotABackup));
         let error_for = |line: &[u8]| read(&[line, b"and more"].concat(), 4096).unwrap_err().to_string();
         assert!(error_for(b"muster backup 0\n").contains("an earlier version"));
-        assert!(error_for(b"muster backup 3 0.1\n").contains("a later version of Muster"));
+        assert!(error_for(b"muster backup 4 0.1\n").contains("a later version of Muster"));
         assert!(error_for(b"muster backup 2 9.9\n").contains("needs Muster 9.9 or later"));
     }
 }
