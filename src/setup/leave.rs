@@ -12,6 +12,7 @@ use super::services::{DAEMON_UNITS, LocalServices, NOTIFY_UNIT, STORE_UNIT};
 use super::{Progress, SetupError, failed, parse_urls};
 use crate::agent::fencing::cluster_watchdog;
 use crate::agent::units::files::AgentFiles;
+use crate::agent::units::saved_units;
 use crate::client::{Client, ClientError, DeleteOptions, MemberInfo};
 use crate::config::{AgentSettings, StoreFragment, StoreSettings};
 use crate::enrollment::certificates::{MACHINE_REMOVED_MESSAGE, indicates_machine_removed};
@@ -286,7 +287,11 @@ async fn stop_cluster_units(
     let units: Vec<UnitName> =
         found.filter(|(_, disk)| !keep_units || disk.stop_within.is_some()).map(|(unit, _)| unit).collect();
     services.stop_and_unlink(&units).await?;
-    Ok(units.iter().try_for_each(|unit| files.remove_unit(unit))?)
+    units.iter().try_for_each(|unit| files.remove_unit(unit))?;
+    let kept = files.scan_units()?;
+    files.credentials.retain(kept.iter().map(|(unit, installed)| (unit, &installed.hash)));
+    saved_units::remove(&agent.state_directory)
+        .map_err(|error| failed(format!("cannot remove the saved units and their sealed secrets: {error}")))
 }
 
 /// Deletes this machine's records from the store and revokes its certificates.

@@ -71,7 +71,9 @@ fn services_and_containers_get_their_files_and_secrets() {
     step!(container_reads_its_secrets_without_root(lab.machine(1), lab.machine(2)));
     step!(outage_and_agent_restart_restart_nothing(&lab));
     step!(units_start_after_a_boot_without_the_store(&lab));
-    shell(lab.machine(1), &format!("muster unit destroy --wait 3m box {SERVICES}"));
+    shell(lab.machine(1), "muster unit destroy --wait 3m box dynamic");
+    shell(lab.machine(2), "muster leave");
+    shell(lab.machine(1), "muster unit destroy --wait 3m named");
     lab.machines().for_each(wait_until_nothing_remains);
 }
 

@@ -84,6 +84,13 @@ pub async fn save_changes(state_dir: PathBuf, mut updates: watch::Receiver<Saved
     }
 }
 
+pub fn remove(directory: &Path) -> std::io::Result<()> {
+    match std::fs::remove_file(directory.join(FILE_NAME)) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
 fn write_saved_units(directory: &Path, saved: &SavedUnits) -> std::io::Result<()> {
     std::fs::create_dir_all(directory)?;
     let temp_path = directory.join(format!(".{FILE_NAME}.new"));
