@@ -330,6 +330,7 @@ impl<'a> TimelineKey<'a> {
             ["settings", "secrets", name] => Self::Secret(name),
             ["budgets", name] => Self::Record("budget", name),
             ["expected", name] => Self::Record("expectation of heartbeat", name),
+            ["notify", "channels", name] => Self::Record("notification channel", name),
             ["notify", "mutes", id] => Self::Record("notification mute", id),
             ["runs", id, "run"] => Self::Record("command run", id),
             ["balance", "request"] => Self::Record("rebalancing", "request"),

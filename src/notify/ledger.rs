@@ -161,10 +161,12 @@ impl Ledger {
             .filter(|(_, it)| it.reported.contains_key(name) && !it.is_muted(mutes, now));
         let (mut listed, mut known): (Vec<_>, Vec<_>) = concerned.partition(|(_, it)| it.is_news_for(name));
         known.retain(|(_, incident)| incident.topic.problem().is_some());
+        // A problem that seems to be over waits until that is certain.
+        let has_news = listed.iter().any(|(_, incident)| incident.is_current || incident.ended.is_some());
         if known.iter().any(|(_, it)| it.reported[name].is_some_and(|at| has_elapsed(at, timing.repeat, now)))
         {
             listed.append(&mut known);
-        } else if listed.is_empty() || !has_elapsed(progress.news_since?, timing.collect, now) {
+        } else if !has_news || !has_elapsed(progress.news_since?, timing.collect, now) {
             return None;
         }
         let states: Vec<_> =

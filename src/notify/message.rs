@@ -185,7 +185,7 @@ fn paragraph(
     let mut headline = match (incident.ended, first.kind) {
         (Some(ended), _) => {
             let duration = format_duration(incident.since.age_seconds(ended.into()));
-            format!("Resolved at {}, after {duration}: {text}.", format_time(ended, now))
+            format!("Resolved at {}, after {duration}: {}.", format_time(ended, now), ended_text(first))
         }
         (None, ProblemKind::MachineUnreachable | ProblemKind::MemberUnreachable) => {
             format!("{reminder}{} since {since}.", text.replacen(" is ", " has been ", 1))
@@ -198,8 +198,8 @@ fn paragraph(
     let (mut headline, mut lines) = (Some(headline), Vec::new());
     let (listed, omitted) = group.split_at(group.len().min(MAX_LINES_PER_CAUSE));
     for (problem, _) in listed {
-        let label = if is_open { "" } else { "Resolved: " };
-        lines.push((headline.take().unwrap_or_else(|| format!("{label}{}.", problem.text)), 1));
+        let text = if is_open { problem.text.clone() } else { format!("Resolved: {}", ended_text(problem)) };
+        lines.push((headline.take().unwrap_or(text + "."), 1));
         lines.extend(
             details.logs.get(&problem.id).into_iter().flatten().map(|line| (format!("  | {line}"), 0)),
         );
@@ -210,6 +210,16 @@ fn paragraph(
     );
     lines.extend((is_open && !first.command.is_empty()).then(|| (format!("Next: {}", first.command), 0)));
     lines
+}
+
+/// The subject may have been removed instead of repaired, so the text does not call it healthy.
+fn ended_text(problem: &Problem) -> String {
+    match problem.kind {
+        ProblemKind::MachineUnreachable | ProblemKind::MemberUnreachable => {
+            problem.text.replacen(" is ", " is no longer ", 1)
+        }
+        _ => problem.text.clone(),
+    }
 }
 
 fn problem_json(problem: &Problem, incident: &Incident, details: &Details) -> Value {

@@ -205,7 +205,7 @@ fn a_flapping_unit_is_one_open_problem() {
     let (mut sender, failed) = (VirtualSender::default(), [unit("web", ProblemKind::UnitFailed)]);
     let messages: Vec<_> =
         (0..90).flat_map(|_| [sender.run(20, &failed), sender.run(20, &[])].concat()).collect();
-    assert_eq!(summary(&messages), ["150 open 1"]);
+    assert_eq!(summary(&messages), ["160 open 1"]);
 }
 
 #[test]

@@ -64,7 +64,7 @@ fn a_killed_sender_with_fifty_units_gives_one_message_and_its_return_one_more() 
         &["m2 has been unreachable since", "49 units moved to m1 and m3", "db.service"],
     );
     two.start();
-    expect_message(&receiver, "ops", 3, "resolved", &["m2 is unreachable", "db.service"]);
+    expect_message(&receiver, "ops", 3, "resolved", &["m2 is no longer unreachable", "db.service"]);
     wait_until_nothing_is_left_to_send(one);
     assert_eq!(receiver.requests("ops").len(), 3);
 }

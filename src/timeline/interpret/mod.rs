@@ -228,6 +228,8 @@ fn generic_record_event(change: &RecordChange, noun: &str, name: &str) -> Option
         _ if change.raw.action == "expire" => return None,
         (_, true) => "removed",
         _ if change.blank.user.is_none() || change.is_field_changed("holders") => return None,
+        // `muster notify test` leaves the channel as it is.
+        _ if change.is_field_changed("test") => return None,
         _ => "changed",
     };
     Some(change.event(EventKind::RecordChanged, format!("{noun} {name} was {verb}")))
