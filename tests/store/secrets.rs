@@ -122,6 +122,7 @@ fn units_follow_the_versions_of_their_secrets() {
     store.assert_unit(1, 3);
     store.run("unit rollback web@ --to 3 --no-block", 0, "keeps the newest secrets");
     store.assert_unit(2, 3);
+    store.run("unit history web@", 0, "secret db:2");
 
     wait_for("version 1 to go", TIMEOUT, || !store.run("kv ls /muster/secrets/db", 0, "").contains("db/1"));
     store.run("secret get db --version 2", 0, "two");

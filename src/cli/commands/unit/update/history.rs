@@ -1,5 +1,7 @@
 //! `muster unit history` and `rollback`.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
 use crate::cli::arguments::unit_name;
@@ -9,7 +11,7 @@ use crate::cli::commands::unit::update_watch::wait_for_states_and_updates;
 use crate::cli::terminal::{say, table};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
-use crate::ids::UnitName;
+use crate::ids::{SecretName, UnitName};
 use crate::model::records::unit::UnitRevision;
 use crate::ops;
 use crate::status::ClusterView;
@@ -25,6 +27,8 @@ struct HistoryRow {
     active: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     update: Option<UpdateState>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    secrets: BTreeMap<SecretName, Option<u64>>,
 }
 
 pub(super) async fn print_history(
@@ -49,9 +53,22 @@ pub(super) async fn print_history(
         let current = *number == ops::current_revision(&record);
         let update =
             UpdateStatus::latest_for_template(&view, unit).filter(|_| current).map(|status| status.state);
-        HistoryRow { revision: revision.clone(), current, active: active.count(), update }
+        HistoryRow {
+            revision: revision.clone(),
+            current,
+            active: active.count(),
+            update,
+            secrets: BTreeMap::new(),
+        }
     };
-    let rows: Vec<HistoryRow> = revisions.iter().map(row).collect();
+    let mut rows: Vec<HistoryRow> = revisions.iter().map(row).collect();
+    for row in rows.iter_mut().filter(|_| !record.options.secrets.is_empty()) {
+        // A revision whose file is lost is still listed.
+        let text = ops::read_revision(client, unit, &record, row.revision.revision).await;
+        if let Ok(file) = text.and_then(|text| ops::parse_unit(unit, text)) {
+            row.secrets = file.record.options.secrets;
+        }
+    }
     if format == Format::Json {
         jsonln!(serde_json::to_string_pretty(&rows)?);
         return Ok(());
@@ -63,6 +80,8 @@ pub(super) async fn print_history(
             (true, None) => "current".into(),
             (false, None) => String::new(),
         };
+        let secrets = row.secrets.iter().filter_map(|(name, it)| it.map(|it| format!("secret {name}:{it}")));
+        let parts: Vec<String> = std::iter::once(note).filter(|it| !it.is_empty()).chain(secrets).collect();
         let since = since.map(|since| since.to_string()).unwrap_or_default();
         vec![
             revision.to_string(),
@@ -70,7 +89,7 @@ pub(super) async fn print_history(
             since,
             by.clone(),
             row.active.to_string(),
-            note,
+            parts.join("; "),
         ]
     };
     let header = ["REVISION", "HASH", "SINCE", "BY", "ACTIVE", "NOTE"];
