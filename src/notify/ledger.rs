@@ -194,6 +194,13 @@ impl Ledger {
         }
     }
 
+    /// Records a delivery from before a store outage, unless the channel has had a message since.
+    pub fn record_late_delivery(&mut self, batch: &Batch, at: RecordTime) {
+        if self.channels.get(&batch.channel).is_some_and(|progress| progress.last_message < Some(at)) {
+            self.record_delivery(batch, at);
+        }
+    }
+
     /// Returns the ledger with which a member reports a lost quorum by itself. The channels keep their pace.
     pub fn without_incidents(&self) -> Self {
         let paced = |progress: &ChannelProgress| ChannelProgress { news_since: None, ..progress.clone() };

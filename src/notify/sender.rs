@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::lease::{self, LeaseState};
-use super::ledger::Ledger;
+use super::ledger::{Batch, Ledger};
 use super::observe::{mutes_of, read_cluster};
 use super::outbox::{Attempt, Outbox};
 use super::pacing::Timing;
@@ -72,6 +72,7 @@ pub async fn run_sender(
         machine,
         candidacy: None,
         term: None,
+        unrecorded: Vec::new(),
         outage: None,
         before_outage: None,
         status_line: "",
@@ -107,6 +108,8 @@ struct Sender {
     /// The task that competes for the lease, while there are channels or expectations.
     candidacy: Option<(watch::Receiver<LeaseState>, AbortOnDropHandle<()>)>,
     term: Option<Term>,
+    /// Messages of this sender's terms that the stored ledger may lack, each with the time of its delivery.
+    unrecorded: Vec<(Batch, RecordTime)>,
     outage: Option<Outage>,
     /// The end of the last outage, and the expected heartbeats before it.
     before_outage: Option<(Instant, Vec<ExpectationStatus>)>,
@@ -151,6 +154,9 @@ impl Sender {
             .map(|it| &mut it.ledger)
             .chain(self.outage.iter_mut().map(|it| &mut it.ledger));
         ledgers.for_each(|ledger| ledger.record_delivery(&batch, now()));
+        if self.outage.is_none() {
+            self.unrecorded.push((batch, now()));
+        }
     }
 
     fn set_status(&mut self, line: &'static str) {
@@ -304,9 +310,11 @@ impl Sender {
             restart_timers(&self.client, unchanged.filter(|status| may_have_lost_beat(status, now()))).await;
         }
         self.outbox.load_statuses(&Snapshot::from_files(&files));
-        let (ledger, (observed, observations)) = (parse_ledger(files.get(SENT_KEY)), mpsc::channel(1));
+        let (mut ledger, (observed, observations)) = (parse_ledger(files.get(SENT_KEY)), mpsc::channel(1));
+        let stored = ledger.clone();
+        self.unrecorded.iter().for_each(|(batch, at)| ledger.record_late_delivery(batch, *at));
         self.term = Some(Term {
-            stored: ledger.clone(),
+            stored,
             stored_index: files.get(SENT_KEY).map(|file| file.modified_index),
             ledger,
             tracker: Tracker::default(),
@@ -339,6 +347,9 @@ impl Sender {
                         (Some(written?.node.modified_index), term.ledger.clone())
                 }
             }
+        }
+        if self.term.is_some() {
+            self.unrecorded.clear();
         }
         self.outbox.save_statuses().await
     }

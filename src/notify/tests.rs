@@ -201,6 +201,16 @@ fn the_end_names_the_reported_problem_and_its_whole_duration() {
 }
 
 #[test]
+fn a_delivery_that_is_recorded_after_an_outage_is_not_repeated() {
+    let (mut sender, problems) = (VirtualSender::default(), lost_machine(2));
+    sender.run(80, &problems);
+    let batch = sender.ledger.due_batch(&"ops".parse().unwrap(), &[], time(90), &Timing::default()).unwrap();
+    let mut later = VirtualSender { second: 200, ..sender.successor() };
+    later.ledger.record_late_delivery(&batch, time(90));
+    assert!(later.run(600, &problems).is_empty());
+}
+
+#[test]
 fn a_flapping_unit_is_one_open_problem() {
     let (mut sender, failed) = (VirtualSender::default(), [unit("web", ProblemKind::UnitFailed)]);
     let messages: Vec<_> =
