@@ -34,12 +34,18 @@ pub struct ClusterRowBuilder {
 }
 
 impl ClusterRowBuilder {
-    /// Returns `None` if at most heartbeats have changed. `is_timer_due` adds the rows that depend on the time: those of
-    /// jobs, and of units that wait for a condition or have a problem.
+    /// Returns `None` if no row can have changed. `is_timer_due` adds the rows that depend on the time: those of
+    /// jobs, and of units that wait for a condition or a heartbeat, or have a problem.
     pub fn changed_rows(&mut self, update: ViewUpdate, is_timer_due: bool) -> Option<ClusterRows> {
         let ViewUpdate { view, changes, affected_units: mut units } = update;
+        // On an agent of version 0.2, only a missing heartbeat shows that a unit is unhealthy.
+        let is_old_agent = |id: &MachineId| view.machines.get(id).is_some_and(|info| !info.reports_health());
+        let beats = changes.keys.iter().filter_map(|key| parse_heartbeat_key(key));
+        let old_beats = beats.filter(|(_, id)| is_old_agent(id));
+        units.extend(old_beats.filter_map(|(name, _)| name.as_str().parse::<UnitName>().ok()));
         if !changes.has_reloaded
             && !is_timer_due
+            && units.is_empty()
             && changes.keys.iter().all(|key| parse_heartbeat_key(key).is_some())
         {
             return None;
@@ -60,12 +66,10 @@ impl ClusterRowBuilder {
             units.extend(self.units.keys().filter(|unit| unit.as_str().starts_with(prefix)).cloned());
         }
         if is_timer_due {
-            units.extend(
-                view.units
-                    .iter()
-                    .filter(|(_, it)| it.options.conditions.is_some())
-                    .map(|(unit, _)| unit.clone()),
-            );
+            let on_old_agents = view.states.iter().filter(|(_, states)| states.keys().any(is_old_agent));
+            units.extend(on_old_agents.map(|(unit, _)| unit.clone()));
+            let with_conditions = view.units.iter().filter(|(_, it)| it.options.conditions.is_some());
+            units.extend(with_conditions.map(|(unit, _)| unit.clone()));
             units.extend(
                 view.placements.iter().filter(|(_, it)| it.job.is_some()).map(|(unit, _)| unit.clone()),
             );
