@@ -179,7 +179,7 @@ impl MachineState {
         let settings = entries.settings.get(&model::machine_settings_key(id));
         let cordoned = |_| MachineSettings { cordon: true, ..MachineSettings::default() };
         let settings = settings.map(|file| serde_json::from_str(&file.value).unwrap_or_else(cordoned));
-        Some(Self::new(&info, &settings.unwrap_or_default()))
+        Some(Self::new(&info, &settings.unwrap_or_default(), &Default::default()))
     }
 }
 
