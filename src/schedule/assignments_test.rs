@@ -40,6 +40,7 @@ fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
         since: String::new(),
         unit_generation: 3,
         finished_generation: None,
+        is_retry: false,
         failures: Default::default(),
         claim: Default::default(),
         preempted: None,

@@ -90,6 +90,7 @@ pub(super) fn placement_record(
         unit_generation,
         finished_generation: finished,
         failures,
+        is_retry: is_restart,
         claim,
         preempted,
         version: current_replica_version(cluster, &unit),

@@ -70,6 +70,7 @@ fn placed(on: &str, generation: u64) -> PlacementRecord {
         since: String::new(),
         unit_generation: 1,
         finished_generation: None,
+        is_retry: false,
         failures: Default::default(),
         claim: Default::default(),
         preempted: None,

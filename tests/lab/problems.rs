@@ -66,12 +66,20 @@ fn a_check_that_never_passes(one: Machine<'_>) {
         &format!("HealthCheck=/bin/test -e /root/well\nHealthCheckStartPeriod=2s\n{action}"),
     );
     for command in ["muster status", "muster doctor", "muster unit ls", "muster unit status sick"] {
-        let result = "check /bin/test -e /root/well: command exited with status 1";
+        let result = "check /bin/test …: command exited with status 1";
         wait_until_prints(one, &format!("{command} | grep unhealthy"), result);
     }
     assert_eq!(one.run(&["muster", "unit", "status", "sick"]).status.code(), Some(3));
     wait_until_prints(one, SCRAPE, r#"muster_problem{id="unit/sick.service",kind="unit_unhealthy""#);
     wait_until_prints(one, "cat /root/lost", "it was lost");
+    start(
+        one,
+        "again",
+        SLEEP,
+        "HealthCheck=/bin/test -e /root/well\nHealthCheckStartPeriod=10s\nOnHeartbeatLost=restart\nFailureLimit=2",
+    );
+    wait_until_prints(one, "muster unit status again", "retry 2 of 2");
+    wait_until_prints(one, "muster status", "again.service is unhealthy on m1: check /bin/test");
     one.write("/root/well", "");
     wait_until_prints(one, "muster status", "Healthy\n");
 }

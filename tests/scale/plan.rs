@@ -157,6 +157,7 @@ fn apply(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
     for action in actions {
         let PlacementAction::Place { unit, machine, reason } = action else { continue };
         let record = PlacementRecord {
+            is_retry: false,
             machine: Some(machine.clone()),
             generation: 1,
             reason,

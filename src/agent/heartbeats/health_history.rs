@@ -27,7 +27,7 @@ pub struct HealthHistory {
     current_run: Option<(InvocationKey, Duration)>,
     /// The heartbeat was lost and the unit has not been healthy since.
     #[serde(skip)]
-    is_lost: bool,
+    pub is_lost: bool,
 }
 
 impl HealthHistory {

@@ -34,7 +34,8 @@ impl UnitHeartbeat {
     pub fn record_checks(&mut self, state: &UnitState, now: Duration) -> (bool, Option<Duration>) {
         let (before, is_healthy) = (self.history.failing_check.clone(), self.is_healthy());
         let (mut is_first_pass, mut start_period_left) = (false, None);
-        if state.active.is_stopped() || is_healthy {
+        // A recovery action also stops the unit, which does not end its failure.
+        if state.active.is_stopped() && !self.history.is_lost || is_healthy {
             self.history.failing_check = None;
         }
         if let Some(monitor) = self.health.as_ref().filter(|_| state.active.is_running()) {
@@ -54,11 +55,12 @@ impl UnitHeartbeat {
             // it.
             ActiveState::Failed => self.gives_up_on_failure.then_some(ttl),
             _ if state.active.is_running() && !self.is_healthy() => {
-                let limit = self.history.max_unhealthy_duration(
-                    current_invocation(state),
-                    ttl,
-                    self.options.start_period,
-                );
+                // A slow start must not reboot the machine unless the unit sets its own limit.
+                let start_period = self
+                    .options
+                    .start_period
+                    .or((self.on_lost == OnHeartbeatLost::Reboot).then_some(Duration::MAX));
+                let limit = self.history.max_unhealthy_duration(current_invocation(state), ttl, start_period);
                 // A first check that is allowed to take longer than the limit must end before the unit is judged.
                 self.health.as_ref()?.failure().map(|_| limit)
             }

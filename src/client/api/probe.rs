@@ -22,6 +22,6 @@ pub async fn check_http_health(url: Url, trusted_ca_file: Option<PathBuf>) -> Re
 }
 
 /// Skips the outer errors of a request, which only say that it was not sent.
-fn root_cause(error: &dyn Error) -> String {
-    error.source().map_or_else(|| error.to_string(), |cause| root_cause(cause))
+fn root_cause(error: &(dyn Error + 'static)) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
 }

@@ -73,7 +73,7 @@ impl FromStr for OnHeartbeatLost {
             "move" => Self::Move,
             "reboot" => Self::Reboot,
             _ => {
-                let argv = command_line::split(text.strip_prefix("exec").unwrap_or_default())?;
+                let argv = command_line::split_leniently(text.strip_prefix("exec").unwrap_or_default());
                 let is_program = argv.first().is_some_and(|program| program.starts_with('/'));
                 return is_program
                     .then_some(Self::Exec(argv))

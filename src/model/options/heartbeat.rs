@@ -28,22 +28,22 @@ pub enum HealthCheck {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid health check \"{0}\": {1}")]
-pub struct ParseHealthCheckError(String, &'static str);
+#[error(
+    "invalid health check \"{0}\": expected watchdog, tcp:PORT, tcp:HOST:PORT, http://…, or /program with its \
+     arguments"
+)]
+pub struct ParseHealthCheckError(String);
 
 impl FromStr for HealthCheck {
     type Err = ParseHealthCheckError;
 
     fn from_str(text: &str) -> Result<Self, ParseHealthCheckError> {
-        let expected = "expected watchdog, tcp:PORT, tcp:HOST:PORT, http://…, or /program with its arguments";
-        let parse_error = || ParseHealthCheckError(text.into(), expected);
+        let parse_error = || ParseHealthCheckError(text.into());
         if text == "watchdog" {
             return Ok(Self::Watchdog);
         }
         if is_command(text) {
-            return command_line::split(text)
-                .map(Self::Command)
-                .map_err(|reason| ParseHealthCheckError(text.into(), reason));
+            return Ok(Self::Command(command_line::split_leniently(text)));
         }
         if let Some(address) = text.strip_prefix("tcp:") {
             let (host, port) = address.rsplit_once(':').unwrap_or(("127.0.0.1", address));
@@ -66,14 +66,21 @@ impl HealthCheck {
     }
 }
 
-/// Leaves out the password of a URL, because the text appears in logs and notifications.
+/// Leaves out a URL's user and query, and a command's arguments. They may hold passwords, and notifications send the text.
 impl fmt::Display for HealthCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Watchdog => f.write_str("the watchdog"),
             Self::Tcp(host, port) => write!(f, "{host}:{port}"),
-            Self::Http(url) => write!(f, "{}://{}", url.scheme(), &url[url::Position::BeforeHost..]),
-            Self::Command(argv) => f.write_str(&command_line::join(argv)),
+            Self::Http(url) => {
+                write!(f, "{}://{}", url.scheme(), &url[url::Position::BeforeHost..url::Position::AfterPath])
+            }
+            Self::Command(argv) => write!(
+                f,
+                "{}{}",
+                argv.first().map_or("", String::as_str),
+                if argv.len() > 1 { " …" } else { "" }
+            ),
         }
     }
 }
@@ -198,9 +205,6 @@ pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOpti
             continue;
         }
         dependent_option.get_or_insert(entry);
-        if needs_instance && entry.key == "HealthCheck" && is_command(&value) {
-            command_line::split(&value).map_err(|problem| value_error(entry, problem.into()))?;
-        }
         // `UnitOptions` parses `OnHeartbeatLost=`.
         if entry.key == ON_HEARTBEAT_LOST_OPTION || needs_instance {
             continue;
@@ -295,7 +299,6 @@ mod tests {
             ("Heartbeat=yes\nPort=0", "a port"),
             ("Heartbeat=yes\nHeartbeatTTL=500ms", "whole seconds"),
             ("Heartbeat=yes\nHealthCheck=ping", "invalid health check"),
-            ("Heartbeat=yes\nHealthCheck=/bin/sh -c 'exit", "a quote is not closed"),
             ("Heartbeat=yes\nHealthCheckTimeout=1s", "requires HealthCheck="),
             ("Heartbeat=yes\nHealthCheck=tcp:1\nHealthCheckTimeout=0", "from 1ms"),
             ("Heartbeat=yes\nHealthCheck=tcp:1\nHealthCheckStartPeriod=soon", "or infinity"),
@@ -313,8 +316,8 @@ mod tests {
         let check = |text: &str| text.parse::<HealthCheck>().map(|check| check.to_string()).ok();
         assert_eq!(check("tcp:[::1]:80").as_deref(), Some("::1:80"));
         assert_eq!(check("http://127.0.0.1:8080/health").as_deref(), Some("http://127.0.0.1:8080/health"));
-        assert_eq!(check("/usr/bin/check  -v").as_deref(), Some("/usr/bin/check -v"));
-        assert_eq!(check("http://ann:secret@h/a").as_deref(), Some("http://h/a"));
+        assert_eq!(check("/usr/bin/check  -v").as_deref(), Some("/usr/bin/check …"));
+        assert_eq!(check("http://ann:secret@h/a?token=t").as_deref(), Some("http://h/a"));
         for parse_error in ["", "tcp:", "tcp:0", "tcp::80", "ftp://x", "check"] {
             assert_eq!(check(parse_error), None, "{parse_error}");
         }

@@ -236,6 +236,9 @@ pub struct PlacementRecord {
     pub finished_generation: Option<u64>,
     #[serde(default, skip_serializing_if = "FailureHistory::is_none")]
     pub failures: FailureHistory,
+    /// The last of `failures` has caused this placement.
+    #[serde(default, rename = "retry", skip_serializing_if = "std::ops::Not::not")]
+    pub is_retry: bool,
     /// CPU and memory that the scheduler has reserved for the unit. The scheduler raises this reservation only if the
     /// larger amount fits on the machine.
     #[serde(default, skip_serializing_if = "ResourceAmounts::is_zero")]

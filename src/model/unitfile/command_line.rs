@@ -1,5 +1,6 @@
 //! Command lines with the quotes and escapes of `ExecStart=`; see systemd.syntax(7).
 
+use super::{UnitFileEntry, UnitFileError};
 use crate::ids::UnitName;
 
 /// Splits a command line into its arguments. As in systemd, an unknown escape keeps its backslash.
@@ -35,6 +36,21 @@ pub fn split(line: &str) -> Result<Vec<String>, &'static str> {
         .map(text)
         .collect::<Option<_>>()
         .ok_or("an argument has a NUL or is not UTF-8")
+}
+
+/// Splits a line with invalid quoting at its spaces, as version 0.2 does, so that its stored units keep working.
+pub fn split_leniently(line: &str) -> Vec<String> {
+    split(line).unwrap_or_else(|_| line.split_whitespace().map(Into::into).collect())
+}
+
+/// Rejects invalid quoting in the commands of a new unit file.
+pub(super) fn check_quoting(entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
+    for entry in entries.iter().filter(|entry| &*entry.section == "X-Muster") {
+        if entry.key == "OnHeartbeatLost" || entry.key == "HealthCheck" && !entry.value.starts_with("http") {
+            split(&entry.value).map_err(|problem| entry.error(problem.into()))?;
+        }
+    }
+    Ok(())
 }
 
 /// Decodes the escape that follows a backslash. Returns its value and its length.
@@ -104,6 +120,9 @@ mod tests {
             assert_eq!(split(&join(&words)).unwrap(), words);
         }
         assert!(["a 'b", r"\x00", r"\xff"].iter().all(|line| split(line).is_err()));
+        assert_eq!(split_leniently("/bin/echo it's"), ["/bin/echo", "it's"]);
+        let entries = crate::model::unitfile::parse("[X-Muster]\nHealthCheck=/bin/echo it's").unwrap();
+        assert!(check_quoting(&entries).is_err());
         let unit = r"a@b\x2dc.service".parse().unwrap();
         assert_eq!(split(&expand_specifiers(&unit, "%i")).unwrap(), [r"b\x2dc"]);
     }

@@ -19,6 +19,7 @@ const MAX_TYPO_DISTANCE: usize = 2;
 /// block the `ExecCondition=` that `OnPartition=stop` adds.
 pub fn check_unit_file(text: &str) -> Result<(), UnitFileError> {
     let entries = unitfile::parse(text)?;
+    super::command_line::check_quoting(&entries)?;
     for entry in entries.iter().filter(|entry| ![FLEET_SECTION, MUSTER_SECTION].contains(&&*entry.section)) {
         if let Some(intended) = suggest_section_name(entry) {
             return Err(

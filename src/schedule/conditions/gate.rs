@@ -67,6 +67,7 @@ pub fn apply_step(previous: &PlacementRecord, step: ConditionStep, since: &str) 
     let mut next = PlacementRecord { conditions: step.state.map(Box::new), ..previous.clone() };
     if step.generation != previous.generation {
         (next.generation, next.since, next.finished_generation) = (step.generation, since.into(), None);
+        next.is_retry = false;
     }
     next
 }

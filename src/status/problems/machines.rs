@@ -134,7 +134,10 @@ fn certificate_problems(view: &ClusterView, now: Timestamp) -> Vec<Problem> {
         }
     }
     let now = RecordTime::new(now);
-    expiries.retain(|_, expiry| now.age_seconds((*expiry).into()) < MIN_CERTIFICATE_VALIDITY_SECONDS);
+    expiries.retain(|id, expiry| {
+        view.machines.contains_key(*id)
+            && now.age_seconds((*expiry).into()) < MIN_CERTIFICATE_VALIDITY_SECONDS
+    });
     let problem = |(id, expiry): (&MachineId, RecordTime)| {
         let (name, verb) = (host_name(view, id), if expiry <= now { "expired" } else { "expires" });
         let text = format!("the certificate of {name} is overdue for renewal and {verb} at {expiry}");

@@ -175,8 +175,8 @@ impl Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let label = if self.is_planned() { "planned: " } else { "" };
-        write!(f, "{label}{}", self.text_with_time())?;
+        let label = if self.is_planned() { " (planned)" } else { "" };
+        write!(f, "{}{label}", self.text_with_time())?;
         if self.command.is_empty() { Ok(()) } else { write!(f, "; run `{}`", self.command) }
     }
 }

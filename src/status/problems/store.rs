@@ -120,7 +120,7 @@ fn quorum_risk_problem(store: &StoreHealth, view: &ClusterView, now: Timestamp) 
     let (healthy, lost): (Vec<_>, Vec<_>) =
         store.members.iter().filter(|member| member.is_voter).partition(|member| member.is_reachable);
     let (healthy, voters) = (healthy.len(), healthy.len() + lost.len());
-    if voters < 2 || healthy > voters / 2 + 1 {
+    if voters < 2 || healthy != voters / 2 + 1 {
         return None;
     }
     let problem = |text: String, command: &str| {

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::cluster::Snapshot;
+use crate::model::options::failure::FailureHistory;
 use crate::model::records::reboot::RebootGroup;
 use crate::reboot::policy::semaphore::RebootSemaphore;
 use crate::status::unit_rows;
@@ -193,4 +194,17 @@ fn without_the_ca_the_records_of_rebootd_reveal_a_lost_machine() {
         json!({"reboot/db/members/m2": info("two", true), "reboot/db/members/m3": info("three", false)}),
     );
     assert_eq!(texts(&view), ["two is unreachable"]);
+}
+
+#[test]
+fn a_new_placement_hides_a_stop_and_a_start_period_unless_a_failure_caused_it() {
+    let failures = FailureHistory::default().with_failure_on(1, &"m2".parse().unwrap());
+    let starting = json!({"generation": 2, "failing_check": {"error": "e", "since": TIME, "starting": true}});
+    for state in [starting, json!({"active": "inactive"})] {
+        for is_retry in [false, true] {
+            let placement = json!({"generation": 2, "failures": failures, "retry": is_retry});
+            let view = view(json!({"machines/m1/units/a.service": state, "schedule/a.service": placement}));
+            assert_eq!(texts(&view).len(), usize::from(is_retry), "{state}");
+        }
+    }
 }

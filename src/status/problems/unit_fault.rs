@@ -9,7 +9,7 @@ use crate::model::records::adoption::AdoptedUnit;
 use crate::model::records::health::{DEFAULT_START_PERIOD, MIN_CRASH_LOOP_RESTARTS};
 use crate::model::records::heartbeat::{HeartbeatName, heartbeat_key, machine_heartbeat_key};
 use crate::model::records::job::{JobState, RunOutcome};
-use crate::model::records::unit::{DesiredUnitState, UnitState, describe_exit};
+use crate::model::records::unit::{DesiredUnitState, PlacementRecord, UnitState, describe_exit};
 use crate::model::{HEARTBEATS_DIR, RecordTime};
 use crate::status::conditions::{condition_state, is_wait_a_problem};
 use crate::status::job_status::{job_state, result_text};
@@ -78,6 +78,16 @@ pub fn copy_fault(
     let is_here = record.is_some_and(|record| record.options.global) || view.placed_on(unit) == machine;
     let is_up_to_date = record.is_some_and(|record| state.unit_generation >= record.generation);
     let has_ended = should_run && is_here && is_up_to_date && state.active.is_inactive() && !state.finished;
+    // The agent stops a unit before it starts it under a new placement, as for an update.
+    if has_ended
+        && view
+            .placements
+            .get(unit)
+            .is_some_and(|it| it.machine.is_some() && state.generation < it.generation)
+    {
+        return error()
+            .or_else(|| fault(ProblemKind::UnitRestarting, &retry_placement(view, unit)?.reason, None));
+    }
     health_fault(view, unit, id, now)
         .or_else(error)
         .or_else(|| has_ended.then(|| failed("exited or stopped by hand".into()))?)
@@ -128,13 +138,21 @@ fn health_fault(view: &ClusterView, unit: &UnitName, id: &MachineId, now: Timest
     if state.heartbeat_lost_at.is_some() || lacks_heartbeat_on_old_agent(view, unit, id, now) == Some(true) {
         return fault(ProblemKind::UnitUnhealthy, "its heartbeat is lost", state.heartbeat_lost_at);
     }
-    let placement = view.placements.get(unit).filter(|it| it.failures.count >= MIN_CRASH_LOOP_RESTARTS)?;
-    let is_current = placement.failures.unit_generation == view.units.get(unit)?.generation;
-    // A placement keeps its failures when the unit moves to a machine on which it has never failed.
-    let is_retry = is_current && placement.failures.machines.contains(id);
+    let placement = retry_placement(view, unit).filter(|it| it.machine.as_ref() == Some(id))?;
+    // The start period that follows a recovery action does not end the problem, even on another machine.
+    if let Some(check) = &state.failing_check {
+        return fault(ProblemKind::UnitUnhealthy, format!("check {}", check.error), Some(check.since));
+    }
     let is_recent = parse_time(&placement.since)?.age_seconds(now) < STABLE_RUN_SECONDS;
-    let detail = format!("{} restarts by the scheduler", placement.failures.count);
-    fault(ProblemKind::UnitRestarting, detail, None).filter(|_| is_retry && is_recent)
+    let detail = format!("{} restarts by the scheduler: {}", placement.failures.count, placement.reason);
+    fault(ProblemKind::UnitRestarting, detail, None)
+        .filter(|_| is_recent && placement.failures.count >= MIN_CRASH_LOOP_RESTARTS)
+}
+
+/// Returns the unit's placement if a failure since the last user request has caused it.
+fn retry_placement<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a PlacementRecord> {
+    let placement = view.placements.get(unit).filter(|it| it.is_retry)?;
+    (placement.failures.unit_generation == view.units.get(unit)?.generation).then_some(placement)
 }
 
 /// An agent of version 0.2 publishes no results of checks, so only the missing heartbeat shows that they fail.
@@ -160,7 +178,9 @@ fn job_fault(job: &JobState) -> Option<UnitFault> {
     if let Some(schedule) = job.schedule.as_ref().filter(|it| !it.problem.is_empty()) {
         return fault(ProblemKind::JobFailed, format!("no next run: {}", schedule.problem), None);
     }
-    let failed = || job.history.iter().rev().take_while(|run| run.outcome == RunOutcome::Failed);
+    // An interrupted run has no result, and the scheduler repeats it.
+    let ended = || job.history.iter().rev().filter(|run| run.outcome != RunOutcome::Interrupted);
+    let failed = || ended().take_while(|run| run.outcome == RunOutcome::Failed);
     let (last, first) = (failed().next()?, failed().last()?);
     let detail = format!("run {} on {} {}", last.start.number, last.start.hostname, result_text(last));
     fault(ProblemKind::JobFailed, detail, Some(first.start.started))
@@ -179,7 +199,13 @@ fn pending_fault(view: &ClusterView, unit: &UnitName, machine: Option<&MachineId
             let other = view.machine_blocking_start(unit, id).filter(|other| !is_present(other))?;
             (format!("it is not known to have stopped on {}", host_name(view, other)), since)
         }
-        (None, Some(placement)) if !placement.reason.is_empty() => (placement.reason.clone(), since),
+        (None, Some(placement)) if !placement.reason.is_empty() => {
+            let lost = view.assigned_machines.get(unit).into_iter().flatten().filter(|id| !is_present(id));
+            let name = |text: String, id: &MachineId| {
+                text.replace(&format!("machine {} ", id.short()), &format!("{} ", host_name(view, id)))
+            };
+            (lost.fold(placement.reason.clone(), name), since)
+        }
         _ if view.machines.is_empty() => ("no machine is present".into(), None),
         _ if view.assigned_machines.get(unit).is_some_and(|machines| machines.iter().any(is_present)) => {
             return None;

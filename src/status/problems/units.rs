@@ -65,7 +65,7 @@ fn describe_fault(
         ProblemKind::UnitWaiting => (format!("{unit} is waiting{place}: {detail}"), why),
         ProblemKind::UnitUnhealthy => (format!("{unit} is unhealthy{place}: {detail}"), logs),
         ProblemKind::UnitRestarting => (format!("{unit} is restarting{place}: {detail}"), logs),
-        ProblemKind::JobFailed => (format!("job {unit}: {detail}"), runs),
+        ProblemKind::JobFailed => (format!("{unit}: {detail}"), runs),
         _ => (format!("{unit} has failed{place}: {detail}"), logs),
     };
     let id = match machine.filter(|_| is_per_machine) {
@@ -82,7 +82,10 @@ fn describe_fault(
 fn add_cause(view: &ClusterView, unit: &UnitName, problem: Problem, now: Timestamp) -> Problem {
     if problem.kind == ProblemKind::UnitPending {
         return match former_machine(view, unit, now) {
-            Some(id) => problem.caused_by_machine(id, is_in_maintenance(view, id, now)),
+            Some(id) if job_state(view, unit).is_some() => {
+                problem.caused_by_machine(id, is_in_maintenance(view, id, now))
+            }
+            Some(id) => problem.caused_by_machine(id, is_rebooting(view, id, now)),
             None => Problem { cause: view.machines.is_empty().then_some(ProblemSubject::Cluster), ..problem },
         };
     }
@@ -125,7 +128,10 @@ fn former_machine<'a>(view: &'a ClusterView, unit: &'a UnitName, now: Timestamp)
         let last_run = job_state(view, unit)?.history.last().map(|run| &run.start.machine);
         let mut rebooting = view.snapshot.reboots.names().map(|(id, _)| id);
         let last = last_run.filter(is_gone).or_else(|| view.absent_assigned_machine(unit));
-        last.or_else(|| rebooting.find(|id| is_in_maintenance(view, id, now)))
+        last.or_else(|| {
+            let pinned = view.units.get(unit)?.options.machine_id.as_deref()?;
+            rebooting.find(|id| id.as_str().starts_with(pinned) && is_in_maintenance(view, id, now))
+        })
     })
 }
 

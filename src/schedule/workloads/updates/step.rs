@@ -68,6 +68,7 @@ pub(in crate::schedule) fn apply_step(
             generation: generation.max(placement.generation + 1),
             since: since.into(),
             finished_generation: None,
+            is_retry: false,
             failures: Default::default(),
             ..placement
         },
