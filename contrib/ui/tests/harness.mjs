@@ -1,4 +1,4 @@
-// What the tests on lab machines share: commands on the lab's machines, signed-in pages, and checks of a whole page.
+// Helpers of the tests on lab machines: commands on the lab's machines, signed-in pages, and checks of a whole page.
 
 import axe from "axe-core";
 import assert from "node:assert/strict";
