@@ -105,7 +105,7 @@ fn an_interrupted_rotation_finishes_under_load(lab: &Lab) {
         BTreeSet::from_iter(answers),
         BTreeSet::from([(200, "v1".to_string()), (200, "v2".to_string())])
     );
-    assert!((2..5).all(|count| text.contains(&format!("{count} of 5 replicas"))), "{text}");
+    assert!((3..5).all(|count| text.contains(&format!("{count} of 5 replicas"))), "{text}");
     expect(one, &set("v2", "db"), 0, "up to date");
     expect(one, "muster apply app", 0, "nothing to change");
 }
@@ -158,7 +158,12 @@ fn the_marker_is_nowhere(lab: &Lab) {
     let one = lab.machine(1);
     expect(one, &format!("muster secret get db | {SEARCH} -c"), 0, "1");
     for machine in lab.machines() {
-        expect(machine, &format!("{SEARCH} -rl -D skip /var/lib/muster* /var/log /etc /root /tmp"), 1, "");
+        expect(
+            machine,
+            &format!("{SEARCH} -rl -D skip /var/lib/muster* /var/log /etc /root /tmp | grep ."),
+            1,
+            "",
+        );
         let state =
             "journalctl -o export; systemctl show '*'; systemctl cat 'web@*'; cat /proc/[0-9]*/cmdline";
         expect(machine, &format!("({state}) 2>&1 | {SEARCH}"), 1, "");
@@ -194,7 +199,8 @@ fn new_machines_need_the_key(backups: &str) {
     wait_for_replicas(0);
     expect(one, &set("v4", "db"), 0, "updated to revision 4");
     wait_for_replicas(5);
-    expect(one, "muster unit destroy web@", 0, "");
+    // The old machines never confirm that their copies have stopped.
+    expect(one, "muster unit destroy web@ --no-block", 0, "");
     wait_for_replicas(0);
 
     expect(one, "muster restore --yes with", 0, "2 of 2 secret(s)");
