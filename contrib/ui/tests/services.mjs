@@ -191,7 +191,7 @@ async function sevenWindowsWithLogsLeaveConnectionsForActions() {
     await sees(panel(window, "Logs"), "Following");
   }
   const last = windows.at(-1);
-  const countRuns = () => last.getByRole("log").getByText("saved 12 tables").count();
+  const countRuns = () => last.getByRole("log").getByText("Finished backup.service").count();
   const before = await countRuns();
   await act(last, "Run now", /backup/);
   await waitFor("the new log line", async () => (await countRuns()) > before);

@@ -12,7 +12,7 @@ const DESIRED = { launched: "started", loaded: "stopped", inactive: "unloaded" }
 export const desiredLabel = (desired: UnitRow["desired"]) => desired && DESIRED[desired];
 
 export function UnitStateCell({ row }: { row: UnitRow }) {
-  const detail = row.state === row.active && row.sub !== row.active && row.sub;
+  const detail = row.state === row.active && row.sub !== row.active && row.sub !== "dead" && row.sub;
   return (
     <>
       <State {...unitState(row)} /> <span class="muted optional">{detail}</span>

@@ -106,7 +106,7 @@ export function Overview() {
     <>
       <Health cluster={cluster} services={services} />
       <div class="columns">
-        {isLoaded ? (
+        {isLoaded && (health !== "no_quorum" || cluster.machines.rows.length > 0) ? (
           <div>
             <Panel
               title={`Units${suffix}`}
