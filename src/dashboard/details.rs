@@ -88,10 +88,16 @@ pub async fn show_unit(call: &ApiCall, client: &Client, account: &Account) -> Ap
         "placement": view.placements.get(&name).map(|it| json!({ "machine": it.machine, "since": it.since, "reason": it.reason })),
         "states": states,
         "revisions": source_record.map(revisions_json).unwrap_or_default(),
-        "update": UpdateStatus::latest_for_template(&view, &source),
+        "update": UpdateStatus::latest_for_template(&view, &source).map(update_json),
         "job": record.filter(|_| is_job(&view, &name)).map(|record| job_json(&view, &name, record)),
         "writable": writable && record.is_some(),
     }))
+}
+
+fn update_json(status: UpdateStatus) -> Value {
+    let mut document = json!(status);
+    document["summary"] = status.summary().into();
+    document
 }
 
 fn job_json(view: &ClusterView, unit: &UnitName, record: &UnitRecord) -> Value {

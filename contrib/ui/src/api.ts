@@ -262,7 +262,7 @@ export interface UnitDetail {
   states: UnitMachineState[];
   /** Oldest first; the last is the current one. */
   revisions: { revision: number; hash: string; since: Time | null; by: string }[];
-  update: Update | null;
+  update: (Update & { summary: string }) | null;
   job: Job | null;
   /** Whether this user may change this unit. */
   writable: boolean;
