@@ -246,6 +246,8 @@ fn can_release_slot(
                 && wanted.is_none_or(|unit| {
                     is_unit_running(cluster, &unit)
                         || cluster.is_finished(&unit)
+                        // A preempted unit may never run again.
+                        || cluster.placements.get(&unit).is_some_and(|it| it.machine.is_none() && it.preempted.is_some())
                         || cluster.is_loaded_job(&unit)
                         || cluster.is_stopped_by_condition(&unit)
                         || has_running_timer(cluster, &unit)
@@ -266,6 +268,19 @@ mod tests {
 
     fn unit(name: &str) -> UnitName {
         format!("{name}.service").parse().unwrap()
+    }
+
+    #[test]
+    fn a_run_keeps_no_slot_for_a_preempted_unit() {
+        let (mut cluster, _) = cluster_with_budget(&[("db1", "m1")]);
+        let slot =
+            r#"{"what":"db1.service","by":"run","machine":"m1","since":"2030-01-01T00:00:00Z","reason":""}"#;
+        let (slot, runs): (BudgetSlot, _) = (serde_json::from_str(slot).unwrap(), RunsSnapshot::default());
+        cluster.running.remove(&unit("db1"));
+        assert!(!can_release_slot(&cluster, &runs, &slot, Duration::ZERO));
+        let preempted = r#"{"machine":null,"generation":8,"reason":"","since":"","preempted":{"machine":"m1","by":"a.service"}}"#;
+        cluster.placements.insert(unit("db1"), serde_json::from_str(preempted).unwrap());
+        assert!(can_release_slot(&cluster, &runs, &slot, Duration::ZERO));
     }
 
     /// Builds running units that share a budget with a limit of one.
