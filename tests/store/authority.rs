@@ -352,7 +352,7 @@ async fn rotation_waits_for_absent_machines_and_users_unless_skipped() {
     rotation.begin(&[], wall_time()).await.expect("begin the rotation");
     cluster.sync_with_ca(0).await.expect("apply the CA change on the machine");
     let change = rotation.advance_stage(wall_time()).await.expect("step the rotation").expect("a change");
-    assert!(change.to_string().ends_with("1 of 2; waiting for m9/ffffffff (unavailable)"), "{change}");
+    assert!(change.to_string().ends_with("1 of 2; waiting for m9/ffffffff (unreachable)"), "{change}");
 
     let absent = builtin_roles::machine_user_name(&absent.parse().expect("an id"));
     rotation.begin(std::slice::from_ref(&absent), wall_time()).await.expect("resume the rotation");
