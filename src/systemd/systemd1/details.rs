@@ -142,12 +142,9 @@ impl DbusServiceManager {
 
     /// Returns the condition that prevented the last start, or an empty string.
     async fn failed_condition(&self, unit: BusObject<'_>, result: &str) -> Result<String, BusError> {
-        if self.bus.property(unit, "ConditionResult").await? {
-            return Ok(String::new());
-        }
-        // `ConditionResult` is also false before the first evaluation.
+        // `ConditionResult` is also false before the first evaluation, which may happen between the two reads.
         let evaluated_us: u64 = self.bus.property(unit, "ConditionTimestampMonotonic").await?;
-        if evaluated_us == 0 {
+        if evaluated_us == 0 || self.bus.property(unit, "ConditionResult").await? {
             return Ok(String::new());
         }
         // Fields: type, is triggering, is negated, parameter, state (negative if failed).
