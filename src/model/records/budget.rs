@@ -218,6 +218,8 @@ impl Budget {
             !self
                 .reserved_slots
                 .iter()
+                // The reboot of a unit's former machine ends at another time.
+                .filter(|held| held.cause != DisruptionCause::Reboot || held.machine == slot.machine)
                 .any(|held| (&held.unit_or_machine, held.cause) == (&slot.unit_or_machine, slot.cause))
         };
         let new: Vec<BudgetSlot> = counted.into_iter().filter(is_new).cloned().collect();

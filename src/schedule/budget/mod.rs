@@ -141,7 +141,19 @@ pub(super) fn moved_units_needing_heartbeat(cluster: &ClusterState) -> Vec<(Unit
         let is_running = cluster.running.get(&unit)?.contains(&machine);
         (is_running && cluster.units.get(&unit)?.options.has_heartbeat).then_some((unit, machine))
     };
-    slots.filter(|slot| slot.cause == DisruptionCause::Move).filter_map(needs_heartbeat).collect()
+    slots
+        .filter(|slot| slot.cause == DisruptionCause::Move || moved_during_reboot(cluster, slot).is_some())
+        .filter_map(needs_heartbeat)
+        .collect()
+}
+
+/// Returns the unit of a reboot's slot with its new machine, if the unit has `Heartbeat=` and has left the rebooting one.
+/// That machine's health check no longer covers it.
+fn moved_during_reboot(cluster: &ClusterState, slot: &BudgetSlot) -> Option<(UnitName, MachineId)> {
+    let from = slot.machine.as_ref().filter(|_| slot.cause == DisruptionCause::Reboot)?;
+    let unit: UnitName = slot.unit_or_machine.parse().ok()?;
+    let to = cluster.placements.get(&unit)?.machine.clone()?;
+    (to != *from && cluster.units.get(&unit)?.options.has_heartbeat).then_some((unit, to))
 }
 
 /// Returns whether a budget in which `unit` holds a slot has a member that may be healthy. Otherwise the slot protects

@@ -4,7 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{budget_members, has_running_timer, is_unit_running, may_be_serving, newly_covered_machines};
+use super::{
+    budget_members, has_running_timer, is_unit_running, may_be_serving, moved_during_reboot,
+    newly_covered_machines,
+};
 use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
 use crate::model::records::budget::{Budget, BudgetMembers, BudgetSlot, DisruptionCause};
@@ -215,7 +218,9 @@ fn can_release_slot(
 ) -> bool {
     match slot.cause {
         DisruptionCause::Reboot => cluster.reboot_lock_holders.as_ref().is_some_and(|locked| {
-            slot.machine.as_ref().is_none_or(|id| !cluster.rebooting.contains(id) && !locked.contains(id))
+            let is_done = |id: &MachineId| !cluster.rebooting.contains(id) && !locked.contains(id);
+            slot.machine.as_ref().is_none_or(is_done)
+                && moved_during_reboot(cluster, slot).is_none_or(|copy| !cluster.starting.contains(&copy))
         }),
         DisruptionCause::Move => {
             let Ok(unit) = slot.unit_or_machine.parse() else { return true };
@@ -268,6 +273,17 @@ mod tests {
 
     fn unit(name: &str) -> UnitName {
         format!("{name}.service").parse().unwrap()
+    }
+
+    #[test]
+    fn a_reboot_keeps_the_slot_of_a_moved_unit_until_that_is_healthy() {
+        let (mut cluster, _) = cluster_with_budget(&[("db1", "m1")]);
+        let slot = r#"{"what":"db1.service","by":"reboot","machine":"m2","since":"2030-01-01T00:00:00Z","reason":""}"#;
+        let (slot, runs): (BudgetSlot, _) = (serde_json::from_str(slot).unwrap(), RunsSnapshot::default());
+        cluster.units.get_mut(&unit("db1")).unwrap().options.has_heartbeat = true;
+        assert!(can_release_slot(&cluster, &runs, &slot, Duration::ZERO));
+        cluster.starting.insert((unit("db1"), "m1".parse().unwrap()));
+        assert!(!can_release_slot(&cluster, &runs, &slot, Duration::ZERO));
     }
 
     #[test]
