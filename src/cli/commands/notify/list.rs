@@ -72,13 +72,8 @@ pub(super) async fn print(client: &Client, output: Format) -> Result<(), Failure
                 mute.reason.clone(),
             ]
         };
-        out!(
-            "\n{}",
-            table::render(
-                &["MUTE", "COVERS", "UNTIL", "BY", "REASON"],
-                &Vec::from_iter(records.mutes.all_valid().map(row))
-            )
-        );
+        let mutes = Vec::from_iter(records.mutes.all_valid().map(row));
+        out!("\n{}", table::render(&["MUTE", "COVERS", "UNTIL", "BY", "REASON"], &mutes));
     }
     match sender {
         _ if rows.is_empty() => errln!("muster: no channels; add one with `muster notify add`"),
