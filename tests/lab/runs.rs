@@ -250,7 +250,7 @@ fn input_arrives_without_being_stored(lab: &Lab) {
     let digest = one.ok(&["sh", "-c", "head -c 1M /dev/urandom | tee /root/input | sha256sum"]);
     let lines = ["m1", "m2", "m3"].map(|name| format!("{name}: {}", digest.trim()));
     assert_exit(
-        &shell("muster run -i -u nobody -- sha256sum </root/input"),
+        &shell("muster run -i --as-user nobody -- sha256sum </root/input"),
         0,
         &lines.each_ref().map(String::as_str),
     );
