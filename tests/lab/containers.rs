@@ -87,7 +87,10 @@ fn destroy_keeps_only_the_volume(lab: &Lab) {
     lab.machine(1).ok(&["muster", "unit", "destroy", "--wait", "3m", "web@.container"]);
     for machine in lab.machines() {
         assert_eq!(machine.ok(&["podman", "ps", "--all", "--quiet"]), "");
-        assert_eq!(machine.ok(&["find", "/run/muster", "/run/systemd/system", "-name", "web@*"]), "");
+        // The unit's last events stay on the machine until the store has confirmed them.
+        wait_for("the removal of the unit's files", TIMEOUT, || {
+            machine.ok(&["find", "/run/muster", "/run/systemd/system", "-name", "web@*"]).is_empty()
+        });
         assert_eq!(machine.ok(&["podman", "volume", "ls", "--quiet"]), "systemd-data");
     }
 }

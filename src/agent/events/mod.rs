@@ -51,6 +51,9 @@ struct UnitEventQueue {
     released: usize,
     #[serde(skip)]
     observed_at: Option<Timestamp>,
+    /// The driver has dropped the unit, so the queue remains only for its pending events.
+    #[serde(skip)]
+    is_forgotten: bool,
 }
 
 impl UnitEventQueue {
@@ -106,6 +109,7 @@ impl UnitEventLog {
             events.into_iter().for_each(|event| queue.push(event));
         }
         queue.observed_at = Some(now);
+        queue.is_forgotten = false;
         if is_first || queue.tracker != before {
             self.save(&status.name, queue);
         }
@@ -125,6 +129,7 @@ impl UnitEventLog {
         let (mut has_new_events, now) = (false, wall_time());
         self.queues().retain(|unit, queue| {
             let stage = stage_of(unit);
+            queue.is_forgotten = stage == ReportStage::Forgotten;
             if stage == ReportStage::Outdated {
                 return true;
             }
@@ -153,9 +158,14 @@ impl UnitEventLog {
 
     /// Forgets `events`, which the store has accepted.
     pub(super) fn confirm(&self, unit: &UnitName, events: &[UnitEvent]) {
-        if let Some(queue) = self.queues().get_mut(unit) {
-            let confirmed = queue.pending.extract_if(.., |event| events.contains(event)).count();
-            queue.released = queue.released.saturating_sub(confirmed);
+        let mut queues = self.queues();
+        let Some(queue) = queues.get_mut(unit) else { return };
+        let confirmed = queue.pending.extract_if(.., |event| events.contains(event)).count();
+        queue.released = queue.released.saturating_sub(confirmed);
+        if queue.is_forgotten && queue.pending.is_empty() {
+            queues.remove(unit);
+            log_file_error(unit, std::fs::remove_file(self.directory.join(unit.as_str())));
+        } else {
             self.save(unit, queue);
         }
     }
