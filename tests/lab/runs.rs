@@ -261,8 +261,8 @@ fn input_arrives_without_being_stored(lab: &Lab) {
         &["m2: 0\n", "use --stdin", "1048576"],
     );
     assert_exit(&shell("echo wrong | muster run -i -m m2 -- grep ^marker"), 1, &["status 1"]);
-    let again = format!("muster run attach --again {}", last_run_name(one));
-    assert_exit(&shell(&again), 64, &["send it again with --stdin"]);
+    let again = "muster run attach --again $(muster run ls | grep marker | cut -c 1-8)";
+    assert_exit(&shell(again), 64, &["send it again with --stdin"]);
     assert_exit(&shell(&format!("echo marker-$((6 * 7)) | {again} --stdin")), 0, &["m2: marker-42"]);
     assert_exit(
         &lab.machine(2).run(&["sh", "-c", "grep -rl -D skip marker-42 /var/lib/muster* /run/muster"]),
