@@ -102,7 +102,7 @@ fn a_reverted_update(one: Machine<'_>) {
     start(one, "web@", SLEEP, "Replicas=1\nUpdateHealthy=2s\nUpdateDrain=0s");
     wait_until_prints(one, "muster heartbeat ls web", "alive");
     one.ok(&["sed", "-i", "s,sleep infinity,false,", "/root/web@.service"]);
-    assert!(!one.succeeds(&["muster", "unit", "update", "/root/web@.service"]));
+    one.ok(&["muster", "unit", "update", "/root/web@.service"]);
     wait_until_prints(one, "muster status", "web@.service: update to revision 2 failed and was reverted");
     one.ok(&["muster", "unit", "rollback", "web@.service"]);
     wait_until_prints(one, "muster status", "Healthy\n");
