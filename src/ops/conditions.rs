@@ -80,7 +80,7 @@ pub async fn describe_waits(
 
 /// Returns for each unit the length of the longest chain of submitted units that its conditions name. Writing the units in
 /// that order keeps a migration's previous run from counting for a new file that waits for it.
-/// The same order starts a service before its standby.
+/// A service also starts before its standby.
 pub fn dependency_depths<'a>(submitted: &SubmittedUnits<'a>) -> BTreeMap<&'a UnitName, usize> {
     let providers = Providers::new(submitted.iter().copied());
     let mut remaining: BTreeMap<_, Vec<_>> = with_conditions(submitted)
