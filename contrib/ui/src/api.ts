@@ -113,7 +113,9 @@ export interface Summary {
 /** An entry of the list that `muster status` shows. */
 export interface Problem {
   id: string;
-  kind: string;
+  kind: "store" | "member" | "machine" | "unit" | "reboot" | "certificate";
+  /** The `kind` of `muster status -o json`. */
+  problem_kind: string;
   severity: "critical" | "error" | "warning" | "planned";
   subject: { type: "cluster" | "store" | "member" | "machine" | "unit" | "reboot_group" | "heartbeat" | "channel" | "key"; name?: string };
   machine: MachineId | null;
@@ -121,6 +123,8 @@ export interface Problem {
   since: Time | null;
   /** The next command; may be empty. */
   command: string;
+  /** `command` as a sentence, in `backticks`; may be empty. */
+  advice: string;
 }
 
 export interface Member {

@@ -2,6 +2,7 @@
 
 pub mod browser;
 mod invalid_records;
+mod released_api;
 mod services;
 
 use std::io::{BufRead, BufReader, Write};
@@ -333,7 +334,9 @@ async fn the_stream_reports_a_dead_leader_and_a_lost_quorum() {
     let (mut stream, _) = Browser::new(&url).stream().await;
     cluster.nodes[leader].kill();
     let problem = format!("store member {} is unreachable", cluster.nodes[leader].name());
-    stream.wait_for("delta", |delta| delta["summary"]["problems"][0]["text"] == problem).await;
+    let delta = stream.wait_for("delta", |delta| delta["summary"]["problems"][0]["text"] == problem).await;
+    let fields = ["kind", "problem_kind", "advice"].map(|name| &delta["summary"]["problems"][0][name]);
+    assert_eq!(fields, ["member", "member_unreachable", "Run `muster member ls`."]);
     cluster.nodes[other].kill();
     stream.wait_for("delta", |delta| delta["summary"]["health"] == "no_quorum").await;
     assert_eq!(Browser::new(&url).stream().await.1["summary"]["health"], "no_quorum");

@@ -25,15 +25,15 @@ const PAGES: Record<Problem["subject"]["type"], (name: string, kind: string) => 
 export function ProblemList({ problems, omitted = 0 }: { problems: Problem[]; omitted?: number }) {
   const [showsAll, setShowsAll] = useState(false);
   if (problems.length === 0) return null;
-  const first = problems.filter(({ kind }, index) => problems[index - MAX_FIRST_PER_KIND]?.kind !== kind);
+  const first = problems.filter(({ problem_kind }, index) => problems[index - MAX_FIRST_PER_KIND]?.problem_kind !== problem_kind);
   return (
     <>
       <ul class="problems" aria-label="Problems">
-        {(showsAll ? problems : first).map(({ id, kind, severity, subject, text, since, command }) => (
+        {(showsAll ? problems : first).map(({ id, problem_kind, severity, subject, text, since, command }) => (
           <li key={id}>
             <span class={`state ${TONES[severity]}`} role="img" aria-label={severity} />
             <p>
-              <a href={PAGES[subject.type](subject.name ?? "", kind)}>
+              <a href={PAGES[subject.type](subject.name ?? "", problem_kind)}>
                 {severity === "planned" && "planned: "}
                 <WithCommands text={text} />
               </a>{" "}
