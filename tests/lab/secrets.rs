@@ -205,10 +205,6 @@ fn new_machines_need_the_key(backups: &str) {
 
     expect(one, "muster restore --yes with", 0, "2 of 2 secret(s)");
     wait_for_replicas(5);
-    // A restore ends the agents' watch of the CA, which they reopen only after five minutes.
-    for machine in lab.machines() {
-        expect(machine, "systemctl restart muster-agent", 0, "");
-    }
     expect(one, "muster cert rotate-ca", 0, "new CA");
     for machine in lab.machines() {
         expect(

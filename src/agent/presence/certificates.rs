@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::facts;
-use crate::client::{Backoff, Client, KeyWatch};
+use crate::client::{Backoff, Client, ClientError, KeyWatch};
 use crate::clock::wall_time;
 use crate::enrollment::{
     EnrollmentDir, EnrollmentError, EnrollmentFile, LocalCertificate, sync_certificates,
@@ -25,6 +25,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// First delay after a failed certificate check. The delay doubles after each failure, up to [`CHECK_INTERVAL`].
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+const MAX_WATCH_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// Command that fetches the CA's private key on a store member. The command runs outside the agent, because the agent
 /// cannot access the TPM or host key that encrypts the CA key.
@@ -60,17 +62,23 @@ pub async fn renew_until_stopped(client: Client, hostname: String, stop: Cancell
     while stop.run_until_cancelled(renewer.renew_and_wait()).await.is_some() {}
 }
 
-/// Starts watching the store key that describes the cluster's CA. Returns `None` if the watch cannot be started; the
-/// caller then relies on polling.
-pub async fn watch_ca_record(client: &Client) -> Option<KeyWatch> {
+async fn watch_ca_record(client: &Client) -> Result<KeyWatch, ClientError> {
     let mut ca_watch = client.watch(CA_RECORD_KEY, false, None);
-    match ca_watch.start().await {
-        Ok(()) => Some(ca_watch),
-        Err(error) => {
-            if error.is_denied() {
-                tracing::warn!(%error, "cannot watch for CA changes; polling every 5 minutes");
-            }
-            None
+    ca_watch.start().await.map(|()| ca_watch)
+}
+
+/// Waits until the CA may have changed. A watch that has failed, as after a restore, may have missed a change, so the
+/// wait then ends as soon as a new one can be opened.
+async fn wait_for_ca_change(client: &Client, ca_watch: Result<KeyWatch, ClientError>) {
+    let Err(error) = async { ca_watch?.next().await }.await else { return };
+    if error.is_denied() {
+        tracing::warn!(%error, "cannot watch for CA changes; polling every 5 minutes");
+    }
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_WATCH_RETRY_DELAY);
+    loop {
+        backoff.wait().await;
+        if watch_ca_record(client).await.is_ok() {
+            return;
         }
     }
 }
@@ -98,16 +106,7 @@ impl CertificateRenewer {
                 self.backoff.next_delay()
             }
         };
-        let changed = async {
-            let has_changed = match ca_watch {
-                Some(mut ca_watch) => ca_watch.next().await.is_ok(),
-                None => false,
-            };
-            if !has_changed {
-                std::future::pending::<()>().await;
-            }
-        };
-        if tokio::time::timeout(delay, changed).await.is_ok() {
+        if tokio::time::timeout(delay, wait_for_ca_change(&self.client, ca_watch)).await.is_ok() {
             self.backoff.reset();
         }
     }
