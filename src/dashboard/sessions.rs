@@ -14,7 +14,8 @@ const MAX_SESSIONS: usize = 4096;
 const MAX_SESSIONS_PER_USER: usize = 256;
 /// Number of failed sign-ins within [`FAILED_SIGN_IN_WINDOW`] after which an address may no longer try that user.
 const MAX_FAILED_SIGN_INS: usize = 10;
-/// Number of failed sign-ins with any names after which an address may try no user.
+/// Number of failed sign-ins with any names after which only those of existing users are checked and counted. That
+/// bounds the work and the memory for an address, without blocking the other users of a proxy.
 const MAX_FAILED_SIGN_INS_PER_ADDRESS: usize = 100;
 const FAILED_SIGN_IN_WINDOW: Duration = Duration::from_secs(60);
 const MAX_TRACKED_CLIENT_ADDRESSES: usize = 4096;
@@ -96,18 +97,33 @@ fn rate_limit_key(address: IpAddr) -> IpAddr {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SignInLimit {
+    Allowed,
+    Blocked(Duration),
+    /// The address has reached [`MAX_FAILED_SIGN_INS_PER_ADDRESS`]. All its failures must look alike and take equally
+    /// long, because `may_try` reveals whether the user exists.
+    Restricted {
+        may_try: bool,
+        remaining: Duration,
+    },
+}
+
 impl FailedSignIns {
-    /// Returns how long `address` must wait before its next sign-in attempt, or `None` if it may try now.
-    pub fn remaining_lockout(&mut self, address: IpAddr, user: &str, now: Instant) -> Option<Duration> {
+    pub fn limit(&mut self, address: IpAddr, user: &str, user_exists: bool, now: Instant) -> SignInLimit {
         self.0.retain(|_, (_, window_end)| *window_end > now);
-        match self.0.get(&rate_limit_key(address)) {
-            Some((users, window_end)) => {
-                let user = hash_token(user);
-                let own = users.iter().filter(|other| **other == user).count();
-                (own >= MAX_FAILED_SIGN_INS || users.len() >= MAX_FAILED_SIGN_INS_PER_ADDRESS)
-                    .then(|| *window_end - now)
-            }
-            None => (self.0.len() >= MAX_TRACKED_CLIENT_ADDRESSES).then_some(FAILED_SIGN_IN_WINDOW),
+        let Some((users, window_end)) = self.0.get(&rate_limit_key(address)) else {
+            let is_full = self.0.len() >= MAX_TRACKED_CLIENT_ADDRESSES;
+            return if is_full { SignInLimit::Blocked(FAILED_SIGN_IN_WINDOW) } else { SignInLimit::Allowed };
+        };
+        let (user, remaining) = (hash_token(user), *window_end - now);
+        let has_attempts = users.iter().filter(|other| **other == user).count() < MAX_FAILED_SIGN_INS;
+        if users.len() >= MAX_FAILED_SIGN_INS_PER_ADDRESS {
+            SignInLimit::Restricted { may_try: has_attempts && user_exists, remaining }
+        } else if has_attempts {
+            SignInLimit::Allowed
+        } else {
+            SignInLimit::Blocked(remaining)
         }
     }
 
@@ -122,6 +138,7 @@ impl FailedSignIns {
 
 #[cfg(test)]
 mod tests {
+    use super::SignInLimit::*;
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -178,25 +195,28 @@ mod tests {
         let (mut failures, now) = (FailedSignIns::default(), Instant::now());
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         for number in 0..MAX_FAILED_SIGN_INS {
-            assert_eq!(failures.remaining_lockout(address("fd00::1"), "ann", now), None);
+            assert_eq!(failures.limit(address("fd00::1"), "ann", true, now), Allowed);
             failures.record(address(&format!("fd00::{number}")), "ann", now);
         }
-        assert_eq!(
-            failures.remaining_lockout(address("fd00::ff"), "ann", now + SECOND * 20),
-            Some(SECOND * 40)
-        );
-        assert_eq!(failures.remaining_lockout(address("fd00:1::1"), "ann", now), None);
-        assert_eq!(failures.remaining_lockout(address("fd00::1"), "ann", now + FAILED_SIGN_IN_WINDOW), None);
+        assert_eq!(failures.limit(address("fd00::ff"), "ann", true, now + SECOND * 20), Blocked(SECOND * 40));
+        assert_eq!(failures.limit(address("fd00::1"), "bob", true, now), Allowed);
+        assert_eq!(failures.limit(address("fd00:1::1"), "ann", true, now), Allowed);
+        assert_eq!(failures.limit(address("fd00::1"), "ann", true, now + FAILED_SIGN_IN_WINDOW), Allowed);
     }
 
     #[test]
-    fn other_users_of_an_address_are_blocked_only_at_the_higher_limit() {
+    fn a_restricted_address_may_try_only_existing_users_with_attempts_left() {
         let (mut failures, now, proxy) =
             (FailedSignIns::default(), Instant::now(), IpAddr::from([10, 0, 0, 1]));
         for number in 0..MAX_FAILED_SIGN_INS_PER_ADDRESS {
-            assert_eq!(failures.remaining_lockout(proxy, "bob", now), None);
+            assert_eq!(failures.limit(proxy, "unknown", false, now), Allowed);
             failures.record(proxy, &(number / MAX_FAILED_SIGN_INS).to_string(), now);
         }
-        assert!(failures.remaining_lockout(proxy, "bob", now).is_some());
+        for (user, user_exists, may_try) in
+            [("bob", true, true), ("0", true, false), ("unknown", false, false)]
+        {
+            let expected = Restricted { may_try, remaining: FAILED_SIGN_IN_WINDOW };
+            assert_eq!(failures.limit(proxy, user, user_exists, now), expected, "{user}");
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! `/ui/api/session`: signing in and out, and finding the session of a request.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -12,12 +12,14 @@ use serde_json::json;
 use super::account::{Account, DashboardBackend, SignInMethod, UiPermissions};
 use super::error::ApiError;
 use super::request_check::{cookie_name, is_insecure_origin, session_token};
-use super::sessions::{SESSION_LIFETIME, TokenHash, hash_token};
+use super::sessions::{SESSION_LIFETIME, SignInLimit, TokenHash, hash_token};
 use super::{ApiCall, ApiResult, Dashboard, json_response};
 use crate::store::http::dashboard::DashboardCaller;
 
 /// Limit on the part of a user name that is logged after a failed sign-in.
 const MAX_LOGGED_NAME_CHARS: usize = 64;
+/// Duration of every failed sign-in from a restricted address. It hides whether a password was checked.
+const RESTRICTED_FAILURE_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "expected user and password, certificate, or link")]
@@ -156,19 +158,26 @@ async fn check_password(
     password: &str,
 ) -> Result<Account, ApiError> {
     let (mut failures, peer) = (dashboard.failed_sign_ins.lock().await, caller.address());
-    if let Some(delay) = failures.remaining_lockout(peer.ip(), name, Instant::now()) {
-        return Err(ApiError::too_many_requests(format!(
-            "too many failed sign-ins; try again in {} s",
-            delay.as_secs() + 1
-        )));
+    let now = Instant::now();
+    let limit = failures.limit(peer.ip(), name, caller.user_exists(name), now);
+    if let SignInLimit::Allowed | SignInLimit::Restricted { may_try: true, .. } = limit {
+        if let Some(user) = caller.sign_in_with_password(name, password).await {
+            return Ok(Account::Delegated(user, SignInMethod::Password));
+        }
+        failures.record(peer.ip(), name, now);
+        let user: String = name.chars().take(MAX_LOGGED_NAME_CHARS).collect();
+        tracing::warn!(?user, %peer, "dashboard sign-in failed: wrong user or password");
     }
-    if let Some(user) = caller.sign_in_with_password(name, password).await {
-        return Ok(Account::Delegated(user, SignInMethod::Password));
-    }
-    failures.record(peer.ip(), name, Instant::now());
-    let user: String = name.chars().take(MAX_LOGGED_NAME_CHARS).collect();
-    tracing::warn!(?user, %peer, "dashboard sign-in failed: wrong user or password");
-    Err(ApiError::unauthorized("wrong user or password"))
+    drop(failures);
+    let (reason, remaining) = match limit {
+        SignInLimit::Allowed => return Err(ApiError::unauthorized("wrong user or password")),
+        SignInLimit::Blocked(remaining) => ("too many failed sign-ins", remaining),
+        SignInLimit::Restricted { remaining, .. } => {
+            tokio::time::sleep_until((now + RESTRICTED_FAILURE_DELAY).into()).await;
+            ("wrong user or password, or too many failed sign-ins", remaining)
+        }
+    };
+    Err(ApiError::too_many_requests(format!("{reason}; try again in {} s", remaining.as_secs() + 1)))
 }
 
 pub async fn sign_out(call: &ApiCall) -> ApiResult {

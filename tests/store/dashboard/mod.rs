@@ -176,6 +176,25 @@ async fn a_session_needs_the_password_and_ends_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn many_wrong_passwords_from_one_address_do_not_block_its_other_users() {
+    let cluster = start_cluster(1);
+    let url = cluster.nodes[0].url();
+    enable_auth(&url).await;
+    let mut browser = Browser::new(&url);
+    let mut guess = async |user: &str| browser.sign_in(json!({ "user": user, "password": "wrong" })).await;
+    let mut failures = 0;
+    while guess(&format!("unknown{failures}")).await == 401 {
+        failures += 1;
+        assert!(failures < 1000, "the address is never restricted");
+    }
+    assert!(failures >= 100, "{failures}");
+    let known = guess("vic").await;
+    // The minute may end between two requests.
+    assert!(known == 429 || guess("unknown").await == 401, "the status reveals that a user exists");
+    signed_in(&url, "ann").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn users_have_their_own_rights_and_the_audit_names_them() {
     let cluster = start_cluster(1);
     let (node, url) = (&cluster.nodes[0], cluster.nodes[0].url());

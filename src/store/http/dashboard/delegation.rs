@@ -87,6 +87,10 @@ impl DashboardCaller {
         self.validated_user(Some(certificate.common_name.clone()?), IdentityProof::Certificate(certificate))
     }
 
+    pub fn user_exists(&self, name: &str) -> bool {
+        auth_state(&self.store).user(name.as_bytes()).is_some()
+    }
+
     pub async fn sign_in_with_password(&self, name: &str, password: &str) -> Option<DelegatedUser> {
         let auth = auth_state(&self.store);
         let hash_of = |name: &str| auth.user(name.as_bytes()).map(|(_, user)| user.hash.clone());
