@@ -5,6 +5,7 @@
 use crate::cli;
 use crate::client;
 use crate::config;
+use crate::dashboard;
 use crate::keyspace;
 use crate::model;
 use crate::raft;
@@ -44,6 +45,7 @@ targets! {
     config: config::fuzz_test::config, "configuration files and variables";
     dns_answer: client::srv::fuzz_test::dns_answer, "SRV records";
     etcd_config: cli::compat::etcd::fuzz_test::config_file, "etcd's YAML configuration file";
+    forwarded_for: dashboard::fuzz_test::forwarded_for, "X-Forwarded-For headers of dashboard requests";
     identity: raft::fuzz_test::identity, "what a member knows of itself: version, watermark, id";
     log_segment: raft::fuzz_test::log_segment, "segments of the log, damaged and forged ones";
     patch_driver: reboot::patch::driver::fuzz_freeze_output, "the output of patch drivers";

@@ -179,7 +179,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("raft", "clock format ids keyspace model trust"),
     ("keyspace", "clock format proto"),
     // Only tests use this module.
-    ("fuzzing", "cli client config keyspace model raft reboot schedule store trust"),
+    ("fuzzing", "cli client config dashboard keyspace model raft reboot schedule store trust"),
     ("client", "clock config ids model proto trust"),
     ("daemon", "clock config ids trust"),
     ("systemd", "ids model"),

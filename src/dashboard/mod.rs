@@ -14,6 +14,8 @@ mod cluster_rows;
 mod details;
 mod error;
 mod files;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz_test;
 mod history;
 mod keys;
 mod live;
