@@ -12,10 +12,6 @@ use crate::model::records::expectation::{Expectation, Receipt, ReceiptSource};
 use crate::model::records::heartbeat::{HeartbeatName, HeartbeatSource, parse_heartbeat_key};
 use crate::model::{MACHINES_DIR, RecordTime};
 
-/// Longest period for which a running command counts as a service. With a longer one it is a job, which may hang or be
-/// killed, so that only its end counts.
-const MAX_SERVICE_PERIOD_SECONDS: u32 = 5 * 60;
-
 pub async fn write_receipt(
     client: &Client,
     name: &HeartbeatName,
@@ -116,7 +112,7 @@ fn judge(
                 HeartbeatSource::Beat => {
                     record.ttl <= u64::from(expectation.every_seconds) && !has_receipt(id)
                 }
-                HeartbeatSource::Command => expectation.every_seconds <= MAX_SERVICE_PERIOD_SECONDS,
+                HeartbeatSource::Command => expectation.counts_running_command,
                 HeartbeatSource::Unit | HeartbeatSource::Agent => true,
             }
     });
@@ -178,7 +174,7 @@ mod tests {
         assert_eq!(state(1, &[]), Overdue);
         assert_eq!(state(2, &[receipt("@timer", 0), receipt("m1", 0)]), Waiting);
         assert_eq!(state(2, &[receipt("m1", 0), receipt("@url", 0)]), OnTime);
-        assert_eq!(state(2, &[receipt("m1", 0), beat("heartbeats/web/m1", "command", 10)]), Overdue);
+        assert_eq!(state(2, &[receipt("m1", 0), beat("heartbeats/web/m1", "unit", 10)]), Overdue);
         let replica = |name: &str| beat(&format!("machines/m1/beats/{name}.service"), "agent", 10);
         assert_eq!(state(2, &[replica("web@1"), replica("web@2")]), OnTime);
         assert_eq!(state(2, &[replica("web@1"), replica("webmail")]), Overdue);
@@ -191,10 +187,11 @@ mod tests {
     }
 
     #[test]
-    fn a_nightly_command_that_hangs_is_overdue() {
-        let nightly = format!(r#"{{"every_seconds":86400,"grace_seconds":5,"min":1,"since":"{TIME}"}}"#);
-        let keys = [beat("heartbeats/web/m1", "command", 10), ("/muster/expected/web".into(), nightly)];
-        assert_eq!([state(1, &keys[..1]), state(1, &keys)], [OnTime, Overdue]);
+    fn a_command_that_hangs_is_overdue_unless_it_is_expected_to_keep_running() {
+        let service =
+            format!(r#"{{"every_seconds":60,"grace_seconds":5,"min":1,"since":"{TIME}","running":true}}"#);
+        let keys = [beat("heartbeats/web/m1", "command", 10), ("/muster/expected/web".into(), service)];
+        assert_eq!([state(1, &keys[..1]), state(1, &keys)], [Overdue, OnTime]);
     }
 
     #[test]

@@ -27,6 +27,7 @@ pub struct ExpectRequest {
     pub every: Duration,
     pub grace: Duration,
     pub min: usize,
+    pub counts_running_command: bool,
     /// Replace the ping URL. Otherwise an existing one stays valid.
     pub wants_url: bool,
 }
@@ -39,7 +40,7 @@ pub(super) fn whole_seconds(flag: &str, time: Duration, min: u32) -> Result<u32,
         .ok_or_else(|| OpsError::Usage(format!("{flag} must be whole seconds, from {min}s to a year")))
 }
 
-/// Stores an expectation. Its clock restarts only if the times or the count change. Returns the new ping URL at each
+/// Stores an expectation. Its clock restarts only if its terms change. Returns the new ping URL at each
 /// member, if one was requested.
 pub async fn expect(
     client: &Client,
@@ -51,6 +52,7 @@ pub async fn expect(
         every_seconds: whole_seconds("--every", request.every, 1)?,
         grace_seconds: whole_seconds("--grace", request.grace, 0)?,
         min: request.min,
+        counts_running_command: request.counts_running_command,
         since: RecordTime::new(wall_time()),
         token_hash: None,
     };
@@ -75,7 +77,7 @@ pub async fn expect(
         urls.extend(ping_origins(client).await?.iter().map(|origin| format!("{origin}{PING_PATH}/{token}")));
         new.token_hash = Some(hash_ping_token(&token));
     }
-    let terms = |it: &Expectation| (it.every_seconds, it.grace_seconds, it.min);
+    let terms = |it: &Expectation| (it.every_seconds, it.grace_seconds, it.min, it.counts_running_command);
     match old.filter(|old| terms(old) == terms(&new)) {
         Some(old) => new.since = old.since,
         None => restart_clock(client, name, &new).await?,

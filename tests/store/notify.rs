@@ -243,6 +243,17 @@ fn a_ping_url_works_at_every_member_and_only_its_hash_is_stored() {
 }
 
 #[test]
+fn a_running_command_meets_an_expectation_only_on_request() {
+    let (it, _cluster) = Fixture::with_store(1);
+    let script = "exec $M heartbeat --machine m1 --name dump -- tail --pid=$$ -f /dev/null";
+    let _command = Daemon::start(&mut it.command(script), &it.directory.path().join("log"));
+    it.ok("$M heartbeat expect dump --every 1s --grace 0s --running");
+    it.wait_for_output("$M heartbeat ls dump --expected", "on time");
+    it.ok("$M heartbeat expect dump --every 1s --grace 0s");
+    it.wait_for_output("$M status", "heartbeat dump is overdue");
+}
+
+#[test]
 fn watch_retries_its_command_with_the_json() {
     let (it, _cluster) = Fixture::with_store(1);
     let _watch = it.start("watch --exec 'if mkdir tried; then exit 1; fi; cat >>messages'");

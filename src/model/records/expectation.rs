@@ -27,6 +27,10 @@ pub struct Expectation {
     pub grace_seconds: u32,
     /// Number of instances that must beat. The ping URL is one instance.
     pub min: usize,
+    /// Whether a running `muster heartbeat -- COMMAND` counts as a beat. Otherwise only its end does, because a job may
+    /// hang.
+    #[serde(default, rename = "running", skip_serializing_if = "std::ops::Not::not")]
+    pub counts_running_command: bool,
     pub since: RecordTime,
     /// SHA-256 of the ping URL's token.
     #[serde(default, skip_serializing_if = "Option::is_none")]

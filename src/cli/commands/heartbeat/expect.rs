@@ -19,8 +19,8 @@ use crate::ops::expectation::{self, ExpectRequest};
 /// Make it a problem if a heartbeat does not arrive in time
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "The clock starts now. `muster heartbeat beat NAME` satisfies the expectation, and so does a \
-                        heartbeat of that name that stays alive. `muster heartbeat rm NAME` ends it.\n\n\
+    after_help = "The clock starts now. `muster heartbeat beat NAME` satisfies the expectation, and so do a \
+                        unit's heartbeat that stays alive, and the end of `muster heartbeat -- COMMAND`. `muster heartbeat rm NAME` ends it.\n\n\
                         Example:\n  muster heartbeat expect nightly-dump --every 1day --grace 1h"
 )]
 pub(super) struct Args {
@@ -35,14 +35,20 @@ pub(super) struct Args {
     /// Number of instances that must beat
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = RangedU64ValueParser::<usize>::new().range(1..=100_000))]
     min: usize,
+    /// Count `muster heartbeat -- COMMAND` while it runs, and not only its end; for a command that is a service
+    #[arg(long)]
+    running: bool,
     /// Print a new secret URL for a job outside the cluster, and revoke the earlier one
     #[arg(long)]
     url: bool,
 }
 
-pub(super) fn run(Args { name, every, grace, min, url }: Args, context: &Context) -> Result<(), Failure> {
+pub(super) fn run(
+    Args { name, every, grace, min, running, url }: Args,
+    context: &Context,
+) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
-    let request = ExpectRequest { every, grace, min, wants_url: url };
+    let request = ExpectRequest { every, grace, min, counts_running_command: running, wants_url: url };
     let urls = block_on(async { Ok(expectation::expect(&client, &name, &request).await?) })?;
     let (name, every, grace) = (name.canonical(), every.as_secs(), grace.as_secs());
     let count = if min > 1 { format!(" from {min} instances") } else { String::new() };
@@ -53,7 +59,7 @@ pub(super) fn run(Args { name, every, grace, min, url }: Args, context: &Context
     );
     match urls.first() {
         url if context.output == Format::Json => {
-            let document = json!({"name": name, "every_seconds": every, "grace_seconds": grace, "min": min, "url": url, "urls": urls});
+            let document = json!({"name": name, "every_seconds": every, "grace_seconds": grace, "min": min, "running": running, "url": url, "urls": urls});
             jsonln!(document.to_string());
         }
         Some(url) => {
@@ -116,6 +122,7 @@ pub(super) fn to_json(status: &ExpectationStatus) -> Value {
     json!({
         "name": status.name, "state": status.state, "instances": status.instances, "min": record.min,
         "every_seconds": record.every_seconds, "grace_seconds": record.grace_seconds, "since": record.since,
+        "running": record.counts_running_command,
         "has_url": record.token_hash.is_some(), "last": status.last.as_ref().map(|(_, receipt)| receipt),
     })
 }
