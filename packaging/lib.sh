@@ -68,6 +68,7 @@ lay() {
                 strip --strip-unneeded --remove-section=.comment -o "$root/$place" "$binary"
                 chmod "$mode" "$root/$place"
                 ;;
+            */) (cd "$checkout/$source" && find . ! -type d -exec install -D -m "$mode" {} "$root/$place{}" ';') ;;
             *) install -D -m "$mode" -t "$root/$place" "$checkout/$source" ;;
         esac
     done <"$checkout/packaging/files"

@@ -47,7 +47,7 @@ payload_from_cache() {
 payload_cache_key() {
     {
         cksum <"$1"
-        (cd "$checkout" && find Cargo.toml contrib/lib/payload.sh packaging units -type f -exec cksum {} + | sort)
+        (cd "$checkout" && find Cargo.toml contrib/{alerts,dashboards,examples,lib/payload.sh} packaging units -type f -exec cksum {} + | sort)
     } | sha256sum | cut -c 1-16
 }
 

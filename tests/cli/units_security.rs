@@ -6,7 +6,8 @@ use std::path::Path;
 use std::process::Command;
 
 /// Maximum score of each unit from `systemd-analyze security` (systemd 252), in tenths: 0 is safe, 100 is unsafe.
-const MAX_EXPOSURE: [(&str, u32); 10] = [
+const MAX_EXPOSURE: [(&str, u32); 11] = [
+    ("muster-backup.service", 17),
     ("muster-guard-end.service", 12),
     ("muster-guard.service", 16),
     ("muster-store.service", 14),

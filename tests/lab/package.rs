@@ -75,7 +75,11 @@ fn deb_installs_runs_unit_and_purges_cleanly() {
         machine.ok(&["sh", "-c", "muster doctor || true"])
     );
 
-    machine.ok(&["systemctl", "enable", "--quiet", "--now", SERVICES[3]]);
+    machine.ok(&[
+        "cd /usr/share/muster && ls alerts/store.yml dashboards/muster.json examples/web/web@.service",
+    ]);
+
+    machine.ok(&["systemctl", "enable", "--quiet", "--now", SERVICES[3], "muster-backup.timer"]);
     let web = main_pid(machine, "web.service");
     machine.ok(&[
         "dpkg",
@@ -85,7 +89,7 @@ fn deb_installs_runs_unit_and_purges_cleanly() {
         "muster-locksmith-compat",
         "muster",
     ]);
-    for service in SERVICES {
+    for service in SERVICES.into_iter().chain(["muster-backup.timer"]) {
         assert!(!is_active(machine, service), "{service}");
     }
     let kept = ["test", "-d", "/var/lib/muster/store", "-a", "-e", "/etc/muster/muster.toml"];

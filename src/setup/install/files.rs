@@ -21,11 +21,13 @@ macro_rules! embed {
 }
 
 /// Relative path and content of each installed file except the binary.
-const EMBEDDED_FILES: [(&str, &str); 17] = [
+const EMBEDDED_FILES: [(&str, &str); 19] = [
     embed!("usr/lib/muster/", "patch-drivers/apt"),
     embed!("usr/lib/muster/", "patch-drivers/dnf"),
     embed!("usr/lib/muster/", "run-patch-driver"),
     embed!("usr/lib/systemd/system/", "muster-agent.service"),
+    embed!("usr/lib/systemd/system/", "muster-backup.service"),
+    embed!("usr/lib/systemd/system/", "muster-backup.timer"),
     embed!("usr/lib/systemd/system/", "muster-dns.service"),
     embed!("usr/lib/systemd/system/", "muster-fleet.socket"),
     embed!("usr/lib/systemd/system/", "muster-guard-end.service"),
