@@ -22,7 +22,7 @@ use crate::model::records::run::{
     parse_failure_notice_key, parse_run_assignment_key,
 };
 use crate::process;
-use crate::systemd::transient::{self, TransientCommand};
+use crate::systemd::transient::{self, EXEC_FAILED_EXIT_STATUS, TransientCommand};
 use crate::systemd::{BusError, Systemd};
 use crate::util::error_chain::format_error_chain;
 
@@ -35,9 +35,6 @@ const PROGRAM_SEARCH_PATH: [&str; 6] =
 
 /// Directories that muster-agent.service cannot see (`ProtectHome=`, `PrivateTmp=`).
 const DIRS_HIDDEN_FROM_AGENT: [&str; 5] = ["/root/", "/home/", "/run/user/", "/tmp/", "/var/tmp/"];
-
-/// Exit status with which systemd reports that it cannot execute a program (systemd.exec(5)).
-const EXEC_FAILED_EXIT_STATUS: i32 = 203;
 
 const MAX_LOGGED_COMMAND_CHARS: usize = 200;
 

@@ -318,12 +318,15 @@ fn parse_sentinel_paths(given: Option<Vec<String>>) -> Result<Vec<PathBuf>, Conf
     all.into_iter().filter(|text| !text.is_empty()).map(path).collect()
 }
 
-/// Validates a command. The program must be an absolute path, because systemd does not search for it.
+/// Validates a command. As in `ExecStart=`, the program is an absolute path or a file name, which systemd looks up.
 fn validate_command(key: &str, words: Option<Vec<String>>) -> Result<Option<Vec<String>>, ConfigError> {
+    let is_file_name = |program: &str| {
+        !matches!(program, "" | "." | "..") && !program.contains(|c: char| c == '/' || c.is_whitespace())
+    };
     match &words {
-        Some(words) if !words.first().is_some_and(|program| program.starts_with('/')) => {
-            Err(setting_error(key, "expected the absolute path of a program, followed by its arguments"))
-        }
+        Some(words) if !words.first().is_some_and(|it| it.starts_with('/') || is_file_name(it)) => Err(
+            setting_error(key, "expected the name or absolute path of a program, followed by its arguments"),
+        ),
         _ => Ok(words),
     }
 }
@@ -429,6 +432,12 @@ mod tests {
     }
 
     #[test]
+    fn a_command_needs_no_path() {
+        let (words, ..) = settings("trigger_command = 'needs-restarting -r'").unwrap().trigger.unwrap();
+        assert_eq!(words, ["needs-restarting", "-r"]);
+    }
+
+    #[test]
     fn bad_values_name_their_key() {
         for (text, key) in [
             ("group = '..'", "group"),
@@ -437,7 +446,8 @@ mod tests {
             ("method = 'halt'", "method"),
             ("method = 'command'", "method"),
             ("method = 'kexec'\nmethod_command = '/bin/true'", "method_command"),
-            ("trigger_command = 'needs-restarting -r'", "trigger_command"),
+            ("trigger_command = 'bin/needs-restarting -r'", "trigger_command"),
+            ("trigger_command = ['needs-restarting -r']", "trigger_command"),
             ("trigger_status = 300", "trigger_status"),
             ("hooks = 'etc'", "hooks"),
             ("on_lost_holder = 'forget'", "on_lost_holder"),

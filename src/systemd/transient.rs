@@ -18,6 +18,9 @@ use crate::model::ActiveState;
 
 pub use super::command::{TransientCommand, TransientOptions, TransientUnitOutcome};
 
+/// Exit status with which systemd reports that it cannot execute a program (systemd.exec(5)).
+pub const EXEC_FAILED_EXIT_STATUS: i32 = 203;
+
 /// Runs `command` and waits for it to exit. Dropping the future does not stop the command.
 ///
 /// # Errors

@@ -20,7 +20,7 @@ use crate::reboot::host::RebootHost;
 use crate::reboot::host::kernel::newer_installed_kernel;
 use crate::reboot::policy::method::{self, RebootScope};
 use crate::reboot::policy::trigger_policy::{TriggerDecision, decide_on_trigger};
-use crate::systemd::transient::TransientUnitOutcome;
+use crate::systemd::transient::{EXEC_FAILED_EXIT_STATUS, TransientUnitOutcome};
 
 /// Maximum number of bytes that are read from a sentinel file such as `/run/reboot-required`.
 const MAX_SENTINEL_FILE_BYTES: u64 = 64 * 1024;
@@ -149,7 +149,12 @@ impl<H: RebootHost> TriggerDetector<H> {
             return *status;
         }
         let status = match self.context.host.run(purpose, argv, Default::default()).await {
-            Ok(TransientUnitOutcome::Exited(status)) => Some(status),
+            Ok(TransientUnitOutcome::Exited(status)) => {
+                if status == EXEC_FAILED_EXIT_STATUS {
+                    tracing::warn!(command = %argv.join(" "), "the program of a reboot check command is missing or not executable");
+                }
+                Some(status)
+            }
             Ok(other) => {
                 tracing::warn!(command = %argv.join(" "), outcome = ?other, "reboot check command did not exit normally");
                 None
