@@ -5,6 +5,8 @@
 image_packages=systemd,systemd-sysv,dbus,polkitd,iproute2,iputils-ping,procps,curl,less
 # Packages added for a release named like "trixie+podman". Busybox is the content of the lab's container images.
 image_podman_packages=podman,crun,netavark,aardvark-dns,nftables,catatonit,busybox-static,docker-registry
+# That image also has the programs that the manual's guides use.
+image_podman_packages+=,git,haproxy,iputils-arping,nginx,openssl,valkey-server
 # Units that cannot work in a container or could start in the middle of a test.
 image_masked="apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer e2scrub_reap.service
     fstrim.timer systemd-tmpfiles-clean.timer console-getty.service systemd-timesyncd.service proc-sys-fs-binfmt_misc.automount"
@@ -124,8 +126,8 @@ image_build_podman() {
     local root=$2 image_packages=$image_packages,$image_podman_packages
     image_build "$@"
     rm "$root/etc/systemd/system-generators/podman-system-generator"
-    # Tests start the registry when they need one. Podman's own services would only prolong the boot.
-    rm -f "$root"/etc/systemd/system/*.wants/{docker-registry,podman,netavark}*
+    # Tests start a server when they need one. Podman's own services would only prolong the boot.
+    rm -f "$root"/etc/systemd/system/*.wants/{docker-registry,haproxy,netavark,nginx,podman,valkey}*
     # aardvark-dns does not start without this file, even an empty one.
     : >"$root/etc/resolv.conf"
     # The host may have the "pids" controller in cgroup version 1, where podman does not find it.

@@ -34,14 +34,14 @@ listen web
 {% endfor %}
 ";
 
-struct Repository {
+pub struct Repository {
     directory: TempDir,
     _server: HostProcess,
 }
 
 impl Repository {
     /// Makes this the only repository of all machines, and installs version 1 of `packages`.
-    fn serve(lab: &Lab, packages: &[&str]) -> Self {
+    pub fn serve(lab: &Lab, packages: &[&str]) -> Self {
         lab.enter_network();
         let directory = TempDir::new().expect("create a directory");
         let path = directory.path().display().to_string();
@@ -65,7 +65,7 @@ impl Repository {
         repository
     }
 
-    fn publish(&self, args: &[&str]) {
+    pub fn publish(&self, args: &[&str]) {
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/dummy-package");
         expect_success(Command::new(script).arg(self.directory.path()).args(args));
     }

@@ -34,9 +34,10 @@ fn link_targets(line: &str) -> impl Iterator<Item = &str> {
 #[test]
 fn documentation_has_no_broken_links() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let directory = root.join("contrib/doc");
-    let mut pages: Vec<PathBuf> =
-        std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let directories = ["doc", "doc/guides", "doc/development", "examples/shop", "examples/web"];
+    let entries =
+        directories.iter().flat_map(|name| std::fs::read_dir(root.join("contrib").join(name)).unwrap());
+    let mut pages: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
     pages.retain(|page| page.extension().is_some_and(|extension| extension == "md"));
     pages.extend([root.join("README.md"), root.join("CHANGELOG.md")]);
     let texts: BTreeMap<PathBuf, String> = pages

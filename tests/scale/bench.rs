@@ -1,4 +1,4 @@
-//! Measures how Muster's costs grow with the number of machines; see contrib/doc/scale.md.
+//! Measures how Muster's costs grow with the number of machines; see contrib/doc/development/scale.md.
 //!
 //! Each scenario runs in a child process with its own namespaces. The network namespace makes the kernel count only the
 //! scenario's traffic. The PID namespace ends all of the scenario's processes when the child exits.

@@ -1,4 +1,4 @@
-//! The scenarios that run a store. contrib/doc/scale.md describes them.
+//! The scenarios that run a store. contrib/doc/development/scale.md describes them.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};

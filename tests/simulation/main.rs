@@ -1,5 +1,5 @@
 //! A deterministic simulation: the real agent, scheduler, lease guard, start check, reboot coordinator and client of
-//! several machines, on one thread and in virtual time. See `contrib/doc/simulation.md`.
+//! several machines, on one thread and in virtual time. See `contrib/doc/development/simulation.md`.
 
 // A release build lacks the hooks of `muster::process`.
 #![cfg(feature = "test-hooks")]

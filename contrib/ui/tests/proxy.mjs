@@ -71,7 +71,7 @@ async function nginxWorksWithDefaultSettings() {
 }
 
 async function nginxWorksAsTheManualSays() {
-  const manual = readFileSync(new URL("../../doc/dashboard.md", import.meta.url), "utf8");
+  const manual = readFileSync(new URL("../../doc/guides/dashboard-proxy.md", import.meta.url), "utf8");
   const server = /```nginx\n([^`]+)/
     .exec(manual)[1]
     .replace("443", "127.0.0.1:8443")

@@ -27,7 +27,7 @@ const UNITS_DOC: &str = include_str!("../../../contrib/doc/units.md");
 const RESOURCES_DOC: &str = include_str!("../../../contrib/doc/resources.md");
 const UPDATES_DOC: &str = include_str!("../../../contrib/doc/updates.md");
 const ETCDCTL_DOC: &str = include_str!("../../../contrib/doc/etcdctl.md");
-const FLEET_DOC: &str = include_str!("../../../contrib/doc/fleet.md");
+const MOVING_DOC: &str = include_str!("../../../contrib/doc/moving.md");
 const SETTINGS_DOC: &str = include_str!("../../../contrib/doc/settings.md");
 const STORE_DOC: &str = include_str!("../../../contrib/doc/store.md");
 const RUN_DOC: &str = include_str!("../../../contrib/doc/run.md");
@@ -79,7 +79,11 @@ const EMULATED_PROGRAM_PAGES: [(&str, &str, DocSections); 5] = [
     ),
     ("etcdctl", "etcdctl-compatible client for Muster's store", &[(ETCDCTL_DOC, &[])]),
     ("etcdutl", "etcdutl-compatible tool for snapshots", &[(ETCDCTL_DOC, &["etcdutl"])]),
-    ("fleetctl", "fleetctl-compatible client for Muster's units", &[(FLEET_DOC, &[])]),
+    (
+        "fleetctl",
+        "fleetctl-compatible client for Muster's units",
+        &[(MOVING_DOC, &["From fleet", "fleet's API"])],
+    ),
     (
         "locksmithctl",
         "locksmithctl-compatible client for Muster's reboot lock",
@@ -235,6 +239,17 @@ mod tests {
         assert!(page_of("muster-agent.8").contains("presence_ttl"));
         assert!(page_of("muster-heartbeat.1").contains("file\\-based service discovery"));
         assert!(page_of("muster.1").contains("muster\\-agent(8)"));
+    }
+
+    #[test]
+    fn every_included_section_exists() {
+        let appendices = COMMAND_PAGE_APPENDICES.map(|(_, document, headings)| (document, headings));
+        let pages = FILE_FORMAT_PAGES.iter().chain(&EMULATED_PROGRAM_PAGES).flat_map(|(.., parts)| *parts);
+        for (document, headings) in appendices.iter().chain(pages) {
+            for heading in *headings {
+                assert!(document.contains(&format!("\n## {heading}\n")), "{heading}");
+            }
+        }
     }
 
     #[test]

@@ -13,62 +13,107 @@ use crate::model::nearest::most_similar_word;
 /// Maximum line length in characters; longer lines are hard to read.
 const MAX_LINE_CHARS: usize = 100;
 
-macro_rules! topics {
-    ($($name:literal, $file:literal;)*) => {
-        /// Name and Markdown text of each topic.
-        const TOPICS: &[(&str, &str)] = &[$(($name, include_str!(concat!("../../../contrib/doc/", $file, ".md")))),*];
+/// A page of the manual.
+struct Topic {
+    name: &'static str,
+    /// The page's file, without its directory.
+    file_name: &'static str,
+    markdown: &'static str,
+}
 
-        /// Returns the topic name of a documentation file.
-        fn topic_for_doc_file(file: &str) -> Option<&'static str> {
-            [$((concat!($file, ".md"), $name)),*].into_iter().find_map(|(known, name)| (known == file).then_some(name))
-        }
+/// Embeds the pages of one directory. A topic has its page's name, unless `as` gives another.
+macro_rules! topics {
+    ($directory:literal: $($page:literal $(as $name:literal)?),* $(,)?) => {
+        &[$(Topic {
+            name: [$($name,)? $page][0],
+            file_name: concat!($page, ".md"),
+            markdown: include_str!(concat!("../../../contrib/doc/", $directory, $page, ".md")),
+        }),*]
     };
 }
 
-topics! {
-    "access", "auth";
-    "adoption", "adopt";
-    "backups", "backup";
-    "bootstrap", "bootstrap";
-    "certificates", "certificates";
-    "conditions", "conditions";
-    "containers", "containers";
-    "dashboard", "dashboard";
-    "etcd-api", "store";
-    "etcd-v3", "etcd-v3";
-    "etcdctl", "etcdctl";
-    "files", "files";
-    "fleet", "fleet";
-    "folders", "apply";
-    "glossary", "glossary";
-    "heartbeats", "heartbeats";
-    "install", "install";
-    "jobs", "jobs";
-    "keys", "keys";
-    "locks", "locks";
-    "members", "members";
-    "metrics", "metrics";
-    "moving", "moving";
-    "network", "network";
-    "notifications", "notifications";
-    "problems", "problems";
-    "production", "production";
-    "reboots", "reboots";
-    "patching", "patching";
-    "recipes", "recipes";
-    "resources", "resources";
-    "runs", "run";
-    "secrets", "secrets";
-    "security", "security";
-    "services", "services";
-    "settings", "settings";
-    "timeline", "timeline";
-    "tls", "tls";
-    "tour", "tour";
-    "trouble", "trouble";
-    "units", "units";
-    "updates", "updates";
-    "upgrade", "upgrade";
+const GUIDES: &[Topic] = topics! { "guides/":
+    "tour",
+    "production",
+    "follow-a-key",
+    "standby",
+    "dead-man-switch",
+    "failure-messages",
+    "application",
+    "patch-and-reboot",
+    "floating-address",
+    "load-balancer",
+    "deploy-from-git",
+    "dead-machine",
+    "lost-cluster",
+    "dashboard-proxy",
+};
+
+const REFERENCE: &[Topic] = topics! { "":
+    "adopt" as "adoption",
+    "backup" as "backups",
+    "certificates",
+    "conditions",
+    "containers",
+    "dashboard",
+    "store" as "etcd-api",
+    "etcd-v3",
+    "etcdctl",
+    "files",
+    "apply" as "folders",
+    "glossary",
+    "heartbeats",
+    "install",
+    "jobs",
+    "keys",
+    "locks",
+    "members",
+    "metrics",
+    "moving",
+    "notifications",
+    "patching",
+    "performance",
+    "problems",
+    "reboots",
+    "resources",
+    "run" as "runs",
+    "secrets",
+    "security",
+    "services",
+    "settings",
+    "timeline",
+    "trouble",
+    "units",
+    "updates",
+};
+
+/// Released names of topics that have become part of another topic.
+const ALIASES: [(&str, &str); 7] = [
+    ("access", "security"),
+    ("bootstrap", "members"),
+    ("fleet", "moving"),
+    ("network", "members"),
+    ("recipes", "topics"),
+    ("tls", "certificates"),
+    ("upgrade", "install"),
+];
+
+fn all_topics() -> impl Iterator<Item = &'static Topic> {
+    GUIDES.iter().chain(REFERENCE)
+}
+
+fn find_topic(name: &str) -> Option<&'static Topic> {
+    all_topics().find(|topic| topic.name == name)
+}
+
+fn resolve_alias(name: &str) -> &str {
+    ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, topic)| topic)
+}
+
+/// Returns the name of the topic that a link's path leads to.
+fn topic_for_doc_file(path: &str) -> Option<&'static str> {
+    let file_name = path.rsplit('/').next()?;
+    all_topics().find(|topic| topic.file_name == file_name).map(|topic| topic.name)
 }
 
 /// Handles `muster help TOPIC`. Returns `None` for any other command line, including `muster help COMMAND`.
@@ -78,41 +123,42 @@ pub(in crate::cli) fn handle_help_topic() -> Option<ExitCode> {
     let [help, topic] = words.as_slice() else { return None };
     // A topic takes precedence over a command of the same name. For example, the `install` page covers that command
     // too.
-    let is_topic = TOPICS.iter().any(|(name, _)| name == topic);
+    let is_topic = find_topic(topic).is_some();
     if help != "help"
         || topic.starts_with('-')
         || !is_topic && Cli::command().find_subcommand(topic).is_some()
     {
         return None;
     }
-    Some(exit_code(print_topic(topic)))
+    Some(exit_code(print_topic(resolve_alias(topic))))
 }
 
 /// Adds the topics as subcommands of `help`, so that shell completion offers them.
 pub(in crate::cli) fn add_help_topics(command: Command) -> Command {
     let commands: Vec<Command> = command.get_subcommands().cloned().collect();
     let is_command = |name: &str| commands.iter().any(|command| command.get_name() == name);
-    let topics = TOPICS.iter().filter(|(name, _)| !is_command(name));
+    let topics = all_topics().filter(|topic| !is_command(topic.name));
     let topics: Vec<Command> =
-        topics.map(|(name, page)| Command::new(*name).about(page_title(page))).collect();
+        topics.map(|topic| Command::new(topic.name).about(page_title(topic.markdown))).collect();
     let help = Command::new("help").about("Print a command's help, or a page of the manual");
     command.disable_help_subcommand(true).subcommand(help.subcommands(commands).subcommands(topics))
 }
 
 fn print_topic(topic: &str) -> Result<(), Failure> {
     if topic == "topics" {
-        let line = |(name, page): &(&str, &str)| format!("  {name:<14}{}\n", page_title(page));
-        let lines: String = TOPICS.iter().map(line).collect();
+        let line = |topic: &Topic| format!("  {:<18}{}\n", topic.name, page_title(topic.markdown));
+        let [guides, reference] = [GUIDES, REFERENCE].map(|part| part.iter().map(line).collect::<String>());
         out!(
-            "Run `muster help TOPIC` to read a topic, or `muster help COMMAND` for help on a command.\n\n{lines}"
+            "Run `muster help TOPIC` to read a topic, or `muster help COMMAND` for help on a command.\n\n\
+             Guides:\n{guides}\nReference:\n{reference}"
         );
         return Ok(());
     }
-    let Some((_, page)) = TOPICS.iter().find(|(name, _)| *name == topic) else {
+    let Some(page) = find_topic(topic) else {
         let commands = Cli::command();
-        let known = TOPICS
-            .iter()
-            .map(|(name, _)| *name)
+        let known = all_topics()
+            .map(|topic| topic.name)
+            .chain(ALIASES.map(|(alias, _)| alias))
             .chain(commands.get_subcommands().map(|command| command.get_name()));
         let hint =
             most_similar_word(topic, known).map(|name| format!("; did you mean {name}?")).unwrap_or_default();
@@ -121,7 +167,7 @@ fn print_topic(topic: &str) -> Result<(), Failure> {
         )));
     };
     let text = plain::render_plain_text(
-        page,
+        page.markdown,
         screen::usable_width().map_or(MAX_LINE_CHARS, |width| width.min(MAX_LINE_CHARS)),
         topic_for_doc_file,
     );
@@ -162,10 +208,32 @@ mod tests {
 
     #[test]
     fn only_two_topics_are_also_commands_and_each_topic_has_a_title() {
-        for (name, page) in TOPICS {
+        for Topic { name, markdown, .. } in all_topics() {
             let is_command = Cli::command().find_subcommand(name).is_some();
             assert_eq!(is_command, ["install", "timeline"].contains(name), "{name}");
-            assert!(page.starts_with("# "), "{name}");
+            assert!(markdown.starts_with("# "), "{name}");
+        }
+    }
+
+    #[test]
+    fn released_topics_still_resolve() {
+        let released = "access adoption backups bootstrap certificates containers dashboard etcd-api etcd-v3 etcdctl \
+            fleet folders glossary heartbeats install jobs keys locks members metrics moving network production reboots \
+            recipes resources runs security services settings timeline tls tour trouble units updates upgrade";
+        for name in released.split(' ').map(resolve_alias) {
+            assert!(name == "topics" || find_topic(name).is_some(), "{name}");
+        }
+    }
+
+    #[test]
+    fn every_page_for_users_is_a_topic() {
+        for directory in ["", "guides"] {
+            let directory = format!("{}/contrib/doc/{directory}", env!("CARGO_MANIFEST_DIR"));
+            for entry in std::fs::read_dir(directory).unwrap() {
+                let path = entry.unwrap().path().display().to_string();
+                let is_page = path.ends_with(".md") && !path.ends_with("/README.md");
+                assert_eq!(topic_for_doc_file(&path).is_some(), is_page, "{path}");
+            }
         }
     }
 }

@@ -174,7 +174,7 @@ fn certificate_problem(member: &MemberHealth, view: &ClusterView, now: Timestamp
     let (id, subject) = (format!("member-certificate/{}", member.id), ProblemSubject::Member(name.clone()));
     let problem = Problem {
         severity,
-        ..Problem::new(id, ProblemKind::CertificateOverdue, subject, text, "muster help tls")
+        ..Problem::new(id, ProblemKind::CertificateOverdue, subject, text, "muster help certificates")
     };
     Some(match machine_of(member, view) {
         Some(machine) => problem.caused_by_machine(machine, false),

@@ -5,7 +5,7 @@ use std::process::Command;
 use crate::common::etcd::Etcd;
 use crate::common::store::Cluster;
 
-/// Steps whose transcript differs because of the client. `contrib/doc/etcdctl.md` gives the reasons.
+/// Steps whose transcript differs because of the client. The manual gives the reasons.
 const CLIENT_DIFFERENCES: &[&str] = &[
     // etcdctl repeats the error.
     "xyzzy",
@@ -17,7 +17,7 @@ const CLIENT_DIFFERENCES: &[&str] = &[
     "endpoint health --user",
 ];
 
-/// Steps whose transcript differs because of the server. `contrib/doc/etcdctl.md` gives the reasons.
+/// Steps whose transcript differs because of the server. The manual gives the reasons.
 const SERVER_DIFFERENCES: &[&str] = &[
     // etcd omits the header, and etcdctl panics without one.
     "-w json alarm list",

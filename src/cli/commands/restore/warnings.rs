@@ -8,11 +8,11 @@ pub(super) fn warn_of_open_apis(summary: &BackupSummary) {
     let warning = match (access.is_v2_enabled, access.is_v3_enabled) {
         (false, false) => {
             "the v2 and v3 APIs are open: every client that can connect may read and write all keys; see `muster help \
-             access`"
+             security`"
         }
         (false, true) => {
             "the v3 API needs a login, but the v2 API is open: every client that can connect may read and write v2 \
-             keys, unless every member runs with --enable-v2=false; see `muster help access`"
+             keys, unless every member runs with --enable-v2=false; see `muster help security`"
         }
         (true, _) if access.has_guest_permissions => {
             "the backup's role guest leaves v2 keys open to anonymous clients; check `muster role get guest`"

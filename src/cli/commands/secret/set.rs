@@ -98,7 +98,7 @@ pub(super) async fn run(client: &Client, args: &SetArgs, format: Format) -> Resu
     }
     if client.is_auth_enabled().await.is_ok_and(|is_enabled| !is_enabled) {
         errln!(
-            "muster: warning: access control is off, so every client can read the secret; see `muster help access`"
+            "muster: warning: access control is off, so every client can read the secret; see `muster help security`"
         );
     }
     let steps = secret::plan_steps(&view, name);

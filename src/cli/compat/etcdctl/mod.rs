@@ -2,7 +2,7 @@
 //! runs `cli::kv_v3` instead.
 //!
 //! The commands share their implementation with `muster kv`, but have etcdctl's syntax, output and exit statuses.
-//! `contrib/doc/etcdctl.md` lists the intentional differences.
+//! `contrib/doc/etcdctl.md` and `development/compatibility.md` list the intentional differences.
 
 mod admin;
 pub(in crate::cli) mod api;

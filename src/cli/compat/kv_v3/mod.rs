@@ -5,7 +5,7 @@
 //! - `etcdutl` is the link of that name, which works on files.
 //! - `dispatch` runs a command. The other files hold one group of commands each, with its output in every format.
 //!
-//! `contrib/doc/etcdctl.md` lists the intentional differences from etcdctl.
+//! `contrib/doc/etcdctl.md` and `development/compatibility.md` list the intentional differences from etcdctl.
 
 mod access;
 mod arguments;
