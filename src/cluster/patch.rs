@@ -8,10 +8,9 @@ use serde_json::json;
 
 use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions, RecordError};
 use crate::ids::MachineId;
-use crate::model::MACHINES_DIR;
 use crate::model::records::patch::{FrozenPackages, PATCH_DIR, PatchReport, RolloutOrder, RolloutRecords};
 use crate::model::records::reboot::{RebootGroup, RebootRecord, RebootdInfo};
-use crate::model::tree::DirectoryTree;
+use crate::model::{Key, MACHINES_DIR, ParseRecordError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum PatchRecordError {
@@ -19,8 +18,8 @@ pub enum PatchRecordError {
     Store(Box<ClientError>),
     #[error(transparent)]
     Update(Box<RecordError>),
-    #[error("cannot parse the value of {key}: {cause}")]
-    Invalid { key: String, cause: serde_json::Error },
+    #[error(transparent)]
+    Invalid(#[from] ParseRecordError),
 }
 
 pub const ROLE_ADVICE: &str = "; if an older Muster created this cluster, run `muster role setup` as root";
@@ -35,6 +34,7 @@ impl From<RecordError> for PatchRecordError {
     fn from(error: RecordError) -> Self {
         match error {
             RecordError::Store(error) => error.into(),
+            RecordError::Invalid(error) => error.into(),
             other => Self::Update(Box::new(other)),
         }
     }
@@ -101,7 +101,9 @@ impl PatchRecords {
     pub async fn read_rollout(&self) -> Result<RolloutRecords, PatchRecordError> {
         // The order is read last, so that it is no older than the progress, and covers a rollout whose schedule is gone.
         let tree = self.client.read_tree(&self.progress_key()).await?;
-        let (progress, progress_index) = parse_key(&tree, &self.progress_key())?.unzip();
+        let key = Key::new(self.progress_key());
+        let stored = tree.files.get(key.path()).map(|file| key.parse(file)).transpose()?;
+        let (progress, progress_index) = stored.map(|it| (it.record, it.index)).unzip();
         let schedule = self.read(&self.schedule_key()).await?.map(|(schedule, _)| schedule);
         let (order, order_index) = self.read(&self.order_key()).await?.unzip();
         Ok(RolloutRecords { order, order_index, schedule, progress, progress_index, index: tree.index })
@@ -109,7 +111,7 @@ impl PatchRecords {
 
     /// Returns a record with the index of its last change.
     pub async fn read<T: DeserializeOwned>(&self, key: &str) -> Result<Option<(T, u64)>, PatchRecordError> {
-        parse_key(&self.client.read_tree(key).await?, key)
+        Ok(self.client.read_record(&Key::new(key)).await?.map(|it| (it.record, it.index)))
     }
 
     /// Writes a record if it was last changed at `prev_index`, or is missing for `None`. Returns whether it was written.
@@ -186,9 +188,9 @@ impl PatchRecords {
     ) -> Result<BTreeMap<MachineId, T>, PatchRecordError> {
         let tree = self.client.read_tree(directory).await?;
         let mut records = BTreeMap::new();
-        for key in tree.files.keys() {
+        for (key, file) in &tree.files {
             let Some(id) = key.rsplit('/').next().and_then(|name| name.parse().ok()) else { continue };
-            records.extend(parse_key(&tree, key)?.map(|(record, _)| (id, record)));
+            records.insert(id, Key::<T>::new(key).parse(file)?.record);
         }
         Ok(records)
     }
@@ -206,14 +208,4 @@ pub async fn child_names(client: &Client, directory: &str) -> Result<(BTreeSet<S
         }
         Err(error) => Err(error),
     }
-}
-
-fn parse_key<T: DeserializeOwned>(
-    tree: &DirectoryTree,
-    key: &str,
-) -> Result<Option<(T, u64)>, PatchRecordError> {
-    let Some(file) = tree.files.get(key) else { return Ok(None) };
-    let record = serde_json::from_str(&file.value)
-        .map_err(|cause| PatchRecordError::Invalid { key: key.into(), cause })?;
-    Ok(Some((record, file.modified_index)))
 }

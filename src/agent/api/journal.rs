@@ -18,6 +18,7 @@ use super::AgentApi;
 use super::clients::client_certificate;
 use super::fleet::AgentApiError;
 use crate::daemon::http::{self, HttpBody};
+use crate::ids::UnitName;
 use crate::systemd::journal::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode};
 use crate::systemd::systemctl;
 
@@ -257,6 +258,19 @@ async fn send_all_entries(
     }
 }
 
+/// Parses a request about one unit, and checks that the client may read that unit's log.
+async fn authorize_single_unit(
+    api: &AgentApi,
+    request: &Request<Bytes>,
+) -> Result<(UnitName, JournalQuery), AgentApiError> {
+    let (query, _) = parse_query(request.uri().query().unwrap_or_default())?;
+    api.clients.authorize_logs(request, &query.units).await?;
+    let [unit] = query.units.as_slice() else {
+        return Err(AgentApiError::bad_request("expected exactly one unit parameter"));
+    };
+    Ok((unit.clone(), query))
+}
+
 /// Handles `GET /muster/v1/status?unit=web.service`, which returns the output and exit status of `systemctl status`.
 ///
 /// The journal lines are read with a separate journalctl call. In a container, systemctl may look for them under the
@@ -265,12 +279,8 @@ async fn status_response(
     api: &AgentApi,
     request: &Request<Bytes>,
 ) -> Result<Response<HttpBody>, AgentApiError> {
-    let (query, _) = parse_query(request.uri().query().unwrap_or_default())?;
-    api.clients.authorize_logs(request, &query.units).await?;
-    let [unit] = query.units.as_slice() else {
-        return Err(AgentApiError::bad_request("expected exactly one unit parameter"));
-    };
-    let result = systemctl::status(unit).await;
+    let (unit, query) = authorize_single_unit(api, request).await?;
+    let result = systemctl::status(&unit).await;
     let (code, mut text) = result.map_err(|error| AgentApiError::internal(format!("systemctl: {error}")))?;
     let recent = JournalQuery { lines: query.lines.or(Some(DEFAULT_STATUS_LINES)), this_boot: true, ..query };
     let mut lines =
@@ -287,12 +297,8 @@ async fn unit_usage_response(
     api: &AgentApi,
     request: &Request<Bytes>,
 ) -> Result<Response<HttpBody>, AgentApiError> {
-    let (query, _) = parse_query(request.uri().query().unwrap_or_default())?;
-    api.clients.authorize_logs(request, &query.units).await?;
-    let [unit] = query.units.as_slice() else {
-        return Err(AgentApiError::bad_request("expected exactly one unit parameter"));
-    };
-    let usage = systemctl::unit_usage(unit).await;
+    let (unit, _) = authorize_single_unit(api, request).await?;
+    let usage = systemctl::unit_usage(&unit).await;
     let usage = usage.ok_or_else(|| AgentApiError::internal(format!("systemctl cannot show {unit}")))?;
     Ok(http::json_response(StatusCode::OK, &json!(usage)).map(Into::into))
 }

@@ -54,9 +54,16 @@ pub async fn prepare_settings_change(
     Ok(PreparedChange::new(line, apply).with_preview(preview))
 }
 
-/// Parses the name of a reboot group. An empty name selects the default group.
-fn parse_group(name: &str) -> Result<RebootGroup, ApiError> {
-    if name.is_empty() { Ok(RebootGroup::default()) } else { name.parse().map_err(ApiError::bad_request) }
+/// Parses the name of a reboot group, whose `key` the user must be able to write. An empty name is the default group.
+async fn writable_group(
+    context: ActionContext<'_>,
+    name: &str,
+    key: impl FnOnce(&RebootGroup) -> String,
+) -> Result<RebootGroup, ApiError> {
+    let group =
+        if name.is_empty() { RebootGroup::default() } else { name.parse().map_err(ApiError::bad_request)? };
+    context.account.require_write_access(&key(&group)).await?;
+    Ok(group)
 }
 
 fn require_reason(subject: &str, reason: &str) -> Result<(), ApiError> {
@@ -105,8 +112,7 @@ pub async fn prepare_reboot_cancellation(
     group: String,
     id: MachineId,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    let group = parse_group(&group)?;
-    context.account.require_write_access(&group.request_key(&id)).await?;
+    let group = writable_group(context, &group, |group| group.request_key(&id)).await?;
     let name = MachineLookup::load(context.client, Vec::new()).await?.display_name(&id);
     let records = RebootRecords::new(context.client.clone(), group);
     match reboot::plan_cancellation(&records, &id).await? {
@@ -129,9 +135,8 @@ pub async fn pause_reboots(
     group: String,
     reason: String,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    let group = parse_group(&group)?;
     require_reason("a pause", &reason)?;
-    context.account.require_write_access(&group.pause_key()).await?;
+    let group = writable_group(context, &group, RebootGroup::pause_key).await?;
     let status = RebootGroupStatus::read(context.client, &group).await?;
     let change = PreparedChange::new(format!("pause the reboots of group {group}: {reason}"), async move {
         let pause = RebootPause { since: RecordTime::new(wall_time()), reason, until: None };
@@ -148,8 +153,7 @@ pub async fn resume_reboots(
     context: ActionContext<'_>,
     group: String,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    let group = parse_group(&group)?;
-    context.account.require_write_access(&group.pause_key()).await?;
+    let group = writable_group(context, &group, RebootGroup::pause_key).await?;
     let status = RebootGroupStatus::read(context.client, &group).await?;
     let Some(reason) = &status.pause_reason else { return Ok(PreparedChange::default()) };
     let change = PreparedChange::new(
@@ -170,8 +174,8 @@ pub async fn prepare_lock_release(
     group: String,
     id: MachineId,
 ) -> Result<PreparedChange<'_>, ApiError> {
-    let (client, group) = (context.client, parse_group(&group)?);
-    context.account.require_write_access(&group.semaphore_key()).await?;
+    let (client, group) =
+        (context.client, writable_group(context, &group, RebootGroup::semaphore_key).await?);
     let status = RebootGroupStatus::read(client, &group).await?;
     let holder = status.machines.into_iter().find(|it| it.machine == id && it.holds_lock);
     let holder =

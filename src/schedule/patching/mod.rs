@@ -163,7 +163,7 @@ async fn write_progress(
 async fn read_return_request(records: &PatchRecords) -> Result<Option<u64>, PatchRecordError> {
     match records.read::<ReturnRequest>(REBALANCE_REQUEST_KEY).await {
         // An operator's request has other fields.
-        Err(PatchRecordError::Invalid { .. }) => Ok(None),
+        Err(PatchRecordError::Invalid(_)) => Ok(None),
         read => {
             Ok(read?.filter(|(request, _)| request.group == records.group.as_str()).map(|(_, index)| index))
         }
