@@ -116,6 +116,7 @@ async fn run_services(
         id_claim: id_claim.clone(),
         health_reports: lost,
         metrics: metrics.clone(),
+        container_dns: settings.container_dns,
     };
     let (executor, events) = (RunExecutor::new(&context, &info.boot_id), context.events.clone());
     let directory = Mirror::open(&client, &model::machine_dir(&info.id));

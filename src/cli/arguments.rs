@@ -5,6 +5,7 @@ use super::Failure;
 use crate::ids::{UNIT_SUFFIXES, UnitName};
 use crate::model::nearest::most_similar_word;
 use crate::model::options::UnitPatterns;
+use crate::model::unitfile::quadlet;
 
 const MAX_EXPANDED_NAMES: usize = 10_000;
 
@@ -74,11 +75,15 @@ pub(super) fn parse_unit_patterns(units: &[String]) -> Result<Vec<String>, Failu
 }
 
 /// Parses an argument as a unit name. Strips the directory and appends `.service` if there is no suffix.
-/// `web.container` names `web.service`.
+/// `web.container` names `web.service`, and `app.pod` names `app-pod.service`.
 pub(in crate::cli) fn unit_name(argument: &str) -> Result<UnitName, Failure> {
     let name = argument.rsplit('/').next().unwrap_or_default();
-    if let Some(stem) = name.strip_suffix(crate::model::unitfile::quadlet::CONTAINER_SUFFIX) {
-        return format!("{stem}.service").parse().map_err(Failure::usage);
+    // Older releases accepted a plain service in a file such as `a.pod`, as `a.pod.service`.
+    let is_plain_service = name.ends_with(quadlet::POD_SUFFIX)
+        && std::fs::read_to_string(argument)
+            .is_ok_and(|text| text.contains("ExecStart=") && !text.contains("[Pod]"));
+    if let Some(service) = quadlet::service_name(name).filter(|_| !is_plain_service) {
+        return service.parse().map_err(Failure::usage);
     }
     if let Some((stem, suffix)) = name.rsplit_once('.')
         && name.parse::<UnitName>().is_err()

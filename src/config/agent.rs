@@ -1,6 +1,7 @@
 //! The `[agent]` section.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -27,6 +28,9 @@ pub enum RebalancePolicy {
     Gentle,
 }
 
+/// Address of the containers' name server on every machine. It is link-local, so routers forward no queries to it.
+pub const CONTAINER_DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 53, 53);
+
 /// Unvalidated `[agent]` settings; see [`AgentSettings`] for their meaning.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -45,6 +49,7 @@ pub struct AgentFragment {
     pub address: Option<String>,
     pub listen: Option<String>,
     pub tls: Option<ListenerTlsFragment>,
+    pub container_dns: Option<bool>,
     pub machine_watchdog: Option<bool>,
     pub watchdog_device: Option<PathBuf>,
     pub hostname: Option<String>,
@@ -81,6 +86,8 @@ pub struct AgentSettings {
     pub address: Option<AddressSelector>,
     /// Network address on which the agent serves its API, in addition to the local Unix socket.
     pub listen: Option<ListenUrlWithTls>,
+    /// Address at which containers reach `muster-dns.service`. `None` leaves their name servers to podman.
+    pub container_dns: Option<Ipv4Addr>,
     /// Whether the machine reboots itself after it loses contact with the cluster.
     pub machine_watchdog: bool,
     /// Hardware watchdog that resets the machine unless it is written to regularly.
@@ -127,6 +134,7 @@ impl TryFrom<AgentFragment> for AgentSettings {
             heartbeat_units: parse_unit_names(fragment.beats.unwrap_or_default())?,
             address: address.map_err(|error| ConfigError::for_key("agent", "address", error))?,
             listen: parse_secure_listener(fragment.listen.as_deref(), fragment.tls)?,
+            container_dns: fragment.container_dns.unwrap_or_default().then_some(CONTAINER_DNS_ADDRESS),
             machine_watchdog: fragment.machine_watchdog.unwrap_or_default(),
             watchdog_device: validate_absolute_path(
                 "watchdog_device",

@@ -30,7 +30,7 @@ mod store;
 mod tls;
 
 pub use address::{AddressSelector, is_routable};
-pub use agent::{AgentFragment, AgentSettings};
+pub use agent::{AgentFragment, AgentSettings, CONTAINER_DNS_ADDRESS};
 pub use client::{ClientApi, ClientFragment, ClientSettings, Credentials};
 pub use dns::{DnsFragment, DnsSettings};
 pub use duration::{HumanDuration, MillisDuration};

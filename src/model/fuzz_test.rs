@@ -1,12 +1,13 @@
 //! Fuzz target for unit files; see [`crate::fuzzing`].
 
 use super::options::conditions::{Condition, CopySpecifiers};
-use super::options::credentials::{CredentialOptions, attach_files};
+use super::options::credentials::{CredentialOptions, LocalPath, attach_files};
 use super::options::{UnitOptions, UnitPatterns};
 use super::records::expectation::{Expectation, Ping, parse_expectation_key};
 use super::records::notify::ChannelUrl;
 use super::unitfile::command_line::{join, split};
-use super::unitfile::{UnitFileEntry, parse};
+use super::unitfile::quadlet::{self, QuadletFiles};
+use super::unitfile::{UnitFileEntry, drop_ins, parse, warnings};
 use crate::ids::UnitName;
 
 /// The first line is the unit's name, the rest its text.
@@ -33,6 +34,8 @@ pub fn unit_file(bytes: &[u8]) {
         }
     }
     attached_file(bytes);
+    quadlet_file(&unit, text);
+    drop_ins::directory_names(name);
     let _ = super::options::heartbeat::parse_options(&unit, text);
     if let Ok(options) = UnitOptions::parse(&unit, text) {
         let record = serde_json::to_string(&options).expect("options can be written");
@@ -43,12 +46,22 @@ pub fn unit_file(bytes: &[u8]) {
     }
 }
 
+/// Checks that no accepted text makes the agent write outside the generator's directory.
+fn quadlet_file(unit: &UnitName, text: &str) {
+    warnings::setting_warnings(unit, text);
+    let text = quadlet::translate_dependencies(text).unwrap_or_else(|| text.into());
+    if let (Ok(()), Ok(Some(files))) = (quadlet::check(unit, &text), QuadletFiles::parse(&text)) {
+        files.podman_name(unit);
+        assert!(files.generator_input(unit).keys().all(|name| !name.contains('/')));
+    }
+}
+
 /// Checks that the content of a `File=` survives in the unit's text, and adds no setting to it.
 pub(super) fn attached_file(content: &[u8]) {
     const UNIT: &str = "[X-Muster]\nFile=a\n";
     const MAX_CONTENT_BYTES: usize = 128 << 10;
     let content = content.get(..MAX_CONTENT_BYTES).unwrap_or(content);
-    let text = attach_files(UNIT.into(), |_| Ok(Some(content.into()))).expect("the file fits");
+    let text = attach_files(UNIT.into(), |_| Ok(LocalPath::File(content.into()))).expect("the file fits");
     let options = CredentialOptions::of_unit_file(&text).expect("any content is valid");
     assert_eq!(options.files["a"], content);
     assert_eq!(

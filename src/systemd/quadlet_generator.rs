@@ -48,7 +48,15 @@ pub async fn generate(
     }
     let log =
         String::from_utf8_lossy(&output.stderr).replace(&format!("{}/", directory.input_dir().display()), "");
+    let has_pod = files.keys().any(|name| name.ends_with(".pod"));
     Err(match error_messages(&log) {
+        _ if has_pod
+            && output.status.success()
+            && !services.keys().any(|it| it.ends_with("-pod.service"))
+            && !log.contains("in group 'Pod'") =>
+        {
+            GeneratorError::Rejected("pods need podman 5.0 or later; upgrade podman".into())
+        }
         messages if messages.is_empty() => GeneratorError::Io(io::Error::other(output.status.to_string())),
         messages => GeneratorError::Rejected(messages),
     })

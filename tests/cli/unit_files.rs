@@ -60,3 +60,21 @@ fn files_outside_the_folder_and_old_agents_are_refused() {
     expect(&cluster, "unit start a", 1, "the agent on elder");
     expect(&cluster, "unit destroy a", 0, "");
 }
+
+#[test]
+fn drop_ins_are_stored_with_their_unit() {
+    let cluster = Cluster::start(1, &[]);
+    write(&cluster, "app/sub/a@.service", SERVICE);
+    write(&cluster, "app/sub/a@.service.d/user.conf", "[Service]\nUser=nobody\n");
+    expect(&cluster, "unit submit app/sub/a@.service", 0, "");
+    expect(&cluster, "unit cat a@", 0, "# Drop-in a@.service.d/user.conf\n[Service]\nUser=nobody\n");
+    expect(&cluster, "apply app", 1, "use --recursive");
+    expect(&cluster, "apply app --recursive", 0, "nothing to change");
+    write(&cluster, "app/service.d/all.conf", "[X-Muster]\nMemory=much\n");
+    expect(&cluster, "apply app --recursive", 1, "(service.d/all.conf begins in line 6");
+    write(&cluster, "app/service.d/all.conf", "[X-Muster]\nMemory=1M\n");
+    expect(&cluster, "apply app --recursive", 0, "1 change(s)");
+    write(&cluster, "app/b@.service", SERVICE);
+    expect(&cluster, "apply app --prune", 0, "1 change(s)");
+    expect(&cluster, "unit cat a@", 0, "Memory=1M");
+}

@@ -15,7 +15,7 @@ const MAX_EXPOSURE: [(&str, u32); 11] = [
     ("muster-agent.service", 16),
     ("muster-rebootd.service", 17),
     ("muster-heartbeat@.service", 13),
-    ("muster-dns.service", 13),
+    ("muster-dns.service", 15),
     ("muster-notify.service", 13),
     ("muster-watchdog.service", 20),
 ];

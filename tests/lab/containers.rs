@@ -38,6 +38,7 @@ fn quadlet_files_run_as_units() {
     step!(replicas_run_with_their_volume_and_network(&lab));
     step!(edited_service_is_drift(&lab));
     step!(destroy_keeps_only_the_volume(&lab));
+    step!(pod_runs_with_its_containers_and_resolves_cluster_names(lab.machine(2)));
     step!(old_version_runs_until_the_image_is_pulled(lab.machine(1)));
 }
 
@@ -93,6 +94,45 @@ fn destroy_keeps_only_the_volume(lab: &Lab) {
         });
         assert_eq!(machine.ok(&["podman", "volume", "ls", "--quiet"]), "systemd-data");
     }
+}
+
+fn pod_runs_with_its_containers_and_resolves_cluster_names(m2: Machine<'_>) {
+    m2.write("/etc/muster/muster.toml.d/dns.toml", "[agent]\ncontainer_dns = true");
+    m2.ok(&["systemctl restart muster-agent muster-dns && mkdir -p /root/pod/container.d /root/pod/net /root/pod/www"]);
+    for (name, text) in [
+        ("net/back.network", "[Network]"),
+        ("shop.pod", "[Pod]\nNetwork=back.network\nPublishPort=8095:80\n[X-Fleet]\nMachineID=m2"),
+        (
+            "container.d/all.conf",
+            "[Container]\nImage=localhost/web:1\nRunInit=true\n[X-Fleet]\nMachineOf=shop.pod",
+        ),
+        ("www/index.html", "from the folder"),
+        (
+            "front.container",
+            "[Container]\nPod=shop.pod\nContainerName=front\nUser=1000\nVolume=./www:/srv:ro\nExec=sleep 1d\n\
+             AddDevice=-/dev/full:/dev/given -/dev/missing",
+        ),
+        (
+            "back.container",
+            "[Unit]\nRequires=front.container\n[Container]\nPod=shop.pod\nVolume=./www:/srv:ro\nExec=httpd -f -p 80 -h /srv",
+        ),
+    ] {
+        m2.write(&format!("/root/pod/{name}"), text);
+    }
+    m2.ok(&["muster", "apply", "--wait=3m", "/root/pod"]);
+    wait_for("the pod's page", TIMEOUT, || page(m2, 8095) == "from the folder");
+    assert!(m2.ok(&["systemctl", "show", "-p", "Requires", "back"]).contains("front.service"));
+    m2.ok(&["podman exec front sh -c 'test -c /dev/given && cat /srv/index.html'"]);
+    wait_for("a cluster name", TIMEOUT, || {
+        m2.succeeds(&["podman exec front nslookup -type=a m1.machine.muster"])
+    });
+
+    m2.write("/root/pod/twin.container", "[Container]\nContainerName=front");
+    let output = m2.run(&["muster", "unit", "start", "--wait=3m", "/root/pod/twin"]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("front.service already runs the container front"), "{error}");
+    m2.ok(&["muster", "unit", "destroy", "--wait=3m", "twin", "back", "front", "shop.pod"]);
+    assert_eq!(m2.ok(&["podman", "pod", "ls", "--quiet"]), "");
 }
 
 fn old_version_runs_until_the_image_is_pulled(m1: Machine<'_>) {

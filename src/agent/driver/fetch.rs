@@ -16,7 +16,7 @@ use crate::agent::units::containers;
 use crate::agent::units::credentials::{DeliveryError, SecretSource};
 use crate::agent::units::unit_text::fetch_unit_file;
 use crate::ids::UnitName;
-use crate::model::unitfile::quadlet::UPDATE_FAILED_MESSAGE_SUFFIX;
+use crate::model::unitfile::quadlet::{UPDATE_FAILED_MESSAGE_SUFFIX, translate_dependencies};
 use crate::systemd::quadlet_generator::GeneratorError;
 
 /// Delay before a rejected unit, a denied secret or a failed image pull is retried. The delay is long because image
@@ -31,7 +31,7 @@ pub(super) fn spawn_fetch(
     hash: String,
 ) {
     let (client, name) = (context.client.clone(), unit.clone());
-    let (systemd, files) = (context.systemd.clone(), context.files.clone());
+    let (systemd, files, dns) = (context.systemd.clone(), context.files.clone(), context.container_dns);
     // Pull images in advance only if an old version is running. Otherwise the service pulls them when it starts.
     let is_update = units[&unit].managed.as_ref().is_some_and(|installed| installed.hash != hash)
         && units[&unit].is_alive();
@@ -53,7 +53,8 @@ pub(super) fn spawn_fetch(
             let text = text.map_err(FetchOutcome::ReadFailed)?;
             let delivered = files.credentials.deliver(&systemd, secrets, &unit, &hash, &text).await;
             let rewritten = delivered.map_err(FetchOutcome::DeliveryFailed)?;
-            let service = containers::convert_quadlet(&unit, rewritten.as_ref().unwrap_or(&text)).await;
+            let rewritten = translate_dependencies(rewritten.as_ref().unwrap_or(&text)).or(rewritten);
+            let service = containers::convert_quadlet(&unit, rewritten.as_ref().unwrap_or(&text), dns).await;
             let service = service.map_err(FetchOutcome::ConversionFailed)?;
             if let Some(service) = service.as_ref().filter(|_| is_update) {
                 let pulled = containers::pull_images(&systemd, &files, &unit, service, &cancel).await;

@@ -10,6 +10,7 @@ use super::install_section::{should_enable_unit, would_change_enabled_unit};
 use super::jobs::daemon_reload_error;
 use super::problems::ProblemKind;
 use super::unit_table::UnitTable;
+use crate::agent::units::containers::podman_name;
 use crate::agent::units::files::ManagedUnit;
 use crate::ids::UnitName;
 use crate::util::error_chain::format_error_chain;
@@ -38,10 +39,22 @@ pub(super) async fn install_units(
     let (mut written, mut to_enable) = (Vec::new(), BTreeSet::new());
     // The store's endpoints may have changed.
     context.files.set_unit_environment(&context.machine_id, &context.client.endpoints());
+    let mut podman_names = None;
     for (unit, hash, generation, stop_within) in writes {
         let converted = units.slot(unit).converted.take().filter(|converted| converted.hash == *hash);
         let service = converted.as_ref().map(|converted| &converted.service);
         let Some(text) = service.or(fetched_unit_files.get(hash)) else { continue };
+        if let Some(name) = converted.as_ref().and_then(|it| podman_name(unit, &it.source)) {
+            let owners = podman_names.get_or_insert_with(|| read_podman_names(context, units));
+            if let Some((owner, _)) = owners.iter().find(|(owner, used)| *owner != unit && **used == name) {
+                let problem = format!(
+                    "{owner} already runs the {name} here; change ContainerName= or PodName= in one of the two"
+                );
+                units.retry_later(unit.clone(), ProblemKind::Refusal, problem);
+                continue;
+            }
+            owners.insert(unit.clone(), name);
+        }
         match should_enable_unit(context, units, unit, text).await {
             Ok(needs_enable) => to_enable.extend(needs_enable.then_some(unit)),
             Err((kind, problem)) => {
@@ -74,6 +87,14 @@ pub(super) async fn install_units(
         written.push(UnitPendingLink { unit, generation, stop_within });
     }
     complete_installation(context, units, written, to_enable).await
+}
+
+/// Returns podman's name for each installed container and pod. A second unit with that name would remove the first.
+fn read_podman_names(context: &DriverContext, units: &UnitTable) -> BTreeMap<UnitName, String> {
+    let name = |unit: &UnitName| {
+        Some((unit.clone(), podman_name(unit, &context.files.read_unit_source(unit).ok()?)?))
+    };
+    units.managed_names().filter_map(name).collect()
 }
 
 /// Links and enables units whose files were just written, and adds their drop-ins. Returns the units for which all

@@ -88,6 +88,7 @@ pub struct DriverContext {
     pub id_claim: MachineIdClaim,
     pub health_reports: watch::Receiver<HealthReports>,
     pub metrics: Arc<AgentMetrics>,
+    pub container_dns: Option<std::net::Ipv4Addr>,
 }
 
 /// Reconciles one machine's units with their assignments.

@@ -43,6 +43,7 @@ async fn start_offline(directory: &Path, systemd: &FakeSystemd, units: &[(&str, 
         id_claim: MachineIdClaim::new(registrations),
         health_reports,
         metrics: AgentMetrics::new().unwrap(),
+        container_dns: None,
     };
     // A unit whose last request was a reload must start like any other.
     let record = r#"{"hash":"h","desired":"launched","generation":7,"request":3,"verb":"reload"}"#;

@@ -88,9 +88,14 @@ fn machine_resources(settings: &AgentSettings) -> MachineResources {
     MachineResources { cpus, memory_bytes, allocatable }
 }
 
-/// Returns the number of processors that the agent may use, or 0 if it is unknown.
+/// Returns the number of online processors, or 0 if it is unknown. The agent's own `CPUQuota=` and `CPUAffinity=` do not
+/// limit its units, so `available_parallelism` would be wrong.
 fn cpu_count() -> u64 {
-    std::thread::available_parallelism().map_or(0, |count| count.get() as u64)
+    count_cpu_lines(&std::fs::read_to_string(STAT_PATH).unwrap_or_default())
+}
+
+fn count_cpu_lines(stat: &str) -> u64 {
+    stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count() as u64
 }
 
 /// Measures the CPU and memory that all processes of this machine use. Takes [`CPU_SAMPLE_INTERVAL`]. Returns `None` if
@@ -225,6 +230,11 @@ fn meminfo_bytes(meminfo: &str, label: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn processors_are_counted_in_the_kernels_statistics() {
+        assert_eq!(count_cpu_lines("cpu  4 0\ncpu0 2 0\ncpu2 2 0\nctxt 7\n"), 2);
+    }
 
     #[test]
     fn total_memory_is_parsed_as_bytes() {

@@ -1,5 +1,7 @@
 //! Converts Quadlet texts to services, and pulls their images.
 
+use std::net::Ipv4Addr;
+
 use tokio_util::sync::CancellationToken;
 
 use crate::ids::UnitName;
@@ -19,13 +21,22 @@ const MAX_PULL_ERROR_CHARS: usize = 400;
 pub(in crate::agent) async fn convert_quadlet(
     unit: &UnitName,
     text: &str,
+    container_dns: Option<Ipv4Addr>,
 ) -> Result<Option<ContainerService>, GeneratorError> {
-    let Ok(Some(files)) = QuadletFiles::parse(text) else { return Ok(None) };
+    let Ok(Some(mut files)) = QuadletFiles::parse(text) else { return Ok(None) };
     // Validate again: a client other than `muster` may have stored the text, and its file names become local paths.
     quadlet::check(unit, text).map_err(GeneratorError::Rejected)?;
+    if let Some(address) = container_dns {
+        files.use_cluster_dns(address);
+    }
     let generator = facts::quadlet_generator().ok_or(GeneratorError::NotInstalled)?;
     let generated = quadlet_generator::generate(&generator, &files.generator_input(unit)).await?;
     files.assemble_service(unit, &generated).map(Some).map_err(GeneratorError::Rejected)
+}
+
+/// Returns podman's name for the container or pod of a unit text, or `None` for an ordinary unit file.
+pub(in crate::agent) fn podman_name(unit: &UnitName, text: &str) -> Option<String> {
+    Some(QuadletFiles::parse(text).ok()??.podman_name(unit))
 }
 
 /// Pulls the container images of `service`. The pull runs as a separate systemd service, because the agent's sandbox

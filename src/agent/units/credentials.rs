@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::client::{Client, ClientError};
 use crate::ids::UnitName;
 use crate::model::options::conditions::ConditionOptions;
-use crate::model::options::credentials::{CredentialOptions, SecretValues};
+use crate::model::options::credentials::{CredentialOptions, MOUNTED_DIRECTORIES, SecretValues};
 use crate::model::options::partition;
 use crate::model::unitfile::{self, UnitFileError};
 use crate::systemd::Systemd;
@@ -104,7 +104,11 @@ impl CredentialDirectory {
                 })?,
             };
             for file in options.delivered_files(&values).map_err(DeliveryError::Value)? {
-                write_private(&directory.join(file.path), &file.content, file.mode)?;
+                write_private(&directory.join(&file.path), &file.content, file.mode)?;
+                let parents = Path::new(&file.path).ancestors().skip(1);
+                for parent in parents.filter(|parent| parent.starts_with(MOUNTED_DIRECTORIES)) {
+                    fs::set_permissions(directory.join(parent), Permissions::from_mode(0o755))?;
+                }
             }
             let sealed = match source {
                 SecretSource::Saved(sealed) => sealed.cloned(),

@@ -1,12 +1,12 @@
 //! `muster dns`.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, SocketAddrV4};
 
 use crate::cli::failure::listen_failure;
 use crate::cli::terminal::signals::ShutdownSignals;
 use crate::cli::{Context, Failure, block_on};
 use crate::client::Client;
-use crate::config::{DnsFragment, DnsSettings};
+use crate::config::{AgentFragment, CONTAINER_DNS_ADDRESS, DnsFragment, DnsSettings};
 use crate::daemon::http::HttpServer;
 use crate::daemon::logging;
 use crate::heartbeat::dns::{self, DnsServerSettings};
@@ -38,6 +38,8 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
     fragment.domain = args.domain.or(fragment.domain);
     fragment.metrics = args.metrics.or(fragment.metrics);
     let DnsSettings { listen, domain, ttl, stale, metrics } = DnsSettings::try_from(fragment)?;
+    let serves_containers = context.section::<AgentFragment>()?.container_dns.unwrap_or_default();
+    let container_listen = serves_containers.then_some(SocketAddrV4::new(CONTAINER_DNS_ADDRESS, 53));
     let client_settings = context.machine_client_settings()?;
     logging::init()?;
     block_on(async {
@@ -45,8 +47,13 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
         let _endpoint_refresh = client.spawn_endpoint_refresh();
         let mut signals = ShutdownSignals::listen()?;
         tokio::spawn(watchdog::keep_alive(Vec::new()));
-        let settings = DnsServerSettings { listen, domain, ttl, max_staleness: stale };
-        let addresses: Vec<String> = settings.listen.iter().map(SocketAddr::to_string).collect();
+        let settings = DnsServerSettings { listen, container_listen, domain, ttl, max_staleness: stale };
+        let addresses: Vec<String> = settings
+            .listen
+            .iter()
+            .map(SocketAddr::to_string)
+            .chain(container_listen.map(|it| it.to_string()))
+            .collect();
         let ready = || {
             tracing::info!(domain = %settings.domain, listen = %addresses.join(","), "DNS server is ready");
             notify::ready();

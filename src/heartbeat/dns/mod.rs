@@ -1,12 +1,13 @@
 //! DNS server for machines and for services with heartbeats. It answers from a mirror of their keys.
 
 mod answer;
+mod containers;
 mod wildcard;
 pub mod zone;
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, SocketAddrV4};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
@@ -26,6 +27,7 @@ use super::mirror::HeartbeatMirror;
 use crate::client::{Client, GetOptions};
 use crate::model::SCHEDULER_LEASE_KEY;
 use crate::util::log_throttle::LogThrottle;
+use containers::ContainerResolver;
 use wildcard::WildcardSocket;
 use zone::Zone;
 
@@ -42,6 +44,8 @@ const STORE_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 pub struct DnsServerSettings {
     /// Addresses to listen on, for both UDP and TCP.
     pub listen: Vec<SocketAddr>,
+    /// Address on which queries for other domains are forwarded to the machine's name servers.
+    pub container_listen: Option<SocketAddrV4>,
     /// Domain for which this server answers queries.
     pub domain: String,
     /// TTL of records, in seconds.
@@ -69,13 +73,13 @@ pub async fn serve(
         query_counter: Arc::default(),
     };
     let mut server = Server::new(handler.clone());
-    let mut wildcard_servers = JoinSet::new();
+    let mut own_servers = JoinSet::new();
     for address in &settings.listen {
         let failed =
             |error: io::Error| io::Error::new(error.kind(), format!("cannot listen on {address}: {error}"));
         let socket = UdpSocket::bind(address).await.map_err(failed)?;
         if address.ip().to_canonical().is_unspecified() {
-            wildcard_servers.spawn(WildcardSocket::new(socket).map_err(failed)?.serve(handler.clone()));
+            own_servers.spawn(WildcardSocket::new(socket).map_err(failed)?.serve(handler.clone()));
         } else {
             server.register_socket(socket);
         }
@@ -84,6 +88,12 @@ pub async fn serve(
             TCP_IDLE_TIMEOUT,
             MAX_QUEUED_RESPONSES,
         );
+    }
+    if let Some(address) = settings.container_listen {
+        let sockets = containers::bind(address)
+            .map_err(|error| io::Error::new(error.kind(), format!("cannot listen on {address}: {error}")))?;
+        let (domain, resolv_conf) = (handler.domain.clone(), "/etc/resolv.conf".into());
+        own_servers.spawn(ContainerResolver { handler, domain, resolv_conf, address }.serve(sockets));
     }
     ready();
     tokio::select! {

@@ -19,7 +19,7 @@ use nix::sys::socket::{
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-const MAX_QUERY_BYTES: usize = 4096;
+pub(super) const MAX_QUERY_BYTES: usize = 4096;
 
 /// A UDP socket that reports the destination address of each datagram.
 pub struct WildcardSocket(UdpSocket);
@@ -78,7 +78,7 @@ impl WildcardSocket {
     async fn answer_next_query(&self, handler: &impl RequestHandler) -> io::Result<()> {
         let ReceivedQuery { query, client, source } =
             self.0.async_io(Interest::READABLE, || self.receive_query()).await?;
-        let Some(reply) = answer_datagram(handler, query, client).await else { return Ok(()) };
+        let Some(reply) = answer_message(handler, query, client, Protocol::Udp).await else { return Ok(()) };
         self.0.async_io(Interest::WRITABLE, || self.send_reply(&reply, client, &source)).await
     }
 
@@ -114,23 +114,22 @@ impl WildcardSocket {
     }
 }
 
-/// Returns the encoded response to a datagram. Anything other than a query is ignored, because answering a response
+/// Returns the encoded response to a message. Anything other than a query is ignored, because answering a response
 /// could start a loop between two servers.
-async fn answer_datagram(
+pub(super) async fn answer_message(
     handler: &impl RequestHandler,
     query: Vec<u8>,
     client: SocketAddr,
+    protocol: Protocol,
 ) -> Option<Vec<u8>> {
     let header = Header::from_bytes(&query).ok()?.metadata;
     if header.message_type != MessageType::Query || client.ip().to_canonical().is_unspecified() {
         return None;
     }
-    let Ok(request) = Request::from_bytes(query, client, Protocol::Udp) else {
+    let Ok(request) = Request::from_bytes(query, client, protocol) else {
         return Message::error_msg(header.id, header.op_code, ResponseCode::FormErr).to_vec().ok();
     };
     let (sender, mut replies) = BufDnsStreamHandle::new(client);
-    handler
-        .handle_request::<_, TokioTime>(&request, ResponseHandle::new(client, sender, Protocol::Udp))
-        .await;
+    handler.handle_request::<_, TokioTime>(&request, ResponseHandle::new(client, sender, protocol)).await;
     Some(replies.next().await?.into_parts().0)
 }

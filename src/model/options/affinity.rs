@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::values::unquote;
+
 const DEFAULT_WEIGHT: i64 = 10;
 /// Largest weight of a `Prefer=` or `Avoid=` rule. It exceeds the number of units on any machine, so a rule can outweigh
 /// any difference in load.
@@ -53,7 +55,9 @@ impl Affinity {
                 self.max_per_machine = Some(count.ok_or("expected a positive integer")?);
             }
             ("Spread", "") => self.spread_keys.clear(),
-            ("Spread", key) if is_metadata_key(key) => self.spread_keys.push(key.into()),
+            ("Spread", _) if value.split(',').map(unquote).all(is_metadata_key) => {
+                self.spread_keys.extend(value.split(',').map(|key| unquote(key).into()));
+            }
             ("Spread", _) => return Err("expected a machine metadata key, such as rack".into()),
             ("Prefer", "") => self.rules.retain(|rule| rule.weight < 0),
             ("Avoid", "") => self.rules.retain(|rule| rule.weight > 0),
@@ -92,11 +96,13 @@ fn is_metadata_key(text: &str) -> bool {
 /// Parses `KEY=VALUE` or `KEY=VALUE:WEIGHT`.
 fn parse_rule(text: &str) -> Result<AffinityRule, String> {
     let expected = || format!("expected KEY=VALUE or KEY=VALUE:WEIGHT, with a weight from 1 to {MAX_WEIGHT}");
-    let (key, rest) = text.split_once('=').filter(|(key, _)| is_metadata_key(key)).ok_or_else(expected)?;
+    let (key, rest) =
+        text.split_once('=').filter(|(key, _)| is_metadata_key(unquote(key))).ok_or_else(expected)?;
     let (value, weight) = match rest.rsplit_once(':') {
         Some((value, weight)) => (value, weight.parse().map_err(|_| expected())?),
         None => (rest, DEFAULT_WEIGHT),
     };
+    let (key, value) = (unquote(key), unquote(value));
     if value.is_empty() || value.contains('=') || !(1..=MAX_WEIGHT).contains(&weight) {
         return Err(expected());
     }
@@ -125,6 +131,12 @@ mod tests {
         assert_eq!(parse_affinity(&["Prefer=a=b"]).unwrap().to_unit_file_lines(), ["Prefer=a=b:10"]);
         let back = [&lines[..], &["MaxPerMachine=", "Spread=", "Prefer="]].concat();
         assert_eq!(parse_affinity(&back).unwrap().to_unit_file_lines(), ["Avoid=spot=yes:20"]);
+    }
+
+    #[test]
+    fn quotes_blanks_and_commas_are_not_part_of_metadata() {
+        let affinity = parse_affinity(&["Spread=zone, rack", "Prefer=disk = \"ssd\":5"]).unwrap();
+        assert_eq!(affinity.to_unit_file_lines(), ["Spread=zone", "Spread=rack", "Prefer=disk=ssd:5"]);
     }
 
     #[test]

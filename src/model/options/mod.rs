@@ -8,6 +8,7 @@ pub mod heartbeat;
 pub mod partition;
 pub mod resources;
 pub mod update_policy;
+mod values;
 
 use std::collections::BTreeMap;
 
@@ -26,6 +27,7 @@ use credentials::CredentialOptions;
 use failure::{OnFailure, OnHeartbeatLost};
 use resources::ResourceOptions;
 use update_policy::UpdatePolicy;
+use values::{parse_metadata_pair, parse_patterns};
 
 /// A unit's placement constraints and recovery policies. The default allows any machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -311,7 +313,9 @@ impl UnitOptions {
                 self.machine_id = Some(value.into());
             }
             "MachineOf" if !value.is_empty() => {
-                let target: UnitName = value.parse().map_err(|e| format!("{e}"))?;
+                let service = quadlet::service_name(value);
+                let target: UnitName =
+                    service.as_deref().unwrap_or(value).parse().map_err(|e| format!("{e}"))?;
                 self.machine_of.push(target);
             }
             "MachineMetadata" if !value.is_empty() => {
@@ -450,25 +454,6 @@ pub(super) fn expand_specifiers(unit: &UnitName, value: &str) -> String {
         .replace("%N", unit.stem())
         .replace("%p", unit.prefix())
         .replace("%i", unit.instance().unwrap_or_default())
-}
-
-fn parse_metadata_pair(value: &str) -> Result<(String, String), String> {
-    match value.split_once('=') {
-        Some((key, required_value))
-            if !key.is_empty() && !required_value.is_empty() && !required_value.contains('=') =>
-        {
-            Ok((key.into(), required_value.into()))
-        }
-        _ => Err("expected key=value".into()),
-    }
-}
-
-/// Splits `value` at white space and validates each pattern.
-fn parse_patterns(value: &str) -> Result<Vec<String>, String> {
-    let validate = |text: &str| {
-        text.parse::<NamePattern>().map(|_| text.to_string()).map_err(|error| format!("{text}: {error}"))
-    };
-    value.split_whitespace().map(validate).collect()
 }
 
 /// Returns whether `unit` matches `pattern`. An invalid pattern matches nothing.

@@ -6,12 +6,15 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::unitfile::{self, UnitFileEntry, UnitFileError};
+use crate::model::unitfile::{self, UnitFileEntry, UnitFileError, quadlet};
 
 const MILLICORES_PER_CORE: u64 = 1000;
 
 /// The `CPUWeight=` value that counts as a claim of one CPU. It is systemd's default weight.
 const CPU_WEIGHT_PER_CORE: u64 = 100;
+
+/// Largest `CPUWeight=` that counts as a claim. A weight is relative, and higher ones are meant as a priority.
+const MAX_CLAIMING_CPU_WEIGHT: u64 = 400;
 
 /// Sections in which systemd reads `CPUWeight=`, `MemoryMax=` and `MemoryHigh=` for a unit's own processes.
 const CGROUP_SECTIONS: [&str; 4] = ["Service", "Socket", "Mount", "Swap"];
@@ -208,22 +211,62 @@ fn parse_last_option_value<T>(
     Ok(last)
 }
 
-fn last_cgroup_setting<'a>(entries: &'a [UnitFileEntry], key: &str) -> Option<&'a str> {
-    let is_match = |entry: &&UnitFileEntry| CGROUP_SECTIONS.contains(&&*entry.section) && entry.key == key;
-    entries.iter().rfind(is_match).map(|entry| entry.value.as_str())
+/// Returns the values of a systemd option, the last one first.
+fn cgroup_settings<'a>(entries: &'a [UnitFileEntry], key: &'a str) -> impl Iterator<Item = &'a str> {
+    let is_match =
+        move |entry: &&UnitFileEntry| CGROUP_SECTIONS.contains(&&*entry.section) && entry.key == key;
+    entries.iter().rev().filter(is_match).map(|entry| entry.value.as_str())
+}
+
+fn cpu_weight(entries: &[UnitFileEntry]) -> Option<u64> {
+    // systemd ignores a weight outside this range.
+    cgroup_settings(entries, "CPUWeight").next()?.parse().ok().filter(|weight| (1..=10_000).contains(weight))
 }
 
 fn default_cpu_millis(entries: &[UnitFileEntry]) -> Option<u64> {
-    let weight: u64 = last_cgroup_setting(entries, "CPUWeight")?.parse().ok()?;
-    // systemd ignores a weight outside this range.
-    (1..=10_000).contains(&weight).then(|| weight * MILLICORES_PER_CORE / CPU_WEIGHT_PER_CORE)
+    let weight = cpu_weight(entries).filter(|weight| *weight <= MAX_CLAIMING_CPU_WEIGHT)?;
+    Some(weight * MILLICORES_PER_CORE / CPU_WEIGHT_PER_CORE)
 }
 
-/// Returns the default for `Memory=`: the lower of `MemoryHigh=` and `MemoryMax=`. Percentages and `infinity` are
-/// ignored.
+/// Returns a warning if a unit without `CPU=` has a `CPUWeight=` that is too high to count as a claim.
+pub fn unclaimed_weight_warning(entries: &[UnitFileEntry]) -> Option<String> {
+    let has_claim = entries.iter().any(|entry| &*entry.section == "X-Muster" && entry.key == "CPU");
+    let weight = cpu_weight(entries).filter(|weight| *weight > MAX_CLAIMING_CPU_WEIGHT && !has_claim)?;
+    Some(format!("CPUWeight={weight} counts as a priority and reserves no CPU; set CPU= in [X-Muster]"))
+}
+
+/// Returns the default for `Memory=`: the lowest of `MemoryHigh=`, `MemoryMax=` and a container's limit. Percentages and
+/// `infinity` are ignored.
 fn default_memory_bytes(entries: &[UnitFileEntry]) -> Option<u64> {
-    let limit = |key| Resource::Memory.parse(last_cgroup_setting(entries, key)?).ok();
-    ["MemoryHigh", "MemoryMax"].into_iter().filter_map(limit).min()
+    let is_no_size = |text: &str| matches!(text, "" | "infinity") || text.ends_with(['%', '‰', '‱']);
+    // systemd ignores an invalid value, so the previous assignment stays in effect.
+    let limit =
+        |key| cgroup_settings(entries, key).take_while(|it| !is_no_size(it)).find_map(parse_systemd_size);
+    let container = quadlet::run_option(entries, "Memory", &["--memory", "-m"]).and_then(|text| {
+        let text = text.to_ascii_uppercase();
+        Resource::Memory
+            .parse(text.trim_end_matches('B').trim_end_matches('I'))
+            .ok()
+            .filter(|bytes| *bytes > 0)
+    });
+    ["MemoryHigh", "MemoryMax"].into_iter().filter_map(limit).chain(container).min()
+}
+
+/// Parses a size as systemd does: a sum of terms with descending suffixes, such as `1G 512M`.
+fn parse_systemd_size(text: &str) -> Option<u64> {
+    let (mut total, mut previous_scale) = (0_u64, u64::MAX);
+    for term in text.split_inclusive(char::is_alphabetic).map(str::trim) {
+        let number = term.trim_end_matches(char::is_alphabetic);
+        let scale = match &term[number.len()..] {
+            "B" => 1,
+            suffix => 1 << (10 * SIZE_SUFFIXES.iter().position(|known| *known == suffix)?),
+        };
+        if scale >= std::mem::replace(&mut previous_scale, scale) {
+            return None;
+        }
+        total = total.checked_add(parse_scaled_decimal(number.trim_end(), scale)?)?;
+    }
+    Some(total)
 }
 
 #[cfg(test)]
@@ -258,6 +301,24 @@ mod tests {
         for ignored in ["MemoryMax=50%", "MemoryMax=infinity", "MemoryMax=1G\nMemoryMax=", "CPUWeight=idle"] {
             assert!(parse(ignored, "").unwrap().is_none(), "{ignored}");
         }
+    }
+
+    #[test]
+    fn limits_are_read_as_by_systemd_and_podman() {
+        for (lines, bytes) in [
+            ("MemoryMax=1G 512M", 3 << 29),
+            ("MemoryMax=1G512M 4096B", (3 << 29) + 4096),
+            ("MemoryMax=1G\nMemoryMax=2g", 1 << 30),
+            ("MemoryMax=1G\nMemoryMax=512M 1G", 1 << 30),
+            ("MemoryMax=1G\nMemoryMax=infinity", 0),
+            ("MemoryMax=4G\n[Container]\nMemory=2g", 2 << 30),
+            ("[Container]\nPodmanArgs=-m 512MiB", 512 << 20),
+            ("[Container]\nMemory=1g\nPodmanArgs=--memory=1.5gb", 3 << 29),
+        ] {
+            assert_eq!(parse(lines, "").unwrap().claim.memory_bytes, bytes, "{lines}");
+        }
+        assert_eq!(parse("CPUWeight=400", "").unwrap().claim.cpu_millis, 4000);
+        assert!(parse("CPUWeight=10000", "").unwrap().is_none());
     }
 
     #[test]

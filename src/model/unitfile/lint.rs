@@ -1,7 +1,11 @@
 //! Checks that apply only to newly submitted unit files. Stored units are exempt, so that a stricter release keeps them working.
 
+use std::collections::BTreeSet;
+
 use super::start_check;
 use super::{UnitFileEntry, UnitFileError};
+use crate::ids::UNIT_SUFFIXES;
+use crate::model::nearest::most_similar_word;
 use crate::model::options::credentials::CredentialOptions;
 use crate::model::options::{self, MUSTER_SECTION, UnitOptions};
 use crate::model::records::job;
@@ -37,16 +41,36 @@ pub fn check_unit_file(text: &str) -> Result<(), UnitFileError> {
 
 /// Returns warnings about values that are accepted only for compatibility with fleet.
 pub fn compatibility_warnings(text: &str) -> Vec<String> {
-    let is_misread = |entry: &&UnitFileEntry| {
+    let entries = unitfile::parse(text).unwrap_or_default();
+    let (mut warnings, mut seen) = (Vec::new(), BTreeSet::new());
+    for entry in entries.iter().filter(|entry| &*entry.section == FLEET_SECTION) {
+        let Some(option) = options::canonical_fleet_option(&entry.key) else { continue };
         let value = entry.value.trim_matches('"');
-        // Unlike systemd, fleet reads "y" as false.
-        &*entry.section == FLEET_SECTION
-            && entry.key == "Global"
-            && (unitfile::parse_bool(value).is_none() || value.eq_ignore_ascii_case("y"))
-    };
-    let warning =
-        |entry: &UnitFileEntry| entry.error("treated as false; write true or false".into()).to_string();
-    unitfile::parse(text).unwrap_or_default().iter().filter(is_misread).map(warning).collect()
+        let is_repeated = seen.contains(option);
+        seen.extend((!value.is_empty()).then_some(option));
+        let problem = match option {
+            // Unlike systemd, fleet reads "y" as false.
+            "Global" if unitfile::parse_bool(value).is_none() || value.eq_ignore_ascii_case("y") => {
+                "treated as false; write true or false".into()
+            }
+            "Global" => continue,
+            "MachineID" if is_repeated => "has no effect, because the first MachineID= applies".into(),
+            _ if is_repeated && value.is_empty() => "does not cancel earlier lines; remove those".into(),
+            "Conflicts" | "Replaces" => match value.split([' ', ',']).find_map(correct_unit_type) {
+                Some(meant) => format!("unknown unit type: did you mean {meant}?"),
+                None => continue,
+            },
+            _ => continue,
+        };
+        warnings.push(entry.error(problem).to_string());
+    }
+    warnings
+}
+
+fn correct_unit_type(pattern: &str) -> Option<String> {
+    let (stem, kind) = pattern.rsplit_once('.').filter(|(_, kind)| kind.chars().all(char::is_alphabetic))?;
+    let kinds = UNIT_SUFFIXES.iter().map(|suffix| &suffix[1..]).chain(["container", "pod"]);
+    most_similar_word(kind, kinds).filter(|meant| *meant != kind).map(|meant| format!("{stem}.{meant}"))
 }
 
 fn suggest_section_name(entry: &UnitFileEntry) -> Option<&'static str> {
@@ -115,6 +139,15 @@ mod tests {
         {
             assert_eq!(check_unit_file(text), Ok(()), "{text}");
         }
+    }
+
+    #[test]
+    fn fleet_lines_without_effect_give_a_warning() {
+        let warnings = |lines: &str| compatibility_warnings(&format!("[X-Fleet]\n{lines}")).concat();
+        assert!(warnings("MachineID=a\nMachineID=b").starts_with("line 3: MachineID=b: has no effect"));
+        assert!(warnings("Conflicts=a*\nConflicts=").contains("does not cancel"));
+        assert!(warnings("Conflicts=a.service, db.servce").contains("did you mean db.service?"));
+        assert_eq!(warnings("MachineID=\nMachineID=a\nConflicts=a.container b.* c"), "");
     }
 
     #[test]

@@ -5,16 +5,18 @@
 
 pub mod attached_files;
 pub mod command_line;
+pub mod drop_ins;
 pub mod lint;
 pub mod passwords;
 pub mod quadlet;
 pub mod reserved_units;
 pub mod secret_versions;
-pub(super) mod sections;
+pub mod sections;
 pub mod socket;
 pub mod specifiers;
 pub mod start_check;
 pub mod trigger;
+pub mod warnings;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -62,7 +62,8 @@ pub(super) async fn admit(
         let passwords = effect.new_file().into_iter().flat_map(|file| password_warnings(&file.text));
         warnings.extend(passwords.map(|warning| format!("{}: {warning}", effect.change.unit)));
         if let Some(file) = effect.new_file() {
-            let found = undelivered_credential_warnings(client, file).await;
+            let mut found = undelivered_credential_warnings(client, file).await;
+            found.extend(unitfile::warnings::setting_warnings(&effect.change.unit, &file.text));
             warnings.extend(found.iter().map(|warning| format!("{}: {warning}", effect.change.unit)));
         }
         require_unscheduled_timer_service(client, effect, effects).await?;

@@ -27,10 +27,19 @@ pub(super) async fn offer_units(
     let arguments = expand_all_braces(arguments)?;
     let abort = append_unprocessed_units(request.words().1, &arguments);
     let prepare = async {
-        let arguments = match request {
+        let mut arguments = match request {
             UnitCommand::Submit => arguments.clone(),
             _ => names::expand_patterns(client, &arguments).await?,
         };
+        for path in source::pod_arguments(&arguments, request) {
+            // Submitting a container leaves its stored pod alone.
+            if request != UnitCommand::Submit
+                || replace
+                || ops::read_record(client, &unit_name(&path)?).await?.is_none()
+            {
+                arguments.push(path);
+            }
+        }
         let units = unit_names(&arguments)?;
         ops::require_not_adopted(client, &units).await?;
         ops::require_allowed_names(&units)?;

@@ -23,9 +23,9 @@ mod wait;
 pub(in crate::cli) use drain::drain;
 pub(in crate::cli) use list::{COLUMNS, row_cells, simple_table as table};
 pub(in crate::cli) use preview::DryRunArgs;
-pub(in crate::cli) use source::read_attached_file;
+pub(in crate::cli) use source::{UnitReader, local_unit_path};
 pub(super) use update_watch::wait_for_states_and_updates;
-pub(in crate::cli) use verify::verify_unit_texts;
+pub(in crate::cli) use verify::{print_reader_warnings, verify_unit_texts};
 pub(super) use wait::DEFAULT_TIMEOUT;
 
 use std::time::Duration;
@@ -43,8 +43,8 @@ use crate::ops::{ChangeRequest, UnitCommand};
 /// Submit, start, stop and inspect units.
 ///
 /// A name without a suffix is a service. A unit is looked up in this order: the store, a local file, a template in the
-/// store, a local template file. A Quadlet file such as web.container is the unit web.service; see `muster help
-/// containers`.
+/// store, a local template file. A Quadlet file such as web.container is the unit web.service, and app.pod is
+/// app-pod.service; see `muster help containers`. Drop-in directories next to a file are stored with it.
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
 pub struct Args {

@@ -64,8 +64,8 @@ pub(super) fn parse_pattern(text: &str) -> Result<UnitPatterns, Failure> {
     // The `.service` suffix is optional, as in unit names.
     let texts = match is_pattern(text) {
         true => {
-            let stem = text.strip_suffix(model::unitfile::quadlet::CONTAINER_SUFFIX).unwrap_or(text);
-            vec![text.to_string(), format!("{stem}.service")]
+            let service = model::unitfile::quadlet::service_name(text);
+            vec![text.to_string(), service.unwrap_or_else(|| format!("{text}.service"))]
         }
         false => vec![unit_name(text)?.to_string()],
     };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
-use super::source;
+use super::source::{self, UnitReader};
 use crate::agent::presence::facts;
 use crate::cli::Failure;
 use crate::cli::arguments::unit_name;
@@ -30,24 +30,33 @@ pub(super) async fn verify_new_files(
     replace: bool,
 ) -> Result<(), Failure> {
     let (mut texts, mut templates) = (Vec::new(), BTreeSet::new());
+    let mut reader = UnitReader::default();
     for argument in arguments {
         let unit = unit_name(argument)?;
         let stored = stored_hash(&unit);
         if stored.is_some() && !replace {
             continue;
         }
-        let mut text = source::read_local_unit(argument, &unit)?;
-        if text.is_none()
+        let mut path = source::local_unit_path(argument, &unit)?;
+        if path.is_none()
             && let Some(template) = unit.template().filter(|template| stored_hash(template).is_none())
             && templates.insert(template.clone())
         {
-            text = source::read_local_template(argument, &template, &unit)?;
+            path = source::sibling_path(argument, &template);
         }
+        let text = source::read_and_parse(&mut reader, path, &unit)?;
         texts.extend(
             text.filter(|text| stored.as_ref() != Some(&text.record.hash)).map(|text| (unit, text.text)),
         );
     }
+    print_reader_warnings(&reader);
     verify_unit_texts(&texts).await
+}
+
+pub(in crate::cli) fn print_reader_warnings(reader: &UnitReader) {
+    for warning in &reader.warnings {
+        errln!("muster: warning: {warning}");
+    }
 }
 
 /// Checks unit files with `systemd-analyze verify` and prints its warnings. Fails if systemd would refuse to load a
@@ -60,6 +69,7 @@ pub(in crate::cli) async fn verify_unit_texts(texts: &[(UnitName, String)]) -> R
     for (unit, text) in texts {
         lint::check_unit_file(text).map_err(|error| Failure::new(format!("{unit}: {error}")))?;
         print_warnings(unit, lint::compatibility_warnings(text));
+        let text = &quadlet::translate_dependencies(text).unwrap_or_else(|| text.clone());
         if let Ok(Some(files)) = QuadletFiles::parse(text) {
             verify_quadlet(unit, &files).await?;
             files_to_analyze.push((unit.clone(), quadlet::to_systemd_analyze_input(text)));

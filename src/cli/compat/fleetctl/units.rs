@@ -11,10 +11,10 @@ use super::wait::{UnitStateWaiter, wait_until_units_active};
 use crate::agent::api::fleet::entity::{self, FleetApiUnit, UnitOption};
 use crate::cli::Failure;
 use crate::cli::arguments::{expand_all_braces, unit_name};
-use crate::cli::commands::unit::{read_attached_file, verify_unit_texts};
+use crate::cli::commands::unit::{UnitReader, local_unit_path, print_reader_warnings, verify_unit_texts};
 use crate::ids::UnitName;
-use crate::model::options::credentials::attach_files;
-use crate::model::unitfile;
+use crate::model::unitfile::quadlet::QuadletFiles;
+use crate::model::unitfile::sections::append_section;
 
 /// Expands braces and pairs each argument with its unit name.
 fn parse_unit_arguments(arguments: &[String]) -> Result<Vec<(String, UnitName)>, Failure> {
@@ -27,15 +27,14 @@ fn parse_unit_arguments(arguments: &[String]) -> Result<Vec<(String, UnitName)>,
 
 /// Parses the unit file at `path` into the list of options that represents it in fleet's API. Returns `None` if `path`
 /// is not a file.
-fn read_unit_file_options(path: &Path) -> Result<Option<Vec<UnitOption>>, Failure> {
-    if !path.is_file() {
-        return Ok(None);
+fn read_unit_file_options(path: &Path, unit: &UnitName) -> Result<Option<Vec<UnitOption>>, Failure> {
+    let mut reader = UnitReader::default();
+    let Some(mut text) = reader.read(path, unit).map_err(Failure::new)? else { return Ok(None) };
+    print_reader_warnings(&reader);
+    // fleet's API keeps no empty section, so a file that has nothing else gets a description.
+    for file in QuadletFiles::parse(&text).ok().flatten().unwrap_or_default().empty_companions() {
+        append_section(&mut text, &format!("{file}/Unit"), &format!("Description={file}\n"));
     }
-    let text = std::fs::read(path)
-        .map_err(|error| error.to_string())
-        .and_then(|bytes| unitfile::decode(&bytes))
-        .and_then(|text| attach_files(text, |name| read_attached_file(path, name)))
-        .map_err(|error| Failure::new(format!("cannot read {}: {error}", path.display())))?;
     Ok(Some(entity::parse_options(&text)))
 }
 
@@ -76,7 +75,10 @@ async fn create_or_replace_unit(
     name: &UnitName,
     replace: bool,
 ) -> Result<(), Failure> {
-    let on_disk = read_unit_file_options(Path::new(argument))?;
+    // Like fleetctl, take only the file that is named, or for an instance with drop-ins its template.
+    let template_path = local_unit_path(argument, name)?
+        .filter(|path| unit_name(&path.to_string_lossy()).is_ok_and(|it| it != *name));
+    let on_disk = read_unit_file_options(template_path.as_deref().unwrap_or(Path::new(argument)), name)?;
     if let Some(existing) = fleet.fetch_unit(name).await? {
         match on_disk.filter(|options| existing.options.as_ref() != Some(options)) {
             Some(options) if replace => {
@@ -98,7 +100,7 @@ async fn create_or_replace_unit(
                 is_stored = true;
                 existing.options
             }
-            None => read_unit_file_options(&Path::new(argument).with_file_name(template.as_str()))?,
+            None => read_unit_file_options(&Path::new(argument).with_file_name(template.as_str()), name)?,
         },
         (None, None) => None,
     };

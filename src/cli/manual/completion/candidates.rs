@@ -77,7 +77,7 @@ fn complete_unit_or_file(word: &OsStr) -> Vec<CompletionCandidate> {
         let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
         path.is_dir()
             || name.parse::<UnitName>().is_ok()
-            || name.ends_with(crate::model::unitfile::quadlet::CONTAINER_SUFFIX)
+            || crate::model::unitfile::quadlet::service_name(name).is_some()
     };
     let files = PathCompleter::any().filter(is_unit).complete(word);
     complete_from_store(word, fetch_unit_names).into_iter().chain(files).collect()

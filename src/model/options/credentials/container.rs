@@ -1,5 +1,6 @@
 //! The settings of `[Container]` that refer to a unit's files and secrets.
 
+use crate::model::unitfile::UnitFileEntry;
 use crate::model::unitfile::attached_files::normalize_path;
 use crate::model::unitfile::quadlet::is_relative_volume_source;
 
@@ -36,22 +37,37 @@ impl<'a> VolumeSetting<'a> {
         Some(Self { source, mount: MountTarget { path, options, ..MountTarget::default() } })
     }
 
-    /// Returns the path of the file in the unit's folder, or `None` if the source is a volume or lies on the machine.
+    /// Returns the path in the unit's folder, or `None` if the source is a volume or lies on the machine.
     pub fn relative_path(&self) -> Result<Option<String>, String> {
         if !is_relative_volume_source(self.source) {
             return Ok(None);
         }
-        let has = |option: &str| self.mount.options.iter().any(|it| it == option);
-        let path = normalize_path(self.source)?;
-        if !has("ro") || has("rw") {
-            return Err(
-                "a relative path cannot be writable, because each machine gets a copy; add the option ro, \
-                        or keep data in a named volume"
-                    .into(),
-            );
+        if self.source.split('/').all(|part| matches!(part, "" | ".")) {
+            return Err("the unit's own folder cannot be mounted; move the files into a subfolder".into());
         }
-        Ok(Some(path))
+        normalize_path(self.source.trim_end_matches('/')).map(Some)
     }
+
+    pub fn has_option(&self, option: &str) -> bool {
+        self.mount.options.iter().any(|it| it == option)
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.has_option("ro") && !self.has_option("rw")
+    }
+
+    /// Returns whether the source is named like `a.json` or `Caddyfile`. If it is missing, it is then no data directory.
+    pub fn has_file_name(&self) -> bool {
+        let name = self.source.rsplit('/').next().unwrap_or_default();
+        let has_extension = name.rsplit_once('.').is_some_and(|(stem, it)| !stem.is_empty() && it != "d");
+        has_extension || name.ends_with("file") || name == ".env"
+    }
+}
+
+/// Returns the paths in the unit's folder that a container's `Volume=` lines name.
+pub fn relative_volume_paths(entries: &[UnitFileEntry]) -> Vec<String> {
+    let volumes = entries.iter().filter(|it| &*it.section == "Container" && it.key == "Volume");
+    volumes.filter_map(|entry| VolumeSetting::parse(&entry.value)?.relative_path().ok()?).collect()
 }
 
 /// Returns the secret's name in a value of podman's `Secret=`, such as `db,type=env`.

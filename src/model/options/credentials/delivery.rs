@@ -5,9 +5,11 @@
 //! | `files/PATH`, `secrets/NAME` | `LoadCredential=` |
 //! | `variables`, `environment/N` | `EnvironmentFile=` of systemd or podman |
 //! | `mounts/N` | one bind mount of the container. Unlike a credential, this copy can be relabelled and chowned |
+//! | `directories/N/PATH` | the bind mount of a directory |
 
 use std::collections::BTreeMap;
 
+use super::container::MountTarget;
 use super::sandbox::SANDBOX_CREDENTIALS_DIR;
 use super::{CredentialOptions, CredentialSource, DIRECTORY_PLACEHOLDER, SecretShape};
 use crate::ids::SecretName;
@@ -15,6 +17,9 @@ use crate::model::unitfile::attached_files;
 use crate::model::unitfile::sections::{append_section, replace_entries};
 
 pub type SecretValues = BTreeMap<SecretName, Vec<u8>>;
+
+/// Parent of the directories that containers mount. Every user of a container must be able to enter those.
+pub const MOUNTED_DIRECTORIES: &str = "directories";
 
 /// A file for the agent to write. It has no `Debug`, because the content may be a secret.
 pub struct DeliveredFile {
@@ -62,6 +67,12 @@ impl CredentialOptions {
             let default_mode = if self.is_script(source) { 0o555 } else { 0o444 };
             add(format!("mounts/{index}"), content(source), mount.mode.unwrap_or(default_mode));
         }
+        for (index, (directory, _)) in self.directory_mounts.iter().enumerate() {
+            for (path, content) in self.files_below(directory) {
+                let mode = if content.starts_with(b"#!") { 0o555 } else { 0o444 };
+                add(format!("{MOUNTED_DIRECTORIES}/{index}/{path}"), content, mode);
+            }
+        }
         let line = |(name, secret): (&String, &SecretName)| {
             let value = String::from_utf8_lossy(&values[secret]);
             // podman takes the rest of the line literally.
@@ -93,20 +104,17 @@ impl CredentialOptions {
             section.push_str(&format!("EnvironmentFile={directory}/variables\n"));
         }
         for (index, (source, mount)) in self.mounts.iter().enumerate() {
-            let mut options = vec!["ro", "Z"];
-            options.extend(
-                mount.options.iter().map(String::as_str).filter(|it| !["ro", "rw", "z", "Z"].contains(it)),
-            );
-            // A bind mount inherits `noexec` from /run.
-            if self.is_script(source) && !options.iter().any(|it| it.ends_with("exec")) {
-                options.push("exec");
-            }
-            container += &format!("Volume={directory}/mounts/{index}:{}:{}\n", mount.path, options.join(","));
+            container += &volume_line(&format!("{directory}/mounts/{index}"), mount, self.is_script(source));
             // The agent has no CAP_CHOWN.
             if (mount.uid, mount.gid) != (0, 0) {
                 service +=
                     &format!("ExecStartPre=chown {}:{} {directory}/mounts/{index}\n", mount.uid, mount.gid);
             }
+        }
+        for (index, (path, mount)) in self.directory_mounts.iter().enumerate() {
+            let has_script = self.files_below(path).any(|(_, content)| content.starts_with(b"#!"));
+            container +=
+                &volume_line(&format!("{directory}/{MOUNTED_DIRECTORIES}/{index}"), mount, has_script);
         }
         for (section, lines) in [("Service", service), ("Container", container)] {
             if !lines.is_empty() {
@@ -119,6 +127,23 @@ impl CredentialOptions {
     fn is_script(&self, source: &CredentialSource) -> bool {
         matches!(source, CredentialSource::File(path) if self.files[path].starts_with(b"#!"))
     }
+
+    fn files_below(&self, directory: &str) -> impl Iterator<Item = (&str, &[u8])> {
+        self.files
+            .iter()
+            .filter_map(move |(path, content)| Some((path.strip_prefix(directory)?, &content[..])))
+    }
+}
+
+fn volume_line(source: &str, mount: &MountTarget, has_script: bool) -> String {
+    let mut options = vec!["ro", "Z"];
+    options
+        .extend(mount.options.iter().map(String::as_str).filter(|it| !["ro", "rw", "z", "Z"].contains(it)));
+    // A bind mount inherits `noexec` from /run.
+    if has_script && !options.iter().any(|it| it.ends_with("exec")) {
+        options.push("exec");
+    }
+    format!("Volume={source}:{}:{}\n", mount.path, options.join(","))
 }
 
 /// Formats an assignment for systemd's `EnvironmentFile=`; see systemd.exec(5).

@@ -14,15 +14,16 @@ mod sandbox;
 mod tests;
 mod warnings;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::SecretName;
 use crate::model::unitfile::attached_files::{AttachedFiles, is_noncharacter};
 use container::MountTarget;
-pub use delivery::{DeliveredFile, SecretValues, environment_file_line};
-pub use parse::attach_files;
+pub use container::relative_volume_paths;
+pub use delivery::{DeliveredFile, MOUNTED_DIRECTORIES, SecretValues, environment_file_line};
+pub use parse::{LocalPath, attach_files};
 pub use warnings::{credential_warnings, podman_secret_names};
 
 /// systemd's limit for all credentials of a unit (systemd.exec(5)).
@@ -66,6 +67,10 @@ pub struct CredentialOptions {
     pub files: AttachedFiles,
     /// The version of each secret. A text that is not stored yet has none.
     pub secrets: BTreeMap<SecretName, Option<u64>>,
+    /// Writable directories of `Volume=`, such as `data`. A podman volume stands in for each.
+    pub data_directories: BTreeSet<String>,
+    /// Files that are mounted read-only, although their `Volume=` lacks the option `ro`.
+    pub implied_read_only: BTreeSet<String>,
     is_container: bool,
     /// Whether some commands can reach the credentials only through a bind mount.
     needs_sandbox_mount: bool,
@@ -73,6 +78,8 @@ pub struct CredentialOptions {
     credentials: BTreeMap<String, CredentialSource>,
     variables: BTreeMap<String, SecretName>,
     mounts: Vec<(CredentialSource, MountTarget)>,
+    /// Read-only directories of `Volume=`, each with a final slash.
+    directory_mounts: Vec<(String, MountTarget)>,
     environment_files: Vec<CredentialSource>,
     /// Replacements for the entries that name a file or secret, by line number.
     rewritten_entries: BTreeMap<usize, String>,

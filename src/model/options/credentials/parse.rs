@@ -1,6 +1,6 @@
 //! Reads a unit's files and secrets from its entries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::container::{
     MountTarget, SECRETS_DIR, SecretTarget, VolumeSetting, parse_podman_secret, podman_secret_name,
@@ -20,39 +20,72 @@ const MAX_TEXT_BYTES: usize = 2 * MAX_CREDENTIAL_BYTES;
 /// Limit for the credentials, variables, mounts and environment files of a unit together.
 const MAX_USES: usize = MAX_CREDENTIAL_BYTES / PAGE_BYTES;
 
-/// Appends the files that a unit file names to its text. `read` returns `None` for a missing file.
+/// What a path in the unit's folder holds.
+pub enum LocalPath {
+    Missing,
+    File(Vec<u8>),
+    /// The paths of all files below the directory, relative to the unit's folder.
+    Directory(Vec<String>),
+}
+
+/// Appends the files that a unit file names to its text.
 ///
 /// # Errors
 /// A file is unreadable or too large. [`CredentialOptions::parse`] reports missing files and invalid lines.
 pub fn attach_files(
     mut text: String,
-    mut read: impl FnMut(&str) -> Result<Option<Vec<u8>>, String>,
+    mut read: impl FnMut(&str) -> Result<LocalPath, String>,
 ) -> Result<String, String> {
     let entries = unitfile::parse(&text).unwrap_or_default();
-    let (Ok(parser), Ok(attached)) = (CredentialParser::run(&entries), attached_files::parse(&entries))
+    let (Ok(parser), Ok(mut attached)) = (CredentialParser::run(&entries), attached_files::parse(&entries))
     else {
         return Ok(text);
     };
-    for (path, entry) in parser.paths {
+    let mut pending: Vec<_> = parser.paths.into_iter().chain(parser.data_directories).rev().collect();
+    while let Some((path, entry)) = pending.pop() {
         let refuse = |problem: String| entry.error(problem).to_string();
-        let Some(content) = read(&path).map_err(refuse)? else { continue };
-        match attached.get(&path) {
-            None => attached_files::append(&mut text, &path, &content),
-            Some(section) if *section == content => {}
-            Some(_) => {
-                return Err(refuse(format!(
-                    "{path} differs from its copy in the unit file; remove one of them"
-                )));
+        let content = match read(&path).map_err(refuse)? {
+            LocalPath::Missing => continue,
+            LocalPath::File(content) => content,
+            LocalPath::Directory(files) => {
+                check_directory(entry, &path, &files).map_err(refuse)?;
+                pending.extend(files.into_iter().rev().map(|file| (file, entry)));
+                continue;
             }
+        };
+        if !attached.contains_key(&path) {
+            attached_files::append(&mut text, &path, &content);
+            attached.insert(path, content);
+        } else if attached[&path] != content {
+            return Err(refuse(format!("{path} differs from its copy in the unit file; remove one of them")));
         }
         if text.len() > MAX_TEXT_BYTES {
             return Err(refuse(format!(
-                "the unit's text with its files exceeds {} MiB",
+                "the unit's text with its files exceeds {} MiB; use an image, or an absolute path on the machines",
                 MAX_TEXT_BYTES >> 20
             )));
         }
     }
     Ok(text)
+}
+
+/// Checks that `entry` can name the directory `path`, which holds `files`.
+fn check_directory(entry: &UnitFileEntry, path: &str, files: &[String]) -> Result<(), String> {
+    let volume = VolumeSetting::parse(&entry.value).filter(|_| entry.key == "Volume");
+    let volume = volume.ok_or(format!("{path} is a directory; name each file on a line of its own"))?;
+    match (volume.is_read_only(), files.is_empty()) {
+        (true, true) => {
+            Err(format!("{path} is empty; add its files, or use an absolute path on the machines"))
+        }
+        (false, false) => Err(format!(
+            "{path} holds files and cannot be writable, because each machine gets a copy; add the option ro, or \
+             keep data in a named volume"
+        )),
+        (false, true) if volume.has_file_name() => Err(format!("{path} is a directory; write ./{path}/")),
+        _ => files
+            .iter()
+            .try_for_each(|file| normalize_path(file).map(drop).map_err(|it| format!("{file}: {it}"))),
+    }
 }
 
 impl CredentialOptions {
@@ -69,13 +102,19 @@ impl CredentialOptions {
     }
 
     fn from_entries(entries: &[UnitFileEntry]) -> Result<Self, UnitFileError> {
-        let CredentialParser { mut options, paths, .. } = CredentialParser::run(entries)?;
+        let CredentialParser { mut options, paths, data_directories, .. } = CredentialParser::run(entries)?;
+        options.data_directories = data_directories.into_keys().collect();
         let (mut attached, versions) = (attached_files::parse(entries)?, secret_versions::parse(entries)?);
         for (name, version) in &mut options.secrets {
             *version = versions.get(name).copied();
         }
         for (path, entry) in paths {
-            let missing = || entry.error(format!("{path} was not found; put it next to the unit file"));
+            let missing = || {
+                entry.error(format!(
+                    "{path} was not found; put it next to the unit file{}",
+                    if entry.key == "File" { "" } else { ", or use an absolute path on the machines" }
+                ))
+            };
             let content = attached.remove(&path).ok_or_else(missing)?;
             if options.environment_files.contains(&CredentialSource::File(path.clone())) {
                 check_environment_file(&content).map_err(|problem| entry.error(problem))?;
@@ -107,14 +146,25 @@ struct CredentialParser<'a> {
     options: CredentialOptions,
     /// The first entry that names each file.
     paths: BTreeMap<String, &'a UnitFileEntry>,
+    data_directories: BTreeMap<String, &'a UnitFileEntry>,
+    /// Paths of the files that the text carries.
+    attached: BTreeSet<&'a str>,
     /// The files and secrets that a setting of `[Container]` uses.
     used_by_container: Vec<CredentialSource>,
 }
 
 impl<'a> CredentialParser<'a> {
     fn run(entries: &'a [UnitFileEntry]) -> Result<Self, UnitFileError> {
-        let options = CredentialOptions { is_container: quadlet::is_quadlet(entries), ..Default::default() };
-        let mut parser = Self { entries, options, paths: BTreeMap::new(), used_by_container: Vec::new() };
+        let options =
+            CredentialOptions { is_container: quadlet::is_container(entries), ..Default::default() };
+        let mut parser = Self {
+            entries,
+            options,
+            paths: BTreeMap::new(),
+            data_directories: BTreeMap::new(),
+            attached: entries.iter().filter_map(|it| attached_files::section_path(&it.section)).collect(),
+            used_by_container: Vec::new(),
+        };
         parser.read_all("X-Muster", "File", Self::read_credentials)?;
         parser.read_all("X-Muster", "Secret", Self::read_credentials)?;
         parser.read_all("X-Muster", "SecretEnvironment", Self::read_variables)?;
@@ -145,8 +195,11 @@ impl<'a> CredentialParser<'a> {
     ) -> Result<(), UnitFileError> {
         for entry in effective_entries(self.entries, section, key) {
             read(self, entry).map_err(|problem| entry.error(problem))?;
-            let CredentialOptions { credentials, variables, mounts, environment_files, .. } = &self.options;
-            if credentials.len() + variables.len() + mounts.len() + environment_files.len() > MAX_USES {
+            let CredentialOptions {
+                credentials, variables, mounts, environment_files, directory_mounts, ..
+            } = &self.options;
+            let mounts = mounts.len() + directory_mounts.len();
+            if credentials.len() + variables.len() + mounts + environment_files.len() > MAX_USES {
                 return Err(entry.error(format!("a unit can name at most {MAX_USES} files and secrets")));
             }
         }
@@ -213,13 +266,55 @@ impl<'a> CredentialParser<'a> {
 
     fn read_volume(&mut self, entry: &'a UnitFileEntry) -> Result<(), String> {
         let Some(volume) = VolumeSetting::parse(&entry.value) else { return Ok(()) };
-        let file = volume.relative_path()?.map(|path| self.add_file(path, entry));
-        if let Some(source) = file.or_else(|| self.credential_at(volume.source)) {
+        let source = match volume.relative_path()? {
+            None => self.credential_at(volume.source),
+            Some(path) => self.read_relative_volume(path, &volume, entry)?,
+        };
+        if let Some(source) = source {
             self.used_by_container.push(source.clone());
             self.options.mounts.push((source, volume.mount));
             self.rewrite(entry, &[]);
         }
         Ok(())
+    }
+
+    /// Records the directory that `Volume=` names, or returns its file.
+    fn read_relative_volume(
+        &mut self,
+        path: String,
+        volume: &VolumeSetting<'_>,
+        entry: &'a UnitFileEntry,
+    ) -> Result<Option<CredentialSource>, String> {
+        let (prefix, is_attached) = (format!("{path}/"), self.attached.contains(path.as_str()));
+        let files: Vec<&str> = self.attached.iter().copied().filter(|it| it.starts_with(&prefix)).collect();
+        if volume.is_read_only() && !is_attached && !files.is_empty() {
+            for file in files {
+                self.add_file(normalize_path(file)?, entry);
+            }
+            self.options.directory_mounts.push((prefix, volume.mount.clone()));
+            self.rewrite(entry, &[]);
+            return Ok(None);
+        }
+        if !volume.is_read_only() && !is_attached && !volume.has_file_name() {
+            let is_nested =
+                |other: &&String| other.starts_with(&prefix) || path.starts_with(&format!("{other}/"));
+            if let Some(other) = self.data_directories.keys().find(is_nested) {
+                return Err(format!(
+                    "overlaps ./{other}; use named volumes, or absolute paths on the machines"
+                ));
+            }
+            self.data_directories.insert(path, entry);
+            return Ok(None);
+        }
+        if volume.has_option("rw") {
+            return Err(
+                "a file cannot be writable, because each machine gets a copy; replace rw with ro, or keep \
+                        data in a named volume"
+                    .into(),
+            );
+        }
+        self.options.implied_read_only.extend((!volume.is_read_only()).then(|| path.clone()));
+        Ok(Some(self.add_file(path, entry)))
     }
 
     fn read_podman_secrets(&mut self, entry: &'a UnitFileEntry) -> Result<(), String> {

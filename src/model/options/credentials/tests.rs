@@ -1,9 +1,16 @@
 use super::*;
 use crate::model::fuzz_test;
 
-/// Attaches `content` as each file that `text` names, except `missing`.
+/// Attaches `content` as each file that `text` names, except those that are missing or directories.
 fn with_files(text: &str, content: &[u8]) -> Result<(String, CredentialOptions), String> {
-    let text = attach_files(text.into(), |path| Ok((path != "missing").then(|| content.into())))?;
+    let text = attach_files(text.into(), |path| {
+        Ok(match path {
+            "missing" | "missing.json" => LocalPath::Missing,
+            "empty" => LocalPath::Directory(Vec::new()),
+            "site" => LocalPath::Directory(vec!["site/a".into(), "site/css/b".into()]),
+            _ => LocalPath::File(content.into()),
+        })
+    })?;
     let options = CredentialOptions::of_unit_file(&text).map_err(|error| error.to_string())?;
     Ok((text, options))
 }
@@ -66,6 +73,17 @@ fn container_mounts_private_copies_and_keeps_podmans_secrets() {
 }
 
 #[test]
+fn read_only_directory_travels_and_writable_one_holds_data() {
+    let lines = "[Container]\nVolume=./site/:/www:ro\nVolume=./empty:/a\nVolume=./missing:/b:Z\n";
+    let (text, options) = with_files(lines, b"x").unwrap();
+    assert_eq!(with_files(&text, b"x").unwrap().0, text);
+    assert_eq!(Vec::from_iter(&options.data_directories), ["empty", "missing"]);
+    assert!(options.rewrite_unit_file(&text, "/D").ends_with("Volume=/D/directories/0:/www:ro,Z\n"));
+    let delivered = options.delivered_files(&SecretValues::new()).unwrap();
+    assert!(delivered.iter().any(|it| it.path == "directories/0/css/b" && it.mode == 0o444));
+}
+
+#[test]
 fn refusal_names_the_cause() {
     for (lines, expected) in [
         ("File=../a", "leaves the unit's folder"),
@@ -83,7 +101,13 @@ fn refusal_names_the_cause() {
         ("Secret=a\n[Service]\nLoadCredential=a:/a", "already provides"),
         ("File=a\n[Service]\nEnvironmentFile=a", "%d/a"),
         ("Secret=a\n[Container]\nSecret=a,mode=9", "invalid option"),
-        ("[Container]\nVolume=./a:/a", "cannot be writable"),
+        ("[Container]\nVolume=./a:/a:rw", "cannot be writable"),
+        ("[Container]\nVolume=./site:/a", "cannot be writable"),
+        ("[Container]\nVolume=./empty:/a:ro", "is empty"),
+        ("[Container]\nVolume=./missing.json:/a", "was not found"),
+        ("[Container]\nVolume=./missing:/a\nVolume=./missing/b:/b", "overlaps ./missing"),
+        ("[Container]\nVolume=./s:/a:ro\n[X-Muster-File s/../../a]\nLine=\"\"", "leaves the unit's folder"),
+        ("File=site", "is a directory"),
         ("[Container]\nVolume=a/../../b:/a:ro", "leaves the unit's folder"),
         ("[Container]\nEnvironmentFile=\"/a\" ../b", "leaves the unit's folder"),
         ("[X-Muster-File ../a]\nLine=\"\"", "no line names"),

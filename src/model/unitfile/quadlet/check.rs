@@ -1,15 +1,20 @@
 //! Refuses Quadlet files that cannot work as cluster units. Podman's generator checks the keys themselves, because they
 //! depend on its version.
 
+use std::collections::BTreeSet;
+
+use super::adapt::is_ignored_companion_setting;
 use super::bundle::{
-    MAX_COMPANION_FILES, QuadletFiles, is_companion_file, is_safe_file_name, main_section,
-    referenced_resource_name,
+    MAX_COMPANION_FILES, QuadletFiles, is_companion_file, is_relative_volume_source, is_safe_file_name,
+    main_section, name_setting, referenced_resource_name,
 };
 use super::service::{DEPENDENCY_KEYS, ENVIRONMENT_KEYS};
 use crate::ids::UnitName;
 use crate::model::options::MUSTER_SECTION;
 use crate::model::records::job::schedule_entries;
 use crate::model::unitfile::{self, UnitFileEntry};
+
+const CLUSTER_SECTIONS: [&str; 2] = ["X-Fleet", MUSTER_SECTION];
 
 const RELATIVE_PATH_ERROR: &str = "only Volume= and EnvironmentFile= take a relative path; use an absolute path on the machines, \
     or %d/NAME with File=NAME in [X-Muster]";
@@ -20,21 +25,23 @@ const RELATIVE_PATH_ERROR: &str = "only Volume= and EnvironmentFile= take a rela
 /// Returns the first problem, with its file name or line number.
 pub fn check(unit: &UnitName, text: &str) -> Result<(), String> {
     let Some(files) = QuadletFiles::parse(text).map_err(|error| error.to_string())? else { return Ok(()) };
-    if unit.suffix() != "service" {
-        return Err("[Container] is allowed only in a .container file".into());
-    }
+    check_main_section(unit, &files)?;
     if files.companions.len() > MAX_COMPANION_FILES {
         return Err(format!("names more than {MAX_COMPANION_FILES} .volume, .network and .image files"));
-    }
-    let is_set = |key| super::last_value(&files.container, "Container", key).is_some();
-    if is_set("Image") == is_set("Rootfs") {
-        return Err("[Container] needs either Image= or Rootfs=".into());
     }
     let stops_on_partition = match super::last_value(&files.container, MUSTER_SECTION, "OnPartition") {
         Some(policy) => policy == "stop",
         None => !schedule_entries(&files.container).is_empty(),
     };
-    for (file, entry) in files.entries() {
+    if stops_on_partition && files.is_pod() {
+        return Err(
+            "OnPartition=stop and Schedule= do not apply to a pod; set them in its .container files".into()
+        );
+    }
+    let is_used = |(file, entry): &(Option<&str>, &UnitFileEntry)| {
+        file.is_none() || !is_ignored_companion_setting(entry)
+    };
+    for (file, entry) in files.entries().filter(is_used) {
         let place = file.map_or_else(|| format!("line {}", entry.line), Into::into);
         if has_registry_password(entry) {
             // Leave the value out of the message, because it contains a password.
@@ -51,9 +58,31 @@ pub fn check(unit: &UnitName, text: &str) -> Result<(), String> {
             return Err(format!("{place}: {}={}: {problem}", entry.key, entry.value));
         }
     }
-    match files.companions.keys().find(|name| !files.references().any(|used| used == *name)) {
-        Some(unused) => Err(format!("the container does not use {unused}; remove its sections")),
+    let used: BTreeSet<String> = files.references().collect();
+    let mut bundled = files.companions.keys().chain(files.joined_units.keys());
+    match bundled.find(|name| !used.contains(*name) || !is_safe_file_name(name)) {
+        Some(unused) => Err(format!("the unit does not use {unused}; remove its sections")),
         None => Ok(()),
+    }
+}
+
+fn check_main_section(unit: &UnitName, files: &QuadletFiles) -> Result<(), &'static str> {
+    let is_set = |key| super::last_value(&files.container, "Container", key).is_some();
+    if files.container.iter().any(|entry| &*entry.section == "Pod") {
+        return match super::pod_file_name(unit).filter(|_| files.is_pod()) {
+            None => Err("[Pod] is allowed only in a .pod file, and without [Container]"),
+            Some(file) if !is_safe_file_name(&file) => {
+                Err("a pod cannot be a template; name the file with only letters, digits and -_.")
+            }
+            Some(_) => Ok(()),
+        };
+    }
+    if unit.suffix() != "service" {
+        Err("[Container] is allowed only in a .container file")
+    } else if is_set("Image") == is_set("Rootfs") {
+        Err("[Container] needs either Image= or Rootfs=")
+    } else {
+        Ok(())
     }
 }
 
@@ -72,21 +101,33 @@ fn has_flag(entry: &UnitFileEntry, flag: &str) -> bool {
 }
 
 fn file_reference_error(files: &QuadletFiles, entry: &UnitFileEntry) -> Option<String> {
-    let source = referenced_resource_name(entry)?;
+    let source = referenced_resource_name(entry).filter(|source| !source.is_empty())?;
     let kind = source.rsplit_once('.').map_or("", |(_, suffix)| suffix);
+    let is_joined = match (&*entry.section, entry.key.as_str()) {
+        (_, "Pod") if kind != "pod" => {
+            return Some("expected the name of a .pod file, such as app.pod".into());
+        }
+        (_, "Pod") => true,
+        ("Container", "Network") => kind == "container" && !entry.value.contains(':'),
+        _ => false,
+    };
     if source.starts_with('.') {
         Some(RELATIVE_PATH_ERROR.into())
-    } else if matches!(kind, "artifact" | "build" | "container") {
-        Some(format!("a container can name .volume, .network and .image files, but not .{kind} files"))
-    } else if !is_companion_file(source) {
+    } else if kind == "build" {
+        Some(".build files are not supported; push the image to a registry and name it in Image=".into())
+    } else if matches!(kind, "artifact" | "container") && !is_joined {
+        Some(format!("a .{kind} file is not supported here; name a .volume, .network or .image file"))
+    } else if !is_companion_file(source) && !is_joined {
         None
     } else if !is_safe_file_name(source) {
         Some("the file name may contain only letters, digits and -_.".into())
-    } else if !files.companions.contains_key(source) {
-        let section = main_section(source)?;
-        Some(format!(
-            "{source} was not found; put it next to the .container file, or add a section [{source}/{section}]"
-        ))
+    } else if !files.contains(source) {
+        let (section, key) = name_setting(source);
+        let section = match main_section(source) {
+            Some(section) => format!("[{source}/{section}]"),
+            None => format!("[{source}/{section}] with its {key}="),
+        };
+        Some(format!("{source} was not found; put it next to this file, or add a section {section}"))
     } else {
         None
     }
@@ -99,9 +140,9 @@ fn unsupported_setting_error(
 ) -> Option<&'static str> {
     let value = entry.value.as_str();
     if unitfile::has_line_continuation(value) {
-        return Some("white space follows the backslash at the end of the line");
+        return Some("white space follows the backslash at the end of the line; remove it");
     }
-    if value.is_empty() || !matches!(&*entry.section, "Container" | "Image" | "Network" | "Volume") {
+    if value.is_empty() || !matches!(&*entry.section, "Container" | "Image" | "Network" | "Pod" | "Volume") {
         return None;
     }
     let is_relative = |path: &str| !path.trim_start_matches(['"', '\'']).starts_with(['/', '%']);
@@ -111,10 +152,13 @@ fn unsupported_setting_error(
         _ => false,
     };
     match entry.key.as_str() {
-        "ServiceName" => Some("the service is always named after the file; rename the file instead"),
-        "Pod" => Some("pods are not supported; use MachineOf= and a shared .network file"),
-        "NetworkDeleteOnStop" if unitfile::parse_bool(value) == Some(true) => {
-            Some("not supported, because other containers on the machine may use the network")
+        "ServiceName" if value.trim_matches('"') != unit.stem() => {
+            Some("the service is always named after the file; remove this line, or rename the file")
+        }
+        "Volume"
+            if &*entry.section == "Pod" && value.split(':').next().is_some_and(is_relative_volume_source) =>
+        {
+            Some("a pod takes no relative path; move the line to the .container files, or use a named volume")
         }
         "ContainerName"
             if unit.instance().is_some() && !["%i", "%n", "%N"].iter().any(|it| value.contains(it)) =>
@@ -139,11 +183,15 @@ fn companion_setting_error(file: &str, entry: &UnitFileEntry) -> Option<String> 
         "Install" | "Quadlet" => true,
         "Unit" => matches!(key, "Description" | "Documentation") || DEPENDENCY_KEYS.contains(&key),
         "Service" => ENVIRONMENT_KEYS.contains(&key),
-        section => main_section(file) == Some(section),
+        section => {
+            main_section(file) == Some(section)
+                || section.starts_with("X-") && !CLUSTER_SECTIONS.contains(&section)
+        }
     };
     (!is_supported).then(|| {
         format!(
-            "not supported in [{}] of this file, which runs as part of the container's service",
+            "not supported in [{}] of this file, which runs as part of the container's service; move the line \
+             to the .container or .pod file",
             entry.section
         )
     })
@@ -162,6 +210,8 @@ mod tests {
         for lines in [
             "ContainerName=web-%i\nNetwork=host\nVolume=/srv/a:/a\nVolume=named:/b\nVolume=/c\nCgroupsMode=enabled",
             "CgroupsMode=enabled\n[X-Muster]\nSchedule=daily\nOnPartition=keep",
+            "Pod=a.pod\nServiceName=web@\n[a.pod/Pod]\nPodName=a",
+            "Network=n.network\n[n.network/Network]\nNetworkDeleteOnStop=true\n[n.network/Unit]\nPartOf=a.target",
             "EnvironmentFile=/etc/a %d/b\nEnvironmentFile=\"/etc/a b\"\nSeccompProfile=unconfined",
             "Volume=d.volume:/d\n[d.volume/Volume]\n[d.volume/Unit]\nDescription=d\nAfter=srv.mount",
             "Image=a.image\n[a.image/Image]\nImage=a\nAuthFile=%d/a\n[a.image/Service]\nLoadCredential=a:/a",
@@ -178,9 +228,12 @@ mod tests {
             ("Mount=type=bind,source=../a,dst=/a", "relative path"),
             ("Volume=d.volume:/d", "d.volume was not found"),
             ("Volume=d@.volume:/d", "only letters"),
-            ("Network=db.container", "not .container files"),
-            ("Image=a.build", "not .build files"),
-            ("Pod=a.pod", "pods are not supported"),
+            ("Network=db.container", "add a section [db.container/Container] with its ContainerName="),
+            ("Image=a.build", "push the image to a registry"),
+            ("Pod=a.pod", "a.pod was not found"),
+            ("Pod=a", "the name of a .pod file"),
+            ("[Pod]\nPodName=a", "only in a .pod file"),
+            ("[Unit]\nWants=../d.volume\n[a.pod/Pod]\nPodName=a", "does not use a.pod"),
             ("Rootfs=/a", "either Image= or Rootfs="),
             ("Exec=a \\ ", "backslash"),
             ("[d.volume/Volume]", "does not use d.volume"),
@@ -192,6 +245,22 @@ mod tests {
             assert!(error.contains(expected), "{lines}: {error}");
         }
         assert!(check(&"a.timer".parse().unwrap(), "[Container]\nImage=a").is_err());
+    }
+
+    #[test]
+    fn pod_is_refused_if_it_cannot_work() {
+        let check_pod =
+            |unit: &str, lines| check(&unit.parse().unwrap(), &format!("[Pod]\nPodName=a\n{lines}"));
+        assert_eq!(check_pod("a-pod.service", "Network=n.network\n[n.network/Network]"), Ok(()));
+        for (unit, lines, expected) in [
+            ("a.service", "", "only in a .pod file"),
+            ("a@-pod.service", "", "cannot be a template"),
+            ("a-pod.service", "Volume=./a:/a", "no relative path"),
+            ("a-pod.service", "Volume=d.volume:/a", "d.volume was not found"),
+            ("a-pod.service", "[X-Muster]\nOnPartition=stop", "set them in its .container files"),
+        ] {
+            assert!(check_pod(unit, lines).unwrap_err().contains(expected), "{unit} {lines}");
+        }
     }
 
     #[test]

@@ -1,89 +1,168 @@
 //! Reads and validates the unit files in a folder.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::cli::Failure;
 use crate::cli::arguments::unit_name;
-use crate::cli::commands::unit::{combine_failures, source};
+use crate::cli::commands::unit::{UnitReader, combine_failures, print_reader_warnings, source};
 use crate::ids::UNIT_SUFFIXES;
 use crate::model::nearest::most_similar_word;
 use crate::model::options::credentials::CredentialOptions;
-use crate::model::unitfile::quadlet;
 use crate::ops::folder::{FolderFile, UnitFolder};
 
 const MAX_FOLDER_ENTRIES: usize = 10_000;
 
-/// Extensions of the Quadlet files that define a unit. `read_local_unit` rejects those that Muster does not support.
+/// Extensions of the Quadlet files that define a unit. Those that Muster does not support are rejected later.
 const QUADLET_UNIT_TYPES: [&str; 4] = ["container", "pod", "kube", "build"];
 
 /// Common file extensions that resemble a unit type. They are not reported as misspelled unit types.
 const KNOWN_NON_UNIT_EXTENSIONS: [&str; 5] = ["patch", "swp", "conf", "sock", "tar"];
 
+const UNUSED_DROP_INS_ERROR: &str = "these drop-ins belong to no unit file next to them; rename or remove the directory. \
+    An instance needs a link, such as web@a.service to web@.service";
+
 #[derive(Debug, PartialEq, Eq)]
 enum FolderEntryKind {
     Unit,
+    /// A directory such as `web.service.d`.
+    DropIns,
     /// A hidden file or an editor's backup.
     Ignored,
     Skipped,
 }
 
-/// Reads the unit files directly in `directory`.
+/// The state of reading one folder.
+struct FolderReader<'a> {
+    root: &'a Path,
+    is_recursive: bool,
+    reader: UnitReader,
+    folder: UnitFolder,
+    /// Errors by path relative to the root.
+    failures: Vec<(String, Failure)>,
+    drop_in_directories: Vec<String>,
+    entry_count: usize,
+}
+
+/// Reads the unit files in `root`, and the pods that they name in its subfolders. If `is_recursive` is set, reads all
+/// units in the subfolders.
 ///
 /// # Errors
 /// The folder has no unit file, or a file is invalid. The message names every invalid file.
-pub(super) fn read_folder(directory: &Path) -> Result<UnitFolder, Failure> {
-    let mut folder = UnitFolder { files: BTreeMap::new(), skipped: Vec::new() };
-    let mut failures = Vec::new();
-    for name in entry_names(directory)? {
-        let path = directory.join(&name);
-        if let Err(failure) = add_entry(&mut folder, &path, name.clone()) {
-            failures.push((name, failure_with_path(&path, &failure.message)));
+pub(super) fn read_folder(root: &Path, is_recursive: bool) -> Result<UnitFolder, Failure> {
+    let canonical_root = root.canonicalize().map_err(|error| read_error(root, &error))?;
+    let mut state = FolderReader {
+        root,
+        is_recursive,
+        reader: UnitReader::for_folder(canonical_root.clone()),
+        folder: UnitFolder { files: BTreeMap::new(), skipped: Vec::new() },
+        failures: Vec::new(),
+        drop_in_directories: Vec::new(),
+        entry_count: 0,
+    };
+    state.read_directory("")?;
+    let relative =
+        |path: &PathBuf| Some(path.strip_prefix(&canonical_root).ok()?.to_string_lossy().into_owned());
+    let pods: Vec<String> = state.reader.pods.iter().filter_map(relative).collect();
+    for pod in pods.iter().filter(|pod| !is_recursive && pod.contains('/')) {
+        if let Err(failure) = state.add_unit(pod) {
+            state.fail(pod, &failure.message);
         }
     }
-    // A file that a unit names is data, even if its name resembles a misspelled unit type.
-    let attached = attached_entry_names(&folder);
-    failures.retain(|(name, _)| !attached.contains(name) || classify_entry(name, false).is_ok());
-    combine_failures(failures.into_iter().map(|(_, failure)| failure).collect())?;
-    folder.skipped.retain(|name| !attached.contains(name));
-    let UnitFolder { files, skipped } = &mut folder;
-    let is_bundled = |name: &str| files.values().any(|file| file.parsed.text.contains(&format!("[{name}/")));
-    skipped.retain(|name| !(quadlet::is_companion_file(name) && is_bundled(name)));
-    if folder.files.is_empty() {
-        return Err(Failure::new(format!(
-            "{} has no unit files; subfolders are not read",
-            directory.display()
-        )));
+    let mut used: BTreeSet<String> =
+        state.reader.used_paths.iter().filter_map(relative).chain(pods).collect();
+    // An invalid unit may not have been read far enough to use its drop-ins.
+    if state.failures.is_empty() {
+        for name in std::mem::take(&mut state.drop_in_directories).iter().filter(|name| !used.contains(*name))
+        {
+            state.fail(name, UNUSED_DROP_INS_ERROR);
+        }
     }
+    let FolderReader { mut folder, mut failures, reader, .. } = state;
+    used.extend(attached_paths(&folder, root));
+    // A file that a unit names is data, even if its name resembles a misspelled unit type.
+    failures.retain(|(name, _)| !used.contains(name) || classify_entry(name, false).is_ok());
+    combine_failures(failures.into_iter().map(|(_, failure)| failure).collect())?;
+    folder.skipped.retain(|name| {
+        !used.iter().any(|path| Path::new(path).starts_with(name)) || has_units(&root.join(name), &used, root)
+    });
+    if folder.files.is_empty() {
+        let hint = if is_recursive { "" } else { "; use --recursive to read its subfolders" };
+        return Err(Failure::new(format!("{} has no unit files{hint}", root.display())));
+    }
+    print_reader_warnings(&reader);
     Ok(folder)
 }
 
-/// Returns the entries of the folder that travel with its units. The name of a subfolder ends in a slash.
-fn attached_entry_names(folder: &UnitFolder) -> BTreeSet<String> {
-    let options =
-        folder.files.values().filter_map(|file| CredentialOptions::of_unit_file(&file.parsed.text).ok());
-    let paths = options.flat_map(|options| options.files.into_keys());
-    paths.filter_map(|path| path.split_inclusive('/').next().map(String::from)).collect()
+impl FolderReader<'_> {
+    /// Reads the subfolder `prefix`, which is empty or ends in a slash.
+    fn read_directory(&mut self, prefix: &str) -> Result<(), Failure> {
+        let names = entry_names(&self.root.join(prefix))?;
+        self.entry_count += names.len();
+        if self.entry_count > MAX_FOLDER_ENTRIES {
+            let root = self.root.display();
+            return Err(Failure::new(format!("{root} has more than {MAX_FOLDER_ENTRIES} entries")));
+        }
+        for name in names {
+            let relative = format!("{prefix}{name}");
+            let path = self.root.join(&relative);
+            // The links in `a.target.wants` and the like repeat units.
+            let is_read = self.is_recursive
+                && !path.is_symlink()
+                && ![".wants", ".requires", ".upholds"].iter().any(|suffix| name.ends_with(suffix));
+            match classify_entry(&name, path.is_dir()) {
+                Ok(FolderEntryKind::Ignored) => {}
+                Ok(FolderEntryKind::DropIns) => self.drop_in_directories.push(relative),
+                Ok(FolderEntryKind::Unit) => {
+                    if let Err(failure) = self.add_unit(&relative) {
+                        self.fail(&relative, &failure.message);
+                    }
+                }
+                Ok(FolderEntryKind::Skipped) if !path.is_dir() => self.folder.skipped.push(relative),
+                Ok(FolderEntryKind::Skipped) if is_read => self.read_directory(&(relative + "/"))?,
+                Ok(FolderEntryKind::Skipped) => self.folder.skipped.push(relative + "/"),
+                Err(problem) if prefix.is_empty() => self.fail(&relative, &problem),
+                Err(_) => self.folder.skipped.push(relative),
+            }
+        }
+        Ok(())
+    }
+
+    fn add_unit(&mut self, relative: &str) -> Result<(), Failure> {
+        let path = self.root.join(relative);
+        let unit = unit_name(&path.to_string_lossy())?;
+        let parsed = source::read_and_parse(&mut self.reader, Some(path.clone()), &unit)?;
+        let parsed = parsed.ok_or_else(|| Failure::new("not a regular file or a link to one"))?;
+        if let Some(other) = self.folder.files.get(&unit) {
+            return Err(Failure::new(format!("{} also defines {unit}; rename one of them", other.path)));
+        }
+        self.folder.files.insert(unit, FolderFile { path: path.to_string_lossy().into_owned(), parsed });
+        Ok(())
+    }
+
+    fn fail(&mut self, relative: &str, message: &str) {
+        self.failures.push((relative.into(), failure_with_path(&self.root.join(relative), message)));
+    }
 }
 
-fn add_entry(folder: &mut UnitFolder, path: &Path, name: String) -> Result<(), Failure> {
-    let is_directory = path.is_dir();
-    match classify_entry(&name, is_directory).map_err(Failure::new)? {
-        FolderEntryKind::Ignored => {}
-        FolderEntryKind::Skipped => folder.skipped.push(if is_directory { name + "/" } else { name }),
-        FolderEntryKind::Unit => {
-            let unit = unit_name(&name)?;
-            let is_file = path.is_file();
-            let path = path.to_string_lossy().into_owned();
-            let parsed = if is_file { source::read_local_unit(&path, &unit)? } else { None };
-            let parsed = parsed.ok_or_else(|| Failure::new("not a regular file or a link to one"))?;
-            if let Some(other) = folder.files.get(&unit) {
-                return Err(Failure::new(format!("{} also defines {unit}", other.path)));
-            }
-            folder.files.insert(unit, FolderFile { path, parsed });
-        }
-    }
-    Ok(())
+/// Returns whether a skipped subfolder directly holds a unit file that is not among the `used` paths below `root`.
+fn has_units(subfolder: &Path, used: &BTreeSet<String>, root: &Path) -> bool {
+    entry_names(subfolder).unwrap_or_default().iter().any(|name| {
+        classify_entry(name, false) == Ok(FolderEntryKind::Unit)
+            && !used.iter().any(|it| root.join(it) == subfolder.join(name))
+    })
+}
+
+/// Returns the files that travel with the folder's units, relative to `root`.
+fn attached_paths(folder: &UnitFolder, root: &Path) -> Vec<String> {
+    let paths = |file: &FolderFile| {
+        let unit_path = Path::new(&file.path).strip_prefix(root).ok()?.to_path_buf();
+        let CredentialOptions { files, data_directories, .. } =
+            CredentialOptions::of_unit_file(&file.parsed.text).ok()?;
+        let names = files.into_keys().chain(data_directories);
+        Some(names.map(move |name| unit_path.with_file_name(name).to_string_lossy().into_owned()))
+    };
+    folder.files.values().filter_map(paths).flatten().collect()
 }
 
 /// Builds a failure whose message starts with the file's full path instead of only its name.
@@ -93,23 +172,23 @@ fn failure_with_path(path: &Path, message: &str) -> Failure {
     Failure::new(if rest.contains(&path) { rest.into() } else { format!("{path}: {rest}") })
 }
 
+fn read_error(directory: &Path, error: &std::io::Error) -> Failure {
+    Failure::new(format!("cannot read the folder {}: {error}", directory.display()))
+}
+
+/// Returns at most one name more than a folder may have.
 fn entry_names(directory: &Path) -> Result<Vec<String>, Failure> {
-    let read_error = |error| Failure::new(format!("cannot read the folder {}: {error}", directory.display()));
-    let entries = std::fs::read_dir(directory).map_err(read_error)?.take(MAX_FOLDER_ENTRIES + 1);
-    let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
-    let mut names = names.collect::<std::io::Result<Vec<String>>>().map_err(read_error)?;
-    if names.len() > MAX_FOLDER_ENTRIES {
-        return Err(Failure::new(format!(
-            "{} has more than {MAX_FOLDER_ENTRIES} entries",
-            directory.display()
-        )));
-    }
+    let entries = std::fs::read_dir(directory).map_err(|error| read_error(directory, &error))?;
+    let names = entries
+        .take(MAX_FOLDER_ENTRIES + 1)
+        .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    let mut names =
+        names.collect::<std::io::Result<Vec<String>>>().map_err(|error| read_error(directory, &error))?;
     names.sort();
     Ok(names)
 }
 
-/// Classifies a directory entry as a unit file, skipped or ignored. Fails for entries that the user probably meant to
-/// apply: drop-in directories and misspelled unit types.
+/// Classifies a directory entry by its name. Fails for a misspelled unit type.
 fn classify_entry(name: &str, is_directory: bool) -> Result<FolderEntryKind, String> {
     let types = || UNIT_SUFFIXES.iter().map(|suffix| &suffix[1..]).chain(QUADLET_UNIT_TYPES);
     let is_unit_file =
@@ -119,10 +198,8 @@ fn classify_entry(name: &str, is_directory: bool) -> Result<FolderEntryKind, Str
     }
     let Some((stem, suffix)) = name.rsplit_once('.') else { return Ok(FolderEntryKind::Skipped) };
     if is_directory {
-        return match suffix == "d" && is_unit_file(stem) {
-            true => Err(format!("drop-ins are not supported; move their lines into {stem}")),
-            false => Ok(FolderEntryKind::Skipped),
-        };
+        let has_drop_ins = suffix == "d" && is_unit_file(stem);
+        return Ok(if has_drop_ins { FolderEntryKind::DropIns } else { FolderEntryKind::Skipped });
     }
     if is_unit_file(name) {
         return Ok(FolderEntryKind::Unit);
@@ -153,10 +230,31 @@ mod tests {
             assert_eq!(classify_entry(name, false), Ok(FolderEntryKind::Skipped), "{name}");
         }
         assert_eq!(classify_entry("old.service", true), Ok(FolderEntryKind::Skipped));
-        assert!(classify_entry("web.service.d", true).unwrap_err().contains("drop-ins"));
+        assert_eq!(classify_entry("web.service.d", true), Ok(FolderEntryKind::DropIns));
         for name in ["web.servce", "web.SERVICE"] {
             assert!(classify_entry(name, false).unwrap_err().contains("web.service"), "{name}");
         }
+    }
+
+    #[test]
+    fn subfolders_give_pods_and_networks_but_other_units_only_on_request() {
+        let directory = source::tests::folder_with(&[
+            ("web.container", "[Container]\nImage=a\nPod=app.pod\n"),
+            ("container.d/a.conf", "[Container]\nLabel=all\n"),
+            ("pods/app.pod", "[Pod]\nNetwork=n.network\n"),
+            ("old/n.network", "[Network]\n"),
+            ("old/db.container", "[Container]\nImage=a\nEnvironmentFile=db.env\n"),
+            ("old/db.env", "A=b\n"),
+            ("old/a.servce", ""),
+        ]);
+        let read = |is_recursive| read_folder(directory.path(), is_recursive).map_err(|it| it.message);
+        let units = |folder: &UnitFolder| Vec::from_iter(folder.files.keys().map(|it| it.stem())).join(" ");
+        let (top, all) = (read(false).unwrap(), read(true).unwrap());
+        assert_eq!([units(&top), top.skipped.join(" ")], ["app-pod web", "old/"]);
+        assert_eq!([units(&all), all.skipped.join(" ")], ["app-pod db web", "old/a.servce"]);
+        assert!(all.files[&"db.service".parse().unwrap()].parsed.text.contains("Label=all"));
+        std::fs::create_dir(directory.path().join("wbe.container.d")).unwrap();
+        assert!(read(false).err().unwrap().contains("wbe.container.d: these drop-ins belong to no unit"));
     }
 
     #[test]
@@ -166,7 +264,7 @@ mod tests {
         let folders: Vec<_> = paths.filter(|path| path.is_dir()).collect();
         assert!(!folders.is_empty());
         for path in folders {
-            let folder = read_folder(&path).unwrap_or_else(|failure| panic!("{}", failure.message));
+            let folder = read_folder(&path, false).unwrap_or_else(|failure| panic!("{}", failure.message));
             for file in folder.files.values() {
                 assert!(
                     crate::model::unitfile::lint::check_unit_file(&file.parsed.text).is_ok(),

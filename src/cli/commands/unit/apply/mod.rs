@@ -23,12 +23,16 @@ use crate::status::update_status::UpdateStatus;
 /// Make the cluster run the unit files in a folder
 ///
 /// Validates all files and prints a plan. Then creates and starts new units, and replaces and restarts changed ones.
-/// Files that a unit names travel with it; other files and subfolders are skipped. See `muster help folders`.
+/// Files that a unit names travel with it; other files are skipped, and so are subfolders without --recursive. See `muster help folders`.
 #[derive(clap::Args, Debug)]
 pub struct Args {
     /// Folder of unit files
     #[arg(value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
     directory: PathBuf,
+
+    /// Also apply the unit files in subfolders
+    #[arg(long, short)]
+    recursive: bool,
 
     /// Destroy units that were applied from this folder and whose files are gone
     #[arg(long)]
@@ -46,7 +50,7 @@ pub struct Args {
 }
 
 pub(in crate::cli) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let folder = read_folder(&args.directory).map_err(append_nothing_changed_note)?;
+    let folder = read_folder(&args.directory, args.recursive).map_err(append_nothing_changed_note)?;
     let client = Client::new(&context.client_settings()?)?;
     block_on(async {
         let (plan, view) = build_plan(&client, args, &folder).await.map_err(append_nothing_changed_note)?;
@@ -103,13 +107,17 @@ async fn build_plan(
     folder: &UnitFolder,
 ) -> Result<(ApplyPlan, ClusterView), Failure> {
     let name = args.name.clone().map_or_else(|| default_folder_name(&args.directory), Ok)?;
+    // With a name of its own, a recursive apply is safe from a `--prune` that lacks `--recursive`.
+    let name = if args.recursive { format!("{name}/**") } else { name };
     let view = ClusterView::load(client).await?;
     let mut plan = plan_folder(client, folder, &name, &view, args.prune).await?;
     if plan.changes().next().is_none() {
         return Ok((plan, view));
     }
-    let paths: Vec<String> = plan.changes().filter_map(|step| step.file.clone()).collect();
-    verify::verify_new_files(&paths, |unit| Some(view.units.get(unit)?.hash.clone()), true).await?;
+    let changed = plan.changes().filter(|step| step.hash != step.stored_hash);
+    let texts = changed
+        .filter_map(|step| Some((step.unit.clone(), folder.files.get(&step.unit)?.parsed.text.clone())));
+    verify::verify_unit_texts(&texts.collect::<Vec<_>>()).await?;
     check_folder_plan(client, &mut plan, folder, &view, change::caller(args.how.force)).await?;
     Ok((plan, view))
 }

@@ -1,0 +1,89 @@
+//! Finds the settings of a new unit file that act differently in a cluster than their author expects.
+
+use super::quadlet::{self, QuadletFiles};
+use super::{UnitFileEntry, parse_bool};
+use crate::ids::UnitName;
+use crate::model::options::credentials::CredentialOptions;
+use crate::model::options::resources;
+use crate::model::unitfile;
+
+pub fn setting_warnings(unit: &UnitName, text: &str) -> Vec<String> {
+    let entries = unitfile::parse(text).unwrap_or_default();
+    let mut warnings: Vec<String> = resources::unclaimed_weight_warning(&entries).into_iter().collect();
+    let Ok(Some(files)) = QuadletFiles::parse(text) else { return warnings };
+    if let Some((key, sign)) =
+        files.entries().find_map(|(_, entry)| Some((&entry.key, rootless_sign(entry)?)))
+    {
+        warnings.push(format!(
+            "{sign} in {key}= suggests rootless podman, but containers run as root here: %h is /root, %U is 0, and \
+             keep-id maps root; User= in [Container] sets the container's user"
+        ));
+    }
+    for (file, entry) in files.entries() {
+        let is_off = parse_bool(&entry.value) == Some(false);
+        match (file, entry.key.as_str()) {
+            (Some(_), "NetworkDeleteOnStop") if is_off => {}
+            (Some(file), key) if quadlet::is_ignored_companion_setting(entry) => warnings
+                .push(format!("{file}: {key}= is ignored, because the file has no service of its own")),
+            (None, "StartWithPod") if is_off => warnings.push(
+                "StartWithPod=false does not keep `muster apply` from starting the container; give it a timer or \
+                 Schedule=, or keep it outside the folder"
+                    .into(),
+            ),
+            _ => {}
+        }
+    }
+    if quadlet::pull_policy(&entries).is_none() {
+        warnings.push("podman does not know this Pull=; use always, missing, never or newer".into());
+    }
+    let credentials = CredentialOptions::of_unit_file(text).unwrap_or_default();
+    warnings.extend(credentials.data_directories.iter().map(|path| {
+        let volume = quadlet::data_volume_name(unit, path);
+        format!("./{path} becomes the podman volume {volume} on the unit's machine")
+    }));
+    warnings.extend(credentials.implied_read_only.iter().map(|path| {
+        format!(
+            "./{path} is mounted read-only, because each machine gets a copy; add the option ro to confirm"
+        )
+    }));
+    warnings
+}
+
+/// Returns the part of a value that depends on the user who runs podman.
+fn rootless_sign(entry: &UnitFileEntry) -> Option<&'static str> {
+    let signs: &[&str] = match entry.key.as_str() {
+        "UserNS" | "RemapUsers" | "PodmanArgs" => &["keep-id", "%h", "%U"],
+        "Volume" | "Mount" | "EnvironmentFile" | "Rootfs" | "Device" | "User" => &["%h", "%U", "/run/user/"],
+        _ => &[],
+    };
+    signs.iter().copied().find(|sign| entry.value.split("%%").any(|part| part.contains(sign)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn surprising_settings_get_one_warning_each() {
+        let warnings = |lines: &str| {
+            setting_warnings(&"web.service".parse().unwrap(), &format!("[Container]\nImage=i\n{lines}"))
+        };
+        for (lines, expected) in [
+            ("Volume=%h/a:/a\nUserNS=keep-id", "containers run as root"),
+            ("UserNS=keep-id:uid=1000", "containers run as root"),
+            ("Pull=sometimes", "does not know this Pull="),
+            ("StartWithPod=false", "muster apply"),
+            ("Volume=./data:/data:Z", "./data becomes the podman volume muster-web_data"),
+            ("Volume=./a:/a\n[X-Muster-File a]\nLine=\"\"", "./a is mounted read-only"),
+            ("[n.network/Service]\nRestart=always", "n.network: Restart= is ignored"),
+            ("[Service]\nCPUWeight=10000", "reserves no CPU"),
+        ] {
+            assert!(
+                matches!(&warnings(lines)[..], [only] if only.contains(expected)),
+                "{:?}",
+                warnings(lines)
+            );
+        }
+        assert!(warnings("Volume=/a/%%h:/a\nPull=IfNotPresent\nUserNS=auto").is_empty());
+    }
+}
