@@ -114,6 +114,7 @@ mod tests {
                 launched,
                 job_type: UnitJobType::Start,
                 conditions: Default::default(),
+                restart: 0,
             };
             let here =
                 UnitAssignment::Assigned { hash: "h".into(), request: unit_request, stop_within: None };

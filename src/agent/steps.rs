@@ -30,6 +30,9 @@ pub struct UnitRequest {
     pub job_type: UnitJobType,
     #[serde(default, skip_serializing_if = "RequestConditions::is_empty")]
     pub conditions: RequestConditions,
+    /// See [`AssignmentRecord::restart`].
+    #[serde(default)]
+    pub restart: u64,
 }
 
 /// The part of a request that follows from `WaitFor=` and the related options.
@@ -59,6 +62,7 @@ impl UnitRequest {
             launched: assignment.desired == DesiredUnitState::Launched,
             job_type: assignment.job_type,
             conditions: conditions.unwrap_or_default(),
+            restart: assignment.restart,
         }
     }
 
@@ -73,13 +77,14 @@ impl UnitRequest {
         let Some(completed) = completed.filter(|it| !it.conditions.is_waiting) else {
             return UnitJobType::Start;
         };
-        let (old, new, follows_keys) =
+        let (old, new, was_running) =
             (completed.conditions, self.conditions, is_running && completed.launched);
-        if follows_keys && old.restart_digest != new.restart_digest {
+        let has_its_turn = completed.restart < self.restart && completed.generation < self.generation;
+        if was_running && (has_its_turn || old.restart_digest != new.restart_digest) {
             UnitJobType::Restart
         } else if completed.request < self.request && !self.job_type.is_start() {
             self.job_type
-        } else if follows_keys && old.reload_digest != new.reload_digest {
+        } else if was_running && old.reload_digest != new.reload_digest {
             UnitJobType::Reload
         } else {
             UnitJobType::Start
@@ -362,6 +367,7 @@ mod tests {
             launched,
             job_type: UnitJobType::Start,
             conditions: Default::default(),
+            restart: 0,
         }
     }
 

@@ -37,6 +37,7 @@ pub enum RecordKey {
     PatchReport,
     PatchPackages,
     Run,
+    ImageDigests,
     RunExecution,
     RunAssignment((MachineId, RunId)),
     RunFailureNotice((MachineId, RunId)),
@@ -61,6 +62,7 @@ impl RecordKey {
             "units" => model::parse_unit_key(key).map(Self::Unit),
             "schedule" => update::parse_progress_key(key)
                 .map(Self::Update)
+                .or_else(|| model::images::parse_key(key).map(|_| Self::ImageDigests))
                 .or_else(|| model::parse_unit_key(key).map(Self::Placement)),
             "machines" => match model::parse_machine_key(key) {
                 Some((id, MachineKey::Info)) => Some(Self::Machine(id)),

@@ -8,6 +8,7 @@ use super::record_key::RecordKey;
 use super::table::{Invalid, Row, Table, set_entry};
 use crate::config::{ClientApi, RebootPolicy};
 use crate::ids::{AdmissionId, MachineId, SecretName, UnitName};
+use crate::model::images::ImageDigests;
 use crate::model::records::adoption::{AdoptedUnit, AdoptedUnitReport, AdoptionRecord};
 use crate::model::records::budget::{Budget, MaxUnavailable};
 use crate::model::records::certificate::{AdmissionRecord, AuthorityRecord, RevocationRecord};
@@ -163,6 +164,7 @@ impl Snapshot {
             RecordKey::PatchProgress => validate::<patch::RolloutProgress>(key, file),
             RecordKey::PatchReport => validate::<patch::PatchReport>(key, file),
             RecordKey::PatchPackages => validate::<patch::FrozenPackages>(key, file),
+            RecordKey::ImageDigests => validate::<ImageDigests>(key, file),
             RecordKey::Run => validate::<RunRecord>(key, file),
             RecordKey::RunExecution => validate::<ExecutionRecord>(key, file),
             RecordKey::Authority => validate::<AuthorityRecord>(key, file),

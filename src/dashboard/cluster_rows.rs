@@ -61,7 +61,7 @@ impl ClusterRowBuilder {
         if concerns_all || changes.definitions.iter().any(|unit| unit.suffix() == "timer") {
             units.extend(self.units.keys().cloned());
         }
-        for template in changes.definitions.union(&changes.updates).filter(|unit| unit.is_template()) {
+        for template in changes.definitions.iter().filter(|unit| unit.is_template()).chain(&changes.updates) {
             let prefix = template.stem();
             units.extend(self.units.keys().filter(|unit| unit.as_str().starts_with(prefix)).cloned());
         }

@@ -72,7 +72,7 @@ pub async fn show_unit(call: &ApiCall, client: &Client, account: &Account) -> Ap
     }
     let is_replica = record.is_some() && !view.is_stored(&name);
     let source = name.template().filter(|_| is_replica).unwrap_or_else(|| name.clone());
-    let source_record = view.units.get(&source);
+    let source_record = view.units.get(&source).map(UnitRecord::latest);
     let text = match source_record {
         Some(record) => Some(unpin(&ops::read_stored_unit_file(client, &source, &record.hash).await?)),
         None => None,
@@ -88,7 +88,7 @@ pub async fn show_unit(call: &ApiCall, client: &Client, account: &Account) -> Ap
         "placement": view.placements.get(&name).map(|it| json!({ "machine": it.machine, "since": it.since, "reason": it.reason })),
         "states": states,
         "revisions": source_record.map(revisions_json).unwrap_or_default(),
-        "update": UpdateStatus::latest_for_template(&view, &source).map(update_json),
+        "update": UpdateStatus::latest(&view, &source).map(update_json),
         "job": record.filter(|_| is_job(&view, &name)).map(|record| job_json(&view, &name, record)),
         "writable": writable && record.is_some(),
     }))

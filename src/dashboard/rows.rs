@@ -148,7 +148,7 @@ pub fn unit_row(view: &ClusterView, id: String, row: UnitRow, attention: bool) -
             row.state.as_ref().is_some_and(is_ready) || view.is_finished(&row.unit)
         }
     };
-    let update = row.unit.is_template().then(|| UpdateStatus::latest_for_template(view, &row.unit)).flatten();
+    let update = UpdateStatus::latest(view, &row.unit);
     let (active, sub, since) =
         row.state.map(|state| (state.active.to_string(), state.sub, state.since)).unwrap_or_default();
     UnitTableRow {

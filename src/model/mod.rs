@@ -10,6 +10,7 @@ pub mod duplicate_id;
 pub mod erasure;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
+pub mod images;
 pub mod journal;
 pub mod lookup;
 pub mod nearest;

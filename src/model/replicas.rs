@@ -6,11 +6,22 @@ use std::collections::BTreeMap;
 use crate::ids::UnitName;
 
 use super::options::MAX_REPLICAS;
-use super::records::unit::UnitRecord;
+use super::records::unit::{UnitRecord, UnitVersion};
 
 /// Returns a template's replica count, or `None` if the unit is not a replicated template.
 pub fn count(unit: &UnitName, record: &UnitRecord) -> Option<u32> {
     record.replicas_override.or(record.options.replicas).filter(|_| unit.is_template())
+}
+
+/// Returns the replica count of an earlier version of `template`. Scaling the template overrides that of all versions.
+pub fn count_of_version(template: &UnitRecord, version: &UnitVersion) -> Option<u32> {
+    template.replicas_override.or(version.replicas_override).or(version.options.replicas)
+}
+
+/// Returns the highest replica count among the versions that a template's update may leave running.
+pub fn max_count(unit: &UnitName, record: &UnitRecord) -> Option<u32> {
+    let earlier = record.update.iter().flat_map(|update| &update.previous);
+    Some(earlier.filter_map(|version| count_of_version(record, version)).fold(count(unit, record)?, u32::max))
 }
 
 /// Returns the names of instances 1 to `count`.
@@ -33,14 +44,14 @@ pub fn expand_templates(units: &mut BTreeMap<UnitName, UnitRecord>) {
     }
 }
 
-/// Returns the units that run for a record: a template's replicas, or else the unit itself. An instance for which
+/// Returns the units that may run for a record: a template's replicas, or else the unit itself. An instance for which
 /// `has_own_record` is true is no replica.
 pub fn copies(
     unit: &UnitName,
     record: Option<&UnitRecord>,
     has_own_record: impl Fn(&UnitName) -> bool,
 ) -> Vec<UnitName> {
-    match record.and_then(|record| count(unit, record)) {
+    match record.and_then(|record| max_count(unit, record)) {
         Some(count) => instance_names(unit, count).filter(|it| !has_own_record(it)).collect(),
         None => vec![unit.clone()],
     }

@@ -35,11 +35,12 @@ pub use unit::admission::{ChangeOrigin, require_allowed_names};
 pub use unit::change::{ChangeRequest, Replaces, UnitCommand, UnitEffect};
 pub use unit::files::{ParsedUnit, parse_unit, read_stored_unit_file};
 pub use unit::history::{current_revision, current_user_at_host, read_revision, revisions};
+pub use unit::image::{pull_change, read_image_digests};
 pub use unit::job::{require_job, run_now_change};
 pub use unit::pinning::{SecretPinner, find_revision, is_stored_file, text_with_stored_versions};
 pub use unit::plan::Plan;
 pub use unit::records::{UnitRecords, is_cluster_unit, read_record, require_record};
 pub use unit::rollback::rollback_change;
 pub use unit::update::{
-    UpdateChange, UpdateCommand, read_update_status, require_template, retire_replaced_versions,
+    UpdateChange, UpdateCommand, read_update_status, require_updatable, retire_replaced_versions,
 };

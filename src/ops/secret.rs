@@ -3,9 +3,10 @@
 use super::budget::budget_excess;
 use super::machine::{is_metadata_key, parse_metadata_pair};
 use super::unit::pinning::check_values;
+use super::unit::rollback::revision_file;
 use super::{
-    ChangeOrigin, OpsError, Plan, Replaces, UnitEffect, current_revision, read_stored_unit_file,
-    rollback_change,
+    ChangeOrigin, ChangeRequest, OpsError, Plan, Replaces, UnitCommand, UnitEffect, current_revision,
+    read_stored_unit_file, require_record,
 };
 use crate::client::Client;
 use crate::cluster::MachineLookup;
@@ -156,7 +157,7 @@ fn plan_step(view: &ClusterView, unit: &UnitName, record: &UnitRecord, name: &Se
     let is_outdated = |pinned: Option<&Option<u64>>| pinned.is_some_and(|it| *it != newest);
     let pinned = record.options.secrets.get(name);
     let current = SecretStep::Submit { revision: current_revision(record) };
-    let status = UpdateStatus::latest_for_template(view, unit).filter(|it| it.state != UpdateState::Done);
+    let status = UpdateStatus::latest(view, unit).filter(|it| it.state != UpdateState::Done);
     let Some((status, request)) = status.zip(record.update.as_ref()) else {
         let should_run = record.desired == DesiredUnitState::Launched && !record.options.job.is_scheduled();
         let copies = replicas::copies(unit, Some(record), |it| view.is_stored(it));
@@ -196,8 +197,9 @@ pub async fn update_unit(
     revision: u64,
     caller: &ChangeOrigin,
 ) -> Result<UnitEffect, OpsError> {
-    let (mut change, _) = rollback_change(client, unit, Some(revision)).await?;
-    change.replaces = Replaces::Seen(view.snapshot.units.valid(unit).map(|it| it.hash.clone()));
+    let file = Some(revision_file(client, unit, &require_record(client, unit).await?, revision).await?);
+    let replaces = Replaces::Seen(view.snapshot.units.valid(unit).map(|it| it.hash.clone()));
+    let change = ChangeRequest { unit: unit.clone(), request: UnitCommand::Submit, file, replaces };
     let plan = Plan::all_or_nothing(client, vec![change], caller.clone()).await?;
     let mut interrupted = plan.effects[0].interrupted_copies().to_vec();
     interrupted.retain(|copy| !caller.ignores_budgets && view.machine_running_unit(copy).is_some());

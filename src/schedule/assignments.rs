@@ -14,7 +14,7 @@ use crate::model::records::conditions::ConditionState;
 use crate::model::records::unit::{
     AssignmentRecord, DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord,
 };
-use crate::model::records::update::replaced_file_hash;
+use crate::model::records::update::{GlobalCopy, replaced_file_hash};
 use crate::model::unitfile::trigger::is_trigger_unit;
 
 use super::cluster::ClusterState;
@@ -272,10 +272,11 @@ fn assignment_for_placement(
         && assigned.stop_seconds.is_some()
         && triggered.get_or_init(|| triggered_units(cluster)).contains(unit);
     let withdrawn = replaced_file_hash(record, placement).cloned();
+    let restart = placement.version.as_ref().map_or(0, |version| version.restart);
     gate_assignment(
         record,
         placement.conditions.as_deref(),
-        AssignmentRecord { desired, may_be_triggered: triggered, withdrawn, ..assigned },
+        AssignmentRecord { desired, may_be_triggered: triggered, withdrawn, restart, ..assigned },
     )
 }
 
@@ -290,8 +291,9 @@ fn stored_assignment<'a>(
 /// Builds the assignment of a global unit. Conditions give each copy its own state and generation, which the stored
 /// assignment holds.
 fn global_assignment(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> Option<AssignmentRecord> {
-    let (record, stored) = (&cluster.units[unit], stored_assignment(cluster, id, unit));
-    let wanted = new_assignment(record, stored.map_or(0, |it| it.generation).max(record.generation));
+    let stored = stored_assignment(cluster, id, unit);
+    let copy = GlobalCopy::new(&cluster.units[unit], stored);
+    let (record, wanted) = (copy.record, new_global_assignment(copy));
     match stored.filter(|it| it.desired > DesiredUnitState::Inactive) {
         _ if record.options.conditions.is_none() => Some(wanted),
         Some(stored) => {
@@ -310,10 +312,17 @@ pub(super) fn global_assignment_after_step(
 ) -> Option<AssignmentRecord> {
     let (record, stored) = (cluster.units.get(&step.unit)?, stored_assignment(cluster, id, &step.unit)?);
     let unchanged = || AssignmentRecord { conditions: step.state.clone().map(Box::new), ..stored.clone() };
+    let copy = GlobalCopy { generation: step.generation, ..GlobalCopy::new(record, Some(stored)) };
     Some(
-        gate_assignment(record, step.state.as_ref(), new_assignment(record, step.generation))
+        gate_assignment(copy.record, step.state.as_ref(), new_global_assignment(copy))
             .unwrap_or_else(unchanged),
     )
+}
+
+fn new_global_assignment(GlobalCopy { record, generation, version }: GlobalCopy<'_>) -> AssignmentRecord {
+    let (withdrawn, restart) =
+        version.as_ref().map(|it| (it.withdrawn.clone(), it.restart)).unwrap_or_default();
+    AssignmentRecord { withdrawn, restart, version, ..new_assignment(record, generation) }
 }
 
 /// Returns the units that a started timer, path or socket unit may activate. This is an estimate, because the scheduler
@@ -347,6 +356,8 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
         previous_stop_seconds: None,
         may_be_triggered: false,
         withdrawn: None,
+        restart: 0,
+        version: None,
         conditions: None,
         moved_to: None,
     }
@@ -406,6 +417,8 @@ fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRe
             previous_stop_seconds: None,
             may_be_triggered: false,
             withdrawn: None,
+            restart: 0,
+            version: None,
             conditions: None,
             moved_to: None,
         },

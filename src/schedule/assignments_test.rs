@@ -64,6 +64,8 @@ fn assignment_record(desired: DesiredUnitState, moved_to: Option<&str>) -> Assig
         previous_stop_seconds: None,
         may_be_triggered: false,
         withdrawn: None,
+        restart: 0,
+        version: None,
         conditions: None,
         moved_to: moved_to.map(id),
     }
@@ -150,6 +152,8 @@ fn stopping_a_unit_also_stops_stray_copies() {
         previous_stop_seconds: None,
         may_be_triggered: false,
         withdrawn: None,
+        restart: 0,
+        version: None,
         conditions: None,
         moved_to: None,
     };

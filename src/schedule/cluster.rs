@@ -305,12 +305,14 @@ impl ClusterState {
 
     fn record_unit_state(&mut self, unit: UnitName, id: MachineId, state: &UnitState) {
         let requested = self.units.get(&unit).map_or(0, |record| record.generation);
-        let awaits_update =
-            self.units.get(&unit).is_some_and(|it| it.update.is_some() && it.hash != state.hash);
+        let awaits_update = self
+            .units
+            .get(&unit)
+            .is_some_and(|it| it.update.is_some() && !it.options.global && it.hash != state.hash);
         // A unit that waits for a machine keeps running as it is; new requests do not reach it.
         let is_unplaced = self.placements.get(&unit).is_some_and(|it| it.machine.is_none());
         let awaits_restart = self.placements.get(&unit).is_some_and(|it| {
-            it.conditions.is_some()
+            (it.conditions.is_some() || it.version.as_ref().is_some_and(|version| version.restart > 0))
                 && it.machine.as_ref() == Some(&id)
                 && state.generation < it.generation
                 && state.error.is_empty()

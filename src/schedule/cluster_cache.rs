@@ -125,8 +125,14 @@ impl ClusterCache {
         if units.is_empty() {
             return ChangeScope::Nothing;
         }
-        let affects_others = units.iter().any(|unit| unit.is_template() || unit.suffix() == "timer")
-            || timers_with_services(&self.cluster.units).any(|(_, service)| units.contains(service));
+        // Only a full round begins an update.
+        let has_new_update = |unit: &UnitName| {
+            let requested = self.snapshot.units.valid(unit).and_then(|record| record.version_id());
+            requested.is_some() && self.cluster.updates.get(unit).map(|it| it.target) != requested
+        };
+        let affects_others =
+            units.iter().any(|unit| unit.is_template() || unit.suffix() == "timer" || has_new_update(unit))
+                || timers_with_services(&self.cluster.units).any(|(_, service)| units.contains(service));
         if affects_others || units.len() > MAX_INCREMENTAL_UNITS {
             ChangeScope::Everything
         } else {

@@ -12,8 +12,7 @@ use super::workloads::{jobs, updates};
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::conditions::ConditionState;
-use crate::model::records::unit::{PlacedVersion, PlacementRecord, Preemption};
-use crate::model::records::update::replaced_file_hash;
+use crate::model::records::unit::{PlacementRecord, Preemption};
 
 /// Appends the next steps of scheduled jobs to `actions`. Call this before `actions` is written to the store. Returns
 /// the time after which the jobs must be planned again.
@@ -93,18 +92,11 @@ pub(super) fn placement_record(
         is_retry: is_restart,
         claim,
         preempted,
-        version: current_replica_version(cluster, &unit),
+        version: updates::current_version(cluster, &unit),
         job: previous.and_then(|it| it.job.clone()),
         conditions: previous.and_then(|it| it.conditions.clone()),
     };
     (unit, Some(record))
-}
-
-/// Returns the template version that a replica currently uses, to be copied into its new placement record.
-fn current_replica_version(cluster: &ClusterState, unit: &UnitName) -> Option<PlacedVersion> {
-    let record = cluster.units.get(unit)?;
-    let withdrawn = cluster.placements.get(unit).and_then(|placement| replaced_file_hash(record, placement));
-    Some(PlacedVersion { id: record.version_id()?, withdrawn: withdrawn.cloned() })
 }
 
 /// Returns the CPU and memory claim to record when the unit is placed on `machine`.

@@ -43,6 +43,7 @@ pub fn repair_advice(key: &str, api: ClientApi) -> String {
         Some(Machine(_)) => ("the machine counts as unreachable", restart("muster-agent")),
         Some(State(_) | AdoptionReport(_)) => ("the unit does not count as running", restart("muster-agent")),
         Some(Assignment(_) | RunAssignment(_)) => ("the machine cannot follow it", restore),
+        Some(ImageDigests) => ("the container cannot start", remove),
         Some(Budget(_)) => ("moves, updates and reboots are blocked", remove),
         Some(Reboot(_)) => ("the machine counts as rebooting", remove),
         Some(RebootPause) => ("reboots are blocked", remove),

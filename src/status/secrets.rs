@@ -93,7 +93,7 @@ pub fn changed_versions<'a>(
 
 /// Returns the command that restores the last healthy value, if an update to a new version of a secret has failed.
 pub fn restore_command(view: &ClusterView, template: &UnitName) -> Option<String> {
-    let record = view.units.get(template)?;
+    let record = view.units.get(template)?.latest();
     let request = record.update.as_ref()?;
     let progress =
         view.updates.get(template).filter(|it| it.target == request.id && it.phase.has_failed())?;

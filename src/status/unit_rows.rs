@@ -213,8 +213,10 @@ fn explain_unit_state(
         _ if state.active.is_running() && record.desired == DesiredUnitState::Loaded && is_up_to_date => {
             "started by hand".into()
         }
-        _ if !state.hash.is_empty() && state.hash != record.hash => "outdated unit file".into(),
-        _ => update_status::replica_note(view, unit).unwrap_or_default(),
+        _ if !state.hash.is_empty() && record.versions().all(|it| it.hash != state.hash) => {
+            "outdated unit file".into()
+        }
+        _ => update_status::replica_note(view, unit, id).unwrap_or_default(),
     }
 }
 

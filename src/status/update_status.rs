@@ -1,13 +1,13 @@
-//! Describes the latest update of a template's replicas.
+//! Describes the latest update of a unit's copies.
 
 use std::fmt;
 
 use serde::Serialize;
 
 use super::view::ClusterView;
-use crate::ids::UnitName;
-use crate::model::records::unit::UnitRecord;
-use crate::model::records::update::{self, UpdatePhase};
+use crate::ids::{MachineId, UnitName};
+use crate::model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
+use crate::model::records::update::{self, RestartProgress, UpdatePhase};
 use crate::model::replicas;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -42,6 +42,9 @@ pub struct UpdateStatus {
     pub replicas: usize,
     /// Number of replicas that are active with the new unit file.
     pub updated: usize,
+    /// Number of replicas without a machine.
+    #[serde(skip)]
+    pub unplaced: usize,
     pub waiting_for: String,
     /// The update waits for a condition that will not hold by itself soon.
     #[serde(skip)]
@@ -54,16 +57,39 @@ fn revision_of(record: &UnitRecord, hash: &str) -> Option<u64> {
     record.history.iter().rfind(|revision| revision.hash == hash).map(|revision| revision.revision)
 }
 
+/// Returns an entry for each copy of `unit` that should be on a machine: `None` if the copy is pending, and else its state.
+fn copy_states<'a>(view: &'a ClusterView, unit: &UnitName) -> Vec<Option<Option<&'a UnitState>>> {
+    let Some(record) = view.units.get(unit) else { return Vec::new() };
+    let state = |unit: &UnitName, id: &MachineId| view.states.get(unit)?.get(id);
+    if record.options.global {
+        let machines = view.assigned_machines.get(unit).into_iter().flatten();
+        return machines
+            .filter(|id| view.machines.contains_key(*id))
+            .map(|id| Some(state(unit, id)))
+            .collect();
+    }
+    let names: Vec<UnitName> = match replicas::count(unit, record) {
+        Some(count) => replicas::instance_names(unit, count).filter(|it| !view.is_stored(it)).collect(),
+        None => vec![unit.clone()],
+    };
+    let of_copy = |unit: &UnitName| match view.placed_on(unit) {
+        Some(id) => Some(state(unit, id)),
+        None => (record.desired == DesiredUnitState::Inactive).then_some(None),
+    };
+    names.iter().map(of_copy).collect()
+}
+
 fn revision_name(revision: Option<u64>) -> String {
     revision.map_or_else(|| "an earlier revision".into(), |number| format!("revision {number}"))
 }
 
 impl UpdateStatus {
-    /// Returns the status of the template's latest rolling update. Returns `None` if its current unit file was
+    /// Returns the status of the latest rolling update of a unit or template. Returns `None` if its current unit file was
     /// installed without a rolling update.
-    pub fn latest_for_template(view: &ClusterView, template: &UnitName) -> Option<Self> {
-        let record = view.units.get(template)?;
-        let (request, count) = (record.update.as_ref()?, replicas::count(template, record)?);
+    pub fn latest(view: &ClusterView, template: &UnitName) -> Option<Self> {
+        let record =
+            view.units.get(template).filter(|it| !update::is_updated_replica(template, it))?.latest();
+        let request = record.update.as_ref().filter(|it| it.id > 0)?;
         let stable = update::stable_version(request, view.updates.get(template));
         let stable = request.previous.iter().find(|version| version.id == stable);
         let progress = view.updates.get(template).filter(|progress| progress.target == request.id);
@@ -79,22 +105,18 @@ impl UpdateStatus {
             UpdatePhase::Reverted => UpdateState::Reverted,
             UpdatePhase::Failed => UpdateState::Failed,
         };
-        let is_replica = |unit: &UnitName| view.units.get(unit).is_some_and(|own| own.update.is_some());
-        let names: Vec<UnitName> = replicas::instance_names(template, count).filter(is_replica).collect();
-        let is_updated = |unit: &&UnitName| {
-            let state = view.placed_on(unit).and_then(|id| view.states.get(*unit)?.get(id));
-            state.is_some_and(|state| {
-                state.hash == record.hash && (state.active.is_running() || state.finished)
-            })
-        };
+        let copies = copy_states(view, template);
+        let is_updated =
+            |state: &UnitState| state.hash == record.hash && (state.active.is_running() || state.finished);
         Some(Self {
             unit: template.clone(),
             id: request.id,
             state,
             revision: revision_of(record, &record.hash),
             stable_revision: revision_of(record, stable.map_or(&record.hash, |version| &version.hash)),
-            replicas: names.len(),
-            updated: names.iter().filter(is_updated).count(),
+            replicas: copies.len(),
+            updated: copies.iter().flatten().flatten().filter(|state| is_updated(state)).count(),
+            unplaced: copies.iter().filter(|it| it.is_none()).count(),
             waiting_for: waiting_for.into(),
             is_blocked: progress.is_some_and(|progress| progress.blocked),
             failure: progress.map(|progress| progress.failure.clone()).unwrap_or_default(),
@@ -127,6 +149,9 @@ impl UpdateStatus {
             UpdateState::Running => format!("updating to {new}: {count}; waiting for {waiting_for}"),
             UpdateState::Paused => format!("update to {new} paused: {count}; {resume}"),
             UpdateState::Canary => format!("the canary of {new} is healthy; {resume}"),
+            UpdateState::Done if self.unplaced > 0 => {
+                format!("updated to {new}; {} pending replica(s) get it when they are placed", self.unplaced)
+            }
             UpdateState::Done => format!("updated to {new}"),
             UpdateState::Reverting => {
                 format!("reverting to {old}, because {failure}; waiting for {waiting_for}")
@@ -137,30 +162,61 @@ impl UpdateStatus {
     }
 }
 
-/// Returns the NOTE cell of `muster unit ls` for a replica whose rolling update is pending or has failed.
-pub fn replica_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
-    let (replica, template) = (view.units.get(unit).filter(|it| it.update.is_some())?, unit.template()?);
-    let withdrawn =
-        view.placements.get(unit).and_then(|placement| update::replaced_file_hash(replica, placement));
-    if withdrawn == Some(&replica.hash) {
-        return Some("leaving service discovery for an update".into());
+/// Returns the NOTE cell of `muster unit ls` for the copy on machine `id`, if its update is pending or has failed.
+pub fn replica_note(view: &ClusterView, unit: &UnitName, id: &MachineId) -> Option<String> {
+    let own = view.units.get(unit).filter(|it| it.update.is_some())?;
+    let owner = if update::is_updated_replica(unit, own) { unit.template()? } else { unit.clone() };
+    let (hash, withdrawn) = match own.options.global {
+        true => {
+            let assigned = view.snapshot.assignments.valid(&(unit.clone(), id.clone()))?;
+            (&assigned.hash, assigned.withdrawn.as_ref())
+        }
+        false => (&own.hash, view.placements.get(unit).and_then(|it| update::replaced_file_hash(own, it))),
+    };
+    let record = view.units.get(&owner)?.latest();
+    let progress = view.updates.get(&owner).filter(|progress| Some(progress.target) == record.version_id());
+    if withdrawn == Some(hash) {
+        let restarts = progress
+            .zip(record.update.as_deref())
+            .is_some_and(|(it, request)| it.has_pending_restart(request));
+        return Some(format!(
+            "leaving service discovery for {}",
+            if restarts { "a restart" } else { "an update" }
+        ));
     }
-    let record = view.units.get(&template)?;
-    let progress =
-        view.updates.get(&template).filter(|progress| Some(progress.target) == record.version_id());
-    let (own, new) = (revision_of(record, &replica.hash), revision_of(record, &record.hash));
-    let (own, new) = (revision_name(own), revision_name(new));
+    let (own, new) =
+        (revision_name(revision_of(record, hash)), revision_name(revision_of(record, &record.hash)));
     Some(match progress.filter(|progress| progress.phase.has_failed()) {
         Some(progress) => format!("runs {own}; the update to {new} failed: {}", progress.failure),
-        None if record.hash == replica.hash => return None,
+        None if record.hash == *hash => return None,
         None => format!("runs {own}; waiting for the update to {new}"),
     })
 }
 
-/// Returns the revision that a rollback restores by default. Normally this is the revision before `current`. If the
-/// latest rolling update is unfinished or has failed, it is the last revision with which all replicas were healthy.
-pub fn rollback_revision(view: &ClusterView, unit: &UnitName, current: u64) -> u64 {
-    let unfinished =
-        UpdateStatus::latest_for_template(view, unit).filter(|status| status.state != UpdateState::Done);
-    unfinished.and_then(|status| status.stable_revision).unwrap_or(current.saturating_sub(1))
+/// Returns the progress of the latest restart in steps of a unit or template.
+pub fn restart_progress(view: &ClusterView, unit: &UnitName) -> Option<RestartProgress> {
+    let record = view.units.get(unit).filter(|it| !update::is_updated_replica(unit, it))?;
+    let id = record.update.as_ref().map(|it| it.restart).filter(|id| *id > 0)?;
+    let stored = view.updates.get(unit).and_then(|it| it.restart.clone()).filter(|it| it.id == id);
+    Some(stored.unwrap_or(RestartProgress { id, waiting_for: "the scheduler".into(), ..Default::default() }))
+}
+
+pub fn restart_summary(progress: &RestartProgress) -> String {
+    let RestartProgress { copies, restarted, waiting_for, failure, .. } = progress;
+    let count = format!("{restarted} of {copies} restarted");
+    match (waiting_for.as_str(), failure.as_str()) {
+        ("", "") if restarted == copies => format!("{copies} restarted"),
+        ("", "") => format!("{count}; the others have no machine or wait for a condition"),
+        (_, "") if *copies == 0 => format!("restarting in steps; waiting for {waiting_for}"),
+        (_, "") => format!("restarting in steps: {count}; waiting for {waiting_for}"),
+        _ => format!("the restart ended early: {failure}; {count}"),
+    }
+}
+
+/// Returns the lines of `muster unit status` about the latest update, and about a restart that has not succeeded.
+pub fn status_lines(view: &ClusterView, unit: &UnitName) -> Vec<(&'static str, String)> {
+    let update = UpdateStatus::latest(view, unit).map(|it| ("Update:", it.summary()));
+    let restart =
+        restart_progress(view, unit).filter(|it| !it.waiting_for.is_empty() || !it.failure.is_empty());
+    update.into_iter().chain(restart.map(|it| ("Restart:", restart_summary(&it)))).collect()
 }

@@ -40,6 +40,7 @@ fn quadlet_files_run_as_units() {
     step!(destroy_keeps_only_the_volume(&lab));
     step!(pod_runs_with_its_containers_and_resolves_cluster_names(lab.machine(2)));
     step!(old_version_runs_until_the_image_is_pulled(lab.machine(1)));
+    step!(a_revision_keeps_its_image_when_the_tag_moves(lab.machine(1)));
 }
 
 fn invalid_files_are_refused(m1: Machine<'_>) {
@@ -168,6 +169,22 @@ fn old_version_runs_until_the_image_is_pulled(m1: Machine<'_>) {
     assert_eq!(m1.ok(&["find", "/run/muster", "/run/systemd/system", "-name", "muster-pull-*"]), "");
     wait_for("systemd to unload the pulls", TIMEOUT, || {
         m1.ok(&["systemctl", "list-units", "--all", "--no-legend", "muster-pull-*"]).is_empty()
+    });
+}
+
+/// Continues with the unit and the registry of the previous step.
+fn a_revision_keeps_its_image_when_the_tag_moves(m1: Machine<'_>) {
+    const TAG: &str = "127.0.0.1:5000/app:2";
+    let push = format!("podman push --quiet --tls-verify=false --creds me:secret localhost/web:1 {TAG}");
+    m1.ok(&["sh", "-ec", &push]);
+    m1.ok(&["muster", "unit", "update", "--pull", "--watch", "app"]);
+    wait_for("the page of the moved tag", TIMEOUT, || page(m1, 8090) == "localhost/web:1");
+    assert!(m1.ok(&["muster", "unit", "diff", "/root/app.container"]).is_empty());
+    m1.ok(&["muster", "unit", "rollback", "--wait=3m", "app"]);
+    wait_for("the earlier page", TIMEOUT, || page(m1, 8090) == TAG);
+    m1.ok(&["muster", "unit", "destroy", "--wait=3m", "app"]);
+    wait_for("the removal of the digests", TIMEOUT, || {
+        !m1.succeeds(&["muster", "kv", "get", "/muster/schedule/images/app.service"])
     });
 }
 

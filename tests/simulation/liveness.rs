@@ -111,6 +111,7 @@ impl World {
         let has_ended = |it: &UpdateProgress| {
             it.target == request.id
                 && it.surge == 0
+                && !it.has_pending_restart(request)
                 && matches!(it.phase, UpdatePhase::Done | UpdatePhase::Reverted)
         };
         let stable = progress

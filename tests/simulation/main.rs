@@ -38,6 +38,7 @@ mod sweeps;
 mod systemd;
 mod timeline;
 mod timeline_scenarios;
+mod update_scenarios;
 mod workloads;
 mod world;
 

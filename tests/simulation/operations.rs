@@ -33,12 +33,16 @@ pub enum UnitOperation {
     /// Submits the unit if necessary, and leaves it loaded.
     Stop,
     Restart,
+    /// A restart without `--force`, which goes in steps if the unit has `Update=` or a budget.
+    RestartInSteps,
     Destroy,
     RunNow,
     Scale(u32),
     Update,
     /// An update to a version that never passes its health check.
     BrokenUpdate,
+    Resume,
+    Rollback,
 }
 
 #[derive(Clone, Debug)]
@@ -206,7 +210,9 @@ async fn change_unit(
         Start => (UnitCommand::Start, Some(file(""))),
         Stop if ops::read_record(client, unit).await?.is_none() => (UnitCommand::Load, Some(file(""))),
         Stop => (UnitCommand::Stop, None),
-        Restart => (UnitCommand::Restart, None),
+        Resume => return ops::UpdateChange::resume(client, unit).await?.apply(client).await,
+        Rollback => (UnitCommand::Submit, ops::rollback_change(client, unit, None).await?.0.file),
+        Restart | RestartInSteps => (UnitCommand::Restart, None),
         RunNow => (UnitCommand::RunNow, None),
         Destroy => (UnitCommand::Destroy, None),
         Scale(count) => (UnitCommand::Scale(count), None),
@@ -219,7 +225,7 @@ async fn change_unit(
     };
     let caller = ChangeOrigin {
         name: Some("operator".into()),
-        ignores_budgets: true,
+        ignores_budgets: operation != RestartInSteps,
         may_name_unknown_machines: true,
     };
     let change = ChangeRequest { unit: unit.clone(), request, file, replaces };

@@ -280,9 +280,10 @@ impl World {
             !(is_handover && is_calm && is_announced) || is_updated,
             "S5: m{number} stops {unit} before its successor is healthy"
         );
-        self.history
-            .disrupted
-            .insert(unit.clone(), assignment.is_some_and(|it| is_launched(&it) && it.hash != spec.hash));
+        let has_its_turn = |it: AssignmentRecord| {
+            is_launched(&it) && (it.hash != spec.hash || it.withdrawn.is_some() && it.restart > 0)
+        };
+        self.history.disrupted.insert(unit.clone(), assignment.is_some_and(has_its_turn));
         let down: BTreeMap<_, _> =
             self.history.disrupted.iter().filter(|(other, _)| other.template() == unit.template()).collect();
         let limit = self

@@ -100,7 +100,7 @@ pub const WEB: Workload = Workload {
     file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; Environment=WARM_UP=4; \
            [X-Muster]; Replicas=3; Update=rolling; UpdateHealthy=5s; UpdateDeadline=30s; UpdateDrain=2s; \
            Heartbeat=yes; HealthCheck=/root/check %n",
-    operations: &[Start, Update, BrokenUpdate, Scale(3), Scale(4)],
+    operations: &[Start, Update, BrokenUpdate, RestartInSteps, Scale(3), Scale(4)],
 };
 pub const SURGING: Workload = Workload {
     unit: "api@.service",
@@ -112,7 +112,22 @@ pub const DATABASE: Workload = Workload {
     unit: "db@.service",
     file: "[Service]; ExecStartPre=/root/work 1-4; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; \
            TimeoutStopSec=3; [X-Muster]; Replicas=3; OnPartition=stop; Update=rolling; UpdateHealthy=5s",
-    operations: &[Start, Update, Scale(3), Scale(4)],
+    operations: &[Start, Update, RestartInSteps, Scale(3), Scale(4)],
+};
+pub const CHECKED: Workload = Workload {
+    unit: "checked.service",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; Environment=WARM_UP=4; \
+           [X-Muster]; Update=rolling; UpdateHealthy=5s; UpdateDeadline=30s; UpdateDrain=2s; \
+           Heartbeat=yes; HealthCheck=/root/check %n",
+    operations: &[Start, Update, BrokenUpdate, Rollback, Destroy],
+};
+pub const CHECKED_GLOBAL: Workload = Workload {
+    unit: "edge.service",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; Environment=WARM_UP=4; \
+           [X-Fleet]; Global=true; MachineMetadata=role=edge; \
+           [X-Muster]; Update=rolling; UpdateHealthy=5s; UpdateDeadline=30s; UpdateDrain=2s; \
+           Heartbeat=yes; HealthCheck=/root/check %n",
+    operations: &[Start, Update, BrokenUpdate, Rollback, RestartInSteps],
 };
 /// Fits only while [`PREEMPTING`] does not exist.
 pub const VICTIM: Workload = Workload {
@@ -145,6 +160,8 @@ pub const GROUPS: &[&[Workload]] = &[
     &[WEB],
     &[SURGING],
     &[DATABASE],
+    &[CHECKED],
+    &[CHECKED_GLOBAL],
     &[VICTIM, PREEMPTING],
 ];
 

@@ -57,7 +57,7 @@ const TABLE: &[(Change, &str, Expected)] = {
         (Verb("unload"), "db.service", Ok(r#""desired":"inactive""#)),
         (Verb("destroy"), "db.service", Ok(r#""/muster/units/db.service":null"#)),
         (Verb("stop"), "app@.service", Err("budget app")),
-        (Verb("restart"), "app@.service", Err("budget app")),
+        (Verb("restart"), "app@.service", Ok(r#""update":{"id":0"#)),
         (Verb("unload"), "app@.service", Err("budget app")),
         (Verb("destroy"), "app@.service", Err("budget app")),
         (Verb("destroy"), "app@2.service", Err("one of 4 replicas")),
@@ -97,7 +97,7 @@ fn without_origin(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(without_origin),
         Value::Object(fields) => {
-            fields.retain(|name, _| !["since", "by", "folder"].contains(&name.as_str()));
+            fields.retain(|name, _| !["since", "by", "folder", "restart"].contains(&name.as_str()));
             fields.values_mut().for_each(without_origin);
         }
         _ => {}
@@ -123,7 +123,7 @@ impl Fixture {
         let since = "2026-01-31T12:00:00Z";
         self.put(
             "machines/m1/info",
-            json!({"id": "m1", "hostname": "m1", "boot_id": "b", "can_adopt": true}),
+            json!({"id": "m1", "hostname": "m1", "boot_id": "b", "can_adopt": true, "can_deliver_credentials": true}),
         )
         .await;
         let adoption = adoption::record_key(&"m1".parse().expect("an ID"), &name("nginx.service"));

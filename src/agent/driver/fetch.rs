@@ -14,9 +14,12 @@ use super::unit_table::{ConvertedUnit, RunningJob, UnitPrefetchHandle, UnitTable
 use crate::agent::steps::UnitAssignment;
 use crate::agent::units::containers;
 use crate::agent::units::credentials::{DeliveryError, SecretSource};
+use crate::agent::units::image_digest::{DigestError, DigestResolver};
+use crate::agent::units::saved_units::SavedUnit;
 use crate::agent::units::unit_text::fetch_unit_file;
 use crate::ids::UnitName;
-use crate::model::unitfile::quadlet::{UPDATE_FAILED_MESSAGE_SUFFIX, translate_dependencies};
+use crate::model::unitfile::image::TaggedImage;
+use crate::model::unitfile::quadlet::{ContainerService, UPDATE_FAILED_MESSAGE_SUFFIX, translate_dependencies};
 use crate::systemd::quadlet_generator::GeneratorError;
 
 /// Delay before a rejected unit, a denied secret or a failed image pull is retried. The delay is long because image
@@ -32,7 +35,8 @@ pub(super) fn spawn_fetch(
 ) {
     let (client, name) = (context.client.clone(), unit.clone());
     let (systemd, files, dns) = (context.systemd.clone(), context.files.clone(), context.container_dns);
-    // Pull images in advance only if an old version is running. Otherwise the service pulls them when it starts.
+    // Pull images in advance only if an old version is running. Otherwise the service pulls them when it starts,
+    // unless their digest must be recorded first.
     let is_update = units[&unit].managed.as_ref().is_some_and(|installed| installed.hash != hash)
         && units[&unit].is_alive();
     let cancel = CancellationToken::new();
@@ -54,8 +58,14 @@ pub(super) fn spawn_fetch(
             let delivered = files.credentials.deliver(&systemd, secrets, &unit, &hash, &text).await;
             let rewritten = delivered.map_err(FetchOutcome::DeliveryFailed)?;
             let rewritten = translate_dependencies(rewritten.as_ref().unwrap_or(&text)).or(rewritten);
-            let service = containers::convert_quadlet(&unit, rewritten.as_ref().unwrap_or(&text), dns).await;
-            let service = service.map_err(FetchOutcome::ConversionFailed)?;
+            let resolver = DigestResolver {
+                client: &client,
+                systemd: &systemd,
+                files: &files,
+                unit: &unit,
+                cancel: &cancel,
+            };
+            let service = convert(&resolver, rewritten.as_ref().unwrap_or(&text), saved.as_ref(), dns).await?;
             if let Some(service) = service.as_ref().filter(|_| is_update) {
                 let pulled = containers::pull_images(&systemd, &files, &unit, service, &cancel).await;
                 pulled.map_err(FetchOutcome::PullFailed)?;
@@ -67,6 +77,32 @@ pub(super) fn spawn_fetch(
         DriverTaskResult::Fetched { unit, hash, outcome }
     });
     units.track_job(name, RunningJob { number, is_start: false, missing_target: None, task });
+}
+
+/// Converts a Quadlet to a service that names its image by the recorded digest. `saved` replaces the unreachable store.
+async fn convert(
+    resolver: &DigestResolver<'_>,
+    text: &str,
+    saved: Option<&SavedUnit>, dns: Option<std::net::IpAddr>,
+) -> Result<Option<ContainerService>, FetchOutcome> {
+    let convert = async |text: &str| {
+        containers::convert_quadlet(resolver.unit, text, dns).await.map_err(FetchOutcome::ConversionFailed)
+    };
+    let Some(service) = convert(text).await? else { return Ok(None) };
+    let Some(image) = TaggedImage::find(text).filter(TaggedImage::is_recorded) else {
+        return Ok(Some(service));
+    };
+    let digest = match saved {
+        Some(saved) => saved.image.clone(),
+        None => resolver.resolve(&image, &service).await.map_err(|error| match error {
+            DigestError::Store(problem) => FetchOutcome::ReadFailed(problem),
+            DigestError::Pull(problem) => FetchOutcome::PullFailed(problem),
+        })?,
+    };
+    match digest {
+        Some(digest) => convert(&image.pin(text, &digest)).await,
+        None => Ok(Some(service)),
+    }
 }
 
 /// Cancels the image pulls for unit versions that are no longer wanted, and clears their errors. A rollback or a
@@ -125,6 +161,8 @@ pub(super) fn handle_fetch_outcome(
             return units.retry_later(unit, ProblemKind::MachineFault, error.to_string());
         }
         FetchOutcome::ConversionFailed(error) => (ProblemKind::Refusal, error.to_string()),
+        // Without an old version that keeps running, another machine may do better, and the command must not wait.
+        FetchOutcome::PullFailed(problem) if !units[&unit].is_alive() => (ProblemKind::Refusal, problem),
         FetchOutcome::PullFailed(problem) => (ProblemKind::Transient, problem),
     };
     let suffix = if units[&unit].prefetch.is_some() { UPDATE_FAILED_MESSAGE_SUFFIX } else { "" };

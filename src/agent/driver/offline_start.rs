@@ -109,7 +109,9 @@ impl UnitDriver {
             let read = |(unit, assigned): (UnitName, AssignmentRecord)| {
                 let text = self.context.files.read_unit_source(&unit).ok()?;
                 let secrets = self.context.files.credentials.sealed_secrets(&unit, &assigned.hash);
-                Some((unit, SavedUnit { assignment: assigned, text, secrets }))
+                let service = std::fs::read_to_string(self.context.files.unit_path(&unit)).ok()?;
+                let image = unitfile::image::pinned_digest(&service);
+                Some((unit, SavedUnit { assignment: assigned, text, secrets, image }))
             };
             saved.units = assigned.into_iter().filter_map(read).collect();
             true

@@ -54,6 +54,7 @@ async fn start_offline(directory: &Path, systemd: &FakeSystemd, units: &[(&str, 
                 assignment: serde_json::from_str(record).unwrap(),
                 text: text.to_string(),
                 secrets: None,
+                image: None,
             },
         )
     };

@@ -117,6 +117,7 @@ mod tests {
             launched: true,
             job_type: Default::default(),
             conditions: Default::default(),
+            restart: 0,
         };
         [(unit(), UnitAssignment::Assigned { hash: "h".into(), request: ticket, stop_within: None })].into()
     }

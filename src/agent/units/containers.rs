@@ -43,19 +43,19 @@ pub(in crate::agent) fn podman_name(unit: &UnitName, text: &str) -> Option<Strin
 /// cannot run podman, and only systemd can provide the container's credentials. If `cancel` fires, stops the pull and
 /// returns `Ok`.
 ///
-/// If the pull fails, returns the error message to publish in the unit's state.
+/// Returns podman's output or, if the pull fails, the error message to publish in the unit's state.
 pub(in crate::agent) async fn pull_images(
     systemd: &Systemd,
     files: &AgentFiles,
     unit: &UnitName,
     service: &ContainerService,
     cancel: &CancellationToken,
-) -> Result<(), String> {
+) -> Result<String, String> {
     if service.images.is_empty() {
-        return Ok(());
+        return Ok(String::new());
     }
     let images = service.images.join(", ");
-    tracing::info!(%unit, %images, "pulling the unit's container images before stopping its old container");
+    tracing::info!(%unit, %images, "pulling the unit's container images");
     // The service name is deterministic, so a restarted agent finds a pull that is still running and waits for it.
     let id: String = unitfile::hash(&service.render_image_pull_service(unit, "")).chars().take(16).collect();
     let instance = unit.instance().map(|instance| format!("@{instance}")).unwrap_or_default();
@@ -74,7 +74,7 @@ pub(in crate::agent) async fn pull_images(
             tracing::warn!(%unit, %error, "cannot remove the temporary image pull service; that service stays loaded");
         }
         match result.map_err(|error| format_error_chain(&error))? {
-            JobResult::Done => Ok(()),
+            JobResult::Done => Ok(String::from_utf8_lossy(&output).into()),
             _ => Err(parse_pull_error(&String::from_utf8_lossy(&output)).unwrap_or_else(|| {
                 let minutes = PULL_TIMEOUT.as_secs() / 60;
                 format!(
@@ -83,7 +83,7 @@ pub(in crate::agent) async fn pull_images(
             })),
         }
     };
-    let result: Result<(), String> = pull.await;
+    let result: Result<String, String> = pull.await;
     result.map_err(|cause| format!("cannot pull {images}: {cause}"))
 }
 

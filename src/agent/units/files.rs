@@ -516,6 +516,7 @@ mod tests {
             launched: true,
             job_type: Default::default(),
             conditions: Default::default(),
+            restart: 0,
         };
         let completed =
             CompletedRequest { problem: "p".into(), failed: true, ..CompletedRequest::from(ticket) };
@@ -559,6 +560,7 @@ mod tests {
             launched: true,
             job_type: Default::default(),
             conditions: Default::default(),
+            restart: 0,
         };
         let start = PendingStart { request, requested_at_us: 7 };
         assert!(!files.pending_starts_dir.exists(), "the guard's sandbox could not create it");
@@ -579,6 +581,7 @@ mod tests {
     fn pending_start_is_superseded_by_the_same_or_a_later_request() {
         let request = |generation, request| UnitRequest {
             conditions: Default::default(),
+            restart: 0,
             generation,
             request,
             launched: true,

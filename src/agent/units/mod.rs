@@ -7,6 +7,7 @@ pub(super) mod drift;
 pub mod files;
 pub mod followed_keys;
 pub mod host_units;
+pub(super) mod image_digest;
 pub(super) mod name_check;
 pub mod saved_units;
 pub(super) mod unit_text;

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::credentials::SealedSecrets;
 use crate::ids::UnitName;
+use crate::model::images::ImageDigest;
 use crate::model::records::unit::AssignmentRecord;
 use crate::process;
 use crate::util::atomic_file::{self, DEFAULT_MODE};
@@ -35,6 +36,9 @@ pub struct SavedUnit {
     pub text: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<SealedSecrets>,
+    /// The digest that a container runs. The machine may lack the tag that `text` names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<ImageDigest>,
 }
 
 /// Returns a string that identifies this machine, made of the DMI product UUID and the machine id. A machine with a
@@ -109,6 +113,7 @@ mod tests {
             assignment: serde_json::from_str(told).unwrap(),
             text: "[Service]".into(),
             secrets: None,
+            image: None,
         };
         let units = BTreeMap::from([("a.service".parse().unwrap(), unit)]);
         let saved = SavedUnits { machine: "one".into(), units };

@@ -37,7 +37,7 @@ async fn read_unit_record(client: &Client, unit: &UnitName) -> Result<UnitRecord
         return parse_record(own_record?);
     };
     let has_replica = |record: &UnitRecord| {
-        let count = replicas::count(&template, record).unwrap_or_default();
+        let count = replicas::max_count(&template, record).unwrap_or_default();
         // During an update, up to twice the configured number of replicas may run.
         let count = if record.update.is_some() { count.saturating_mul(2) } else { count };
         replicas::instance_names(&template, count).any(|name| name == *unit)

@@ -75,7 +75,7 @@ pub struct UnitOptions {
     pub resources: ResourceOptions,
     #[serde(skip_serializing_if = "JobOptions::is_none")]
     pub job: JobOptions,
-    /// Policy for updating replicas to a new unit file. If `None`, all restart at once, without health checks.
+    /// Policy for giving the unit's copies a new unit file. If `None`, all restart at once, without health checks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update: Option<Box<UpdatePolicy>>,
     /// Whether the unit must send heartbeats to count as healthy during an update or after a move. Earlier releases
@@ -91,6 +91,9 @@ pub struct UnitOptions {
     /// The unit file is a Quadlet file, so the unit needs a machine with Podman.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub quadlet: bool,
+    /// The last `muster unit update --pull`, as the unit's text records it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_pull: Option<String>,
     /// The version of each secret that the unit uses. A text that is not stored yet has no versions.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<SecretName, Option<u64>>,
@@ -178,9 +181,10 @@ impl UnitOptions {
         let muster_entries = || entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION);
         let own: Vec<_> =
             muster_entries().filter(|entry| UpdatePolicy::OPTIONS.contains(&&*entry.key)).collect();
-        if let (Some(entry), None) = (own.first(), self.replicas) {
-            return Err(entry.error("applies only to templates with Replicas=".into()));
+        if self.replicas.is_none() {
+            UpdatePolicy::check_without_replicas(&own, entries, self.global)?;
         }
+        self.image_pull = unitfile::image::pull_request(entries);
         self.update = UpdatePolicy::parse(&own)?.map(Box::new);
         let heartbeat = muster_entries().rfind(|entry| entry.key == "Heartbeat");
         self.has_heartbeat = heartbeat.is_some_and(|entry| unitfile::parse_bool(&entry.value) != Some(false));

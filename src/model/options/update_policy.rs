@@ -1,4 +1,4 @@
-//! `Update=` and the related options of `[X-Muster]`, which say how a template's replicas get a new unit file.
+//! `Update=` and the related options of `[X-Muster]`, which say how the copies of a unit get a new unit file.
 
 use std::fmt;
 use std::time::Duration;
@@ -105,6 +105,34 @@ impl UpdatePolicy {
         Err(entries.iter().rfind(|entry| entry.key == key).unwrap_or(last).error(problem))
     }
 
+    /// Rejects the options in `own` that could have no effect on a single or global unit, whose file has `entries`.
+    pub fn check_without_replicas(
+        own: &[&UnitFileEntry],
+        entries: &[UnitFileEntry],
+        is_global: bool,
+    ) -> Result<(), UnitFileError> {
+        let value = |key: &str| {
+            entries.iter().rfind(|it| &*it.section == "Service" && it.key == key).map(|it| it.value.as_str())
+        };
+        let exits = value("Type") == Some("oneshot")
+            && value("RemainAfterExit").and_then(unitfile::parse_bool) != Some(true);
+        for entry in own {
+            let needs_copies = entry.key == "MaxUnavailable" || entry.value.eq_ignore_ascii_case("canary");
+            let problem = match entry.key.as_str() {
+                _ if exits => {
+                    "a oneshot service exits, so an update cannot check its health; remove this line"
+                }
+                "MaxSurge" => "applies only to templates with Replicas=",
+                _ if needs_copies && !is_global => {
+                    "needs Replicas= or Global=true; for a single unit, use only Update=rolling"
+                }
+                _ => continue,
+            };
+            return Err(entry.error(problem.into()));
+        }
+        Ok(())
+    }
+
     fn set_option(&mut self, key: &str, value: &str) -> Result<(), &'static str> {
         let share = || CountOrPercentage::parse(value).ok_or("expected a number or a percentage such as 25%");
         let milliseconds = || {
@@ -156,6 +184,11 @@ impl UpdatePolicy {
             Some(share) => share.to_count(replicas),
             None => u32::from(self.max_surge(replicas) == 0),
         }
+    }
+
+    /// Returns whether the file sets `MaxUnavailable=0`. Otherwise an update without room for `MaxSurge=` proceeds in place.
+    pub fn forbids_unavailable(&self) -> bool {
+        self.max_unavailable == Some(CountOrPercentage::Count(0))
     }
 
     /// Returns how many extra replicas run during an update.
@@ -259,8 +292,26 @@ mod tests {
     }
 
     #[test]
-    fn update_options_need_replicas() {
-        let error = UnitOptions::parse(&"web.service".parse().unwrap(), "[X-Muster]\nUpdate=rolling\n");
-        assert!(error.unwrap_err().to_string().contains("applies only to templates with Replicas="));
+    fn a_unit_without_replicas_takes_the_options_that_have_an_effect() {
+        let error = |lines: &str| {
+            let options =
+                UnitOptions::parse(&"web.service".parse().unwrap(), &format!("[X-Muster]\n{lines}\n"));
+            options.err().map(|error| error.to_string()).unwrap_or_default()
+        };
+        for lines in [
+            "Update=rolling\nUpdateHealthy=5",
+            "Update=canary\nMaxUnavailable=10%\n[X-Fleet]\nGlobal=true",
+            "Update=rolling\n[Service]\nType=oneshot\nRemainAfterExit=yes",
+        ] {
+            assert_eq!(error(lines), "");
+        }
+        for (lines, message) in [
+            ("MaxSurge=1\n[X-Fleet]\nGlobal=true", "applies only to templates with Replicas="),
+            ("Update=canary", "needs Replicas= or Global=true"),
+            ("MaxUnavailable=1", "needs Replicas= or Global=true"),
+            ("Update=rolling\n[Service]\nType=oneshot", "a oneshot service exits"),
+        ] {
+            assert!(error(lines).contains(message), "{lines}: {}", error(lines));
+        }
     }
 }

@@ -77,6 +77,12 @@ impl MachineInfo {
         self.can_follow_conditions
     }
 
+    /// Returns whether the agent restarts units in steps, updates single and global units, and records the digests of
+    /// images. Secrets came with the same release.
+    pub fn supports_all_updates(&self) -> bool {
+        self.can_deliver_credentials
+    }
+
     /// Identifies the agent's process. The boot id alone would survive a soft-reboot.
     pub fn agent_session(&self) -> String {
         format!("{} {}", self.boot_id, self.since)

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -117,8 +118,8 @@ pub struct UnitRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "scale")]
     pub replicas_override: Option<u32>,
-    /// For a template, the latest request for a rolling update. For a replica, only `id` is set; it identifies the
-    /// version that the replica runs.
+    /// The latest request for an update or restart in steps. In a record that a reader has derived for one version, `id`
+    /// identifies that version and `previous` is empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub update: Option<Box<UpdateRequest>>,
     /// The latest revisions of the unit file, oldest first, ending with the current one. Empty until the file is first
@@ -141,6 +142,21 @@ impl UnitRecord {
         self.update.as_ref().map(|update| update.id)
     }
 
+    /// Returns the record with the newest unit file, as stored. A reader's record of a unit that is being updated, or whose
+    /// update has failed, describes the version that runs instead.
+    pub fn latest(&self) -> &Self {
+        self.origin().map_or(self, |origin| &origin.stored)
+    }
+
+    /// Returns this record and those of the other versions that a single or global unit may run.
+    pub fn versions(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.origin().into_iter().flat_map(|origin| &origin.versions))
+    }
+
+    fn origin(&self) -> Option<&VersionOrigin> {
+        self.update.as_ref()?.origin.as_deref()
+    }
+
     /// Returns the hashes of the current unit file and of the earlier files that replicas may still run during an
     /// update.
     pub fn file_hashes_in_use(&self) -> impl Iterator<Item = &String> {
@@ -149,14 +165,14 @@ impl UnitRecord {
     }
 }
 
-/// A user's request for a rolling update of a template's replicas to the template's current unit file.
+/// A user's request to give the copies of a unit its current file in steps, or to restart them in steps.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpdateRequest {
     /// Id of the version that the update installs. It equals the generation of the unit record when the update was
-    /// requested.
+    /// requested, and is 0 if only a restart has been requested.
     pub id: u64,
-    /// Earlier versions of the template, oldest first. Replicas may still run them, or be reverted to them.
+    /// Earlier versions of the unit, oldest first. Copies may still run them, or be reverted to them.
     pub previous: Vec<UnitVersion>,
     pub policy: UpdatePolicy,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -164,6 +180,23 @@ pub struct UpdateRequest {
     /// A user has let a canary update continue beyond its first replica.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub promoted: bool,
+    /// Id of the latest restart in steps, or 0. Later restarts have higher ids.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub restart: u64,
+    #[serde(skip)]
+    pub origin: Option<Arc<VersionOrigin>>,
+}
+
+/// The stored record from which a reader has derived a unit's record.
+#[derive(Debug, PartialEq, Eq)]
+pub struct VersionOrigin {
+    pub stored: UnitRecord,
+    /// A derived record for each version in the stored request. Empty for a template.
+    pub versions: Vec<UnitRecord>,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 impl UpdateRequest {
@@ -176,7 +209,7 @@ impl UpdateRequest {
     }
 }
 
-/// An earlier version of a template, kept for a rolling update. Its fields are copied from the [`UnitRecord`] of that
+/// An earlier version of a unit, kept for a rolling update. Its fields are copied from the [`UnitRecord`] of that
 /// time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitVersion {
@@ -188,6 +221,9 @@ pub struct UnitVersion {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "stop_within")]
     pub stop_seconds: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "scale")]
+    pub replicas_override: Option<u32>,
 }
 
 /// One entry of `muster unit history`.
@@ -201,16 +237,22 @@ pub struct UnitRevision {
     /// Author of the revision as `user@host`. The client supplies this value.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub by: String,
+    /// The revision was replaced after its update had failed, or before it had succeeded.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unverified: bool,
 }
 
-/// The template version that a replica runs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The version that a copy of a unit runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacedVersion {
     pub id: u64,
     /// Hash of the replica's old unit file, set shortly before an update restarts the replica. Service discovery omits
     /// the replica as long as it runs that file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn: Option<String>,
+    /// The latest [`UpdateRequest::restart`] in which the copy has had its turn.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub restart: u64,
 }
 
 /// The scheduler's choice of machine for a unit. It is stored at `/muster/schedule/NAME`.
@@ -247,7 +289,7 @@ pub struct PlacementRecord {
     /// other machine can run it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preempted: Option<Preemption>,
-    /// The template version that this replica runs. It is set only if the template has been updated in steps.
+    /// The version that this unit runs. It is set only if the unit or its template has been updated or restarted in steps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<PlacedVersion>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -320,6 +362,12 @@ pub struct AssignmentRecord {
     /// with that file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn: Option<String>,
+    /// A running unit restarts if this [`PlacedVersion::restart`] rises together with `generation`.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub restart: u64,
+    /// Takes the place of [`PlacementRecord::version`] for a global unit. The scheduler derives the other fields from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<PlacedVersion>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conditions: Option<Box<ConditionState>>,
 }

@@ -1,15 +1,19 @@
-//! State of updates, in which a template's replicas get a new unit file in steps.
+//! State of updates, in which the copies of a unit get a new unit file in steps, and of restarts in steps.
 //!
-//! Three records hold that state. The template's record, written by users, lists the versions that may run
-//! ([`UpdateRequest`](super::unit::UpdateRequest)). Each replica's placement names the version that it runs.
-//! [`UpdateProgress`] names the last healthy version. The scheduler writes the last two, so any scheduler can continue
-//! an update.
+//! Three records hold that state. The record of the unit or its template, written by users, lists the versions that may
+//! run ([`UpdateRequest`]). Each copy's placement, or its assignment if the unit is global, names the version that it
+//! runs. [`UpdateProgress`] names the last healthy version. The scheduler writes the last two, so any scheduler can
+//! continue an update.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::unit::{PlacementRecord, UnitRecord, UpdateRequest};
+use super::unit::{
+    AssignmentRecord, DesiredUnitState, PlacedVersion, PlacementRecord, UnitRecord, UpdateRequest,
+    VersionOrigin,
+};
 use crate::ids::UnitName;
 use crate::model::replicas;
 
@@ -45,7 +49,7 @@ impl UpdatePhase {
     }
 }
 
-/// `/muster/schedule/updates/TEMPLATE`: the progress of a template's latest update.
+/// `/muster/schedule/updates/UNIT`: the progress of a unit's latest update.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdateProgress {
     /// The version that the update installs.
@@ -54,7 +58,8 @@ pub struct UpdateProgress {
     /// version.
     pub stable: u64,
     pub phase: UpdatePhase,
-    /// Number of extra replicas that run because of `MaxSurge=`.
+    /// Number of extra replicas, which are removed at the end: those of `MaxSurge=` and, once the outcome is known, those
+    /// that the remaining version's `Replicas=` lacks.
     #[serde(default)]
     pub surge: u32,
     /// Human-readable description of what the update waits for; empty once it has ended.
@@ -66,6 +71,31 @@ pub struct UpdateProgress {
     /// Human-readable cause of the update's failure.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub failure: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart: Option<RestartProgress>,
+}
+
+/// The progress of a unit's latest restart in steps.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestartProgress {
+    /// The [`UpdateRequest::restart`] that this progress is about.
+    pub id: u64,
+    pub copies: usize,
+    /// Number of copies that have restarted and are healthy.
+    pub restarted: usize,
+    /// Empty once the restart has ended.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub waiting_for: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub failure: String,
+}
+
+impl UpdateProgress {
+    pub fn has_pending_restart(&self, request: &UpdateRequest) -> bool {
+        let has_ended = |it: &RestartProgress| it.id == request.restart && it.waiting_for.is_empty();
+        request.restart > 0 && !self.restart.as_ref().is_some_and(has_ended)
+    }
 }
 
 /// Returns the last version with which all replicas were healthy.
@@ -80,56 +110,115 @@ pub fn surge_count(request: &UpdateRequest, progress: Option<&UpdateProgress>) -
     progress.filter(|progress| request.has_version(progress.stable)).map_or(0, |progress| progress.surge)
 }
 
-/// Rewrites each replica's record in `units` to use the unit file version that the replica should run. Also adds the
-/// extra replicas of `MaxSurge=`. Call this after [`replicas::expand_templates`], and again whenever a placement
-/// changes.
+/// The replicas of a template during an update, in the order of their instance numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicaCounts {
+    pub regular: u32,
+    /// Replicas that a lower `Replicas=` removes. They keep the last healthy version until the update has succeeded.
+    pub outgoing: u32,
+    pub surge: u32,
+    /// The number of replicas of the last healthy version, to which a revert returns.
+    pub stable: u32,
+}
+
+impl ReplicaCounts {
+    /// Returns `None` unless `record` is that of a template with replicas and an update.
+    pub fn new(template: &UnitName, record: &UnitRecord, progress: Option<&UpdateProgress>) -> Option<Self> {
+        let record = record.latest();
+        let (request, wanted) = (record.update.as_deref()?, replicas::count(template, record)?);
+        let stable_id = stable_version(request, progress);
+        let stable = request.previous.iter().find(|version| version.id == stable_id);
+        let stable = stable.and_then(|it| replicas::count_of_version(record, it)).unwrap_or(wanted);
+        let is_reverted = progress.is_some_and(|it| {
+            it.target == request.id && matches!(it.phase, UpdatePhase::Reverting | UpdatePhase::Reverted)
+        });
+        let regular = if is_reverted { stable } else { wanted };
+        Some(Self {
+            regular,
+            outgoing: stable.saturating_sub(regular),
+            surge: surge_count(request, progress),
+            stable,
+        })
+    }
+
+    pub fn total(self) -> u32 {
+        self.regular.saturating_add(self.outgoing).saturating_add(self.surge)
+    }
+}
+
+/// Returns whether `record` is the record that a replica has from its updated template.
+pub fn is_updated_replica(unit: &UnitName, record: &UnitRecord) -> bool {
+    record.update.is_some() && record.options.replicas.is_some() && !unit.is_template()
+}
+
+/// Rewrites the records in `units` to describe the version that each unit should run, and adds and removes replicas as
+/// their updates require. Call this after [`replicas::expand_templates`], and again whenever a placement changes.
+///
+/// A global unit gets its last healthy version, which therefore decides where it runs. See [`GlobalCopy`] for its copies.
 pub fn select_replica_versions(
     units: &mut BTreeMap<UnitName, UnitRecord>,
     placements: &BTreeMap<UnitName, PlacementRecord>,
     updates: &BTreeMap<UnitName, UpdateProgress>,
 ) {
-    let updated = units.iter().filter(|(unit, record)| record.update.is_some() && unit.is_template());
-    let templates: Vec<(UnitName, UnitRecord)> = updated.map(|(a, b)| (a.clone(), b.clone())).collect();
-    for (template, record) in templates {
-        let (Some(request), Some(count)) = (&record.update, replicas::count(&template, &record)) else {
+    let updated = units.iter().filter(|(unit, it)| it.update.is_some() && !is_updated_replica(unit, it));
+    let updated: Vec<(UnitName, UnitRecord)> =
+        updated.map(|(a, b)| (a.clone(), b.latest().clone())).collect();
+    for (unit, stored) in updated {
+        let (Some(request), progress) = (stored.update.as_deref(), updates.get(&unit)) else { continue };
+        let stable = stable_version(request, progress);
+        let version_of = |copy: &UnitName, if_unplaced| match placements.get(copy) {
+            None => if_unplaced,
+            // A placement without a version predates the first update, so the copy runs the oldest version.
+            Some(PlacementRecord { version, .. }) => {
+                let id = version.as_ref().map(|it| it.id).filter(|id| request.has_version(*id));
+                id.unwrap_or(request.oldest_version())
+            }
+        };
+        let Some(counts) = ReplicaCounts::new(&unit, &stored, progress) else {
+            let id = if stored.options.global { stable } else { version_of(&unit, stable) };
+            units.insert(unit, own_record(&stored, request, id));
             continue;
         };
-        let progress = updates.get(&template);
-        let names = replicas::instance_names(&template, count.saturating_add(surge_count(request, progress)));
-        for (name, number) in names.zip(1..) {
+        let wanted = replicas::count(&unit, &stored).unwrap_or_default();
+        for (name, number) in replicas::instance_names(&unit, counts.total().max(wanted)).zip(1..) {
             // An instance with a stored record of its own is not a replica, so leave it unchanged.
-            if units.get(&name).is_some_and(|instance| instance.update.is_none()) {
+            if units.get(&name).is_some_and(|instance| !is_updated_replica(&name, instance)) {
                 continue;
             }
-            let placement = placements.get(&name);
-            let placed = placement.and_then(|placement| placement.version.as_ref());
-            let default = match placement {
-                // A placement without a version predates the first update, so the replica runs the oldest version.
-                Some(_) => request.oldest_version(),
-                None if number > count => request.id,
-                None => stable_version(request, progress),
-            };
-            let id = placed.map(|placed| placed.id).filter(|id| request.has_version(*id)).unwrap_or(default);
-            units.insert(name, replica_record(&record, request, id));
+            if number > counts.total() {
+                units.remove(&name);
+                continue;
+            }
+            let is_surge = number > counts.total() - counts.surge;
+            let id = version_of(&name, if is_surge { request.id } else { stable });
+            units.insert(name, version_record(&stored, request, id));
         }
+        let template = match counts.regular == wanted {
+            true => stored,
+            false => {
+                let reverted = UnitRecord { replicas_override: Some(counts.regular), ..stored.clone() };
+                with_origin(reverted, VersionOrigin { stored, versions: Vec::new() })
+            }
+        };
+        units.insert(unit, template);
     }
 }
 
-/// Returns whether `unit` is one of the extra replicas that `MaxSurge=` adds.
+/// Returns whether `unit` is a replica that its template's update removes at the end, such as those of `MaxSurge=`.
 pub fn is_surge_replica(units: &BTreeMap<UnitName, UnitRecord>, unit: &UnitName) -> bool {
     let is_beyond_count = || {
         let template = unit.template()?;
         Some(unit.instance()?.parse::<u32>().ok()? > replicas::count(&template, units.get(&template)?)?)
     };
-    units.get(unit).is_some_and(|record| record.update.is_some()) && is_beyond_count() == Some(true)
+    units.get(unit).is_some_and(|record| is_updated_replica(unit, record)) && is_beyond_count() == Some(true)
 }
 
-/// Derives the record of a replica that runs version `id` of `template`.
-fn replica_record(template: &UnitRecord, request: &UpdateRequest, id: u64) -> UnitRecord {
+/// Derives the record of a copy that runs version `id` of `stored`.
+fn version_record(stored: &UnitRecord, request: &UpdateRequest, id: u64) -> UnitRecord {
     let mut record = UnitRecord {
-        update: Some(Box::new(UpdateRequest { id, ..UpdateRequest::default() })),
+        update: Some(Box::new(UpdateRequest { id, restart: request.restart, ..UpdateRequest::default() })),
         history: Vec::new(),
-        ..template.clone()
+        ..stored.clone()
     };
     if let Some(version) = request.previous.iter().find(|version| version.id == id) {
         record.hash.clone_from(&version.hash);
@@ -137,6 +226,49 @@ fn replica_record(template: &UnitRecord, request: &UpdateRequest, id: u64) -> Un
         (record.on_partition, record.stop_seconds) = (version.on_partition, version.stop_seconds);
     }
     record
+}
+
+/// Derives the record that stands for a single or global unit while it runs version `id`.
+fn own_record(stored: &UnitRecord, request: &UpdateRequest, id: u64) -> UnitRecord {
+    if request.previous.is_empty() {
+        return stored.clone();
+    }
+    let ids = request.previous.iter().map(|version| version.id).chain([request.id]);
+    let versions = ids.map(|id| version_record(stored, request, id)).collect();
+    with_origin(version_record(stored, request, id), VersionOrigin { stored: stored.clone(), versions })
+}
+
+fn with_origin(mut record: UnitRecord, origin: VersionOrigin) -> UnitRecord {
+    record.update.get_or_insert_default().origin = Some(Arc::new(origin));
+    record
+}
+
+/// What a global unit should run on one machine.
+pub struct GlobalCopy<'a> {
+    pub record: &'a UnitRecord,
+    /// Exceeds that of the stored assignment if the copy must restart, because agents act once on each generation.
+    pub generation: u64,
+    pub version: Option<PlacedVersion>,
+}
+
+impl<'a> GlobalCopy<'a> {
+    pub fn new(record: &'a UnitRecord, assigned: Option<&AssignmentRecord>) -> Self {
+        let generation = assigned.map_or(0, |it| it.generation);
+        let (Some(request), Some(stable)) = (record.latest().update.as_deref(), record.version_id()) else {
+            return Self { record, generation: generation.max(record.generation), version: None };
+        };
+        let assigned = assigned.filter(|it| it.desired > DesiredUnitState::Inactive);
+        let version = match assigned.map(|it| &it.version) {
+            None => PlacedVersion { id: stable, withdrawn: None, restart: request.restart },
+            Some(None) => PlacedVersion { id: request.oldest_version(), ..PlacedVersion::default() },
+            Some(Some(version)) if request.has_version(version.id) => version.clone(),
+            Some(Some(retired)) => PlacedVersion { id: stable, withdrawn: None, restart: retired.restart },
+        };
+        let record = record.versions().find(|it| it.version_id() == Some(version.id)).unwrap_or(record);
+        let restarts = assigned.is_some_and(|it| it.hash != record.hash || it.restart != version.restart);
+        let generation = generation.saturating_add(restarts.into()).max(record.generation);
+        Self { record, generation, version: Some(version) }
+    }
 }
 
 /// Returns the hash of the replica's old unit file, if an update has removed the replica from service discovery in

@@ -6,6 +6,7 @@
 pub mod attached_files;
 pub mod command_line;
 pub mod drop_ins;
+pub mod image;
 pub mod lint;
 pub mod passwords;
 pub mod quadlet;

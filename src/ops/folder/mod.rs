@@ -9,7 +9,7 @@ use super::adoption::require_not_adopted;
 use super::budget::budget_excess;
 use super::conditions::dependency_depths;
 use super::preview::load_cluster;
-use super::unit::admission::{ChangeOrigin, require_allowed_names, require_one_schedule};
+use super::unit::admission::{ChangeOrigin, FORMER_JOB_NOTE, require_allowed_names, require_one_schedule};
 use super::unit::plan::Plan;
 use super::unit::records::edit_record;
 use super::{OpsError, read_stored_unit_file, text_with_stored_versions};
@@ -98,6 +98,7 @@ pub async fn check_folder_plan(
     for step in &mut plan.steps {
         step.notes.extend(notes.iter().filter(|(unit, _)| *unit == step.unit).map(|(_, note)| note.clone()));
         let effect = checked.effects.iter().find(|it| it.change.unit == step.unit);
+        step.notes.extend(effect.filter(|it| it.starts_former_job()).map(|_| FORMER_JOB_NOTE.into()));
         if let Some((before, after)) = effect.and_then(|it| it.before.as_ref().zip(it.after.as_ref())) {
             let changed = changed_versions(&before.options, &after.options);
             step.notes

@@ -9,9 +9,9 @@ use crate::model::records::unit::{DesiredUnitState, UNMET_CONDITION_PREFIX, Unit
 use crate::model::replicas;
 use crate::model::unitfile::specifiers::HostSpecifiers;
 use crate::model::unitfile::trigger;
-use crate::ops::ParsedUnit;
 use crate::ops::preview::plan_id;
 use crate::ops::unit::change::{ChangeRequest, Replaces, UnitCommand};
+use crate::ops::{OpsError, ParsedUnit, parse_unit};
 use crate::status::ClusterView;
 use crate::status::conditions::condition_state;
 use crate::status::update_status::{UpdateState, UpdateStatus};
@@ -20,6 +20,22 @@ pub struct UnitFolder {
     pub files: BTreeMap<UnitName, FolderFile>,
     /// Names of the visible files and subfolders that are not applied.
     pub skipped: Vec<String>,
+}
+
+impl UnitFolder {
+    /// Adds the instances that the folder's timers, paths and sockets activate, if only their templates have files. A change
+    /// of such a template then reaches the instance.
+    pub fn add_activated_instances(&mut self) -> Result<(), OpsError> {
+        for unit in triggers_by_target(self).into_keys() {
+            let template = unit.template().and_then(|it| self.files.get(&it));
+            let template = template.filter(|it| it.parsed.record.options.replicas.is_none());
+            if let Some(template) = template.filter(|_| !self.files.contains_key(&unit)) {
+                let parsed = parse_unit(&unit, template.parsed.text.clone())?;
+                self.files.insert(unit, FolderFile { path: template.path.clone(), parsed });
+            }
+        }
+        Ok(())
+    }
 }
 
 pub struct FolderFile {
@@ -185,7 +201,7 @@ impl ApplyPlan {
 
 /// Returns the record stored for `unit`. Returns `None` for a replica, which only shares its template's record.
 pub fn stored_record<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a UnitRecord> {
-    view.units.get(unit).filter(|_| view.is_stored(unit))
+    view.units.get(unit).filter(|_| view.is_stored(unit)).map(UnitRecord::latest)
 }
 
 pub fn replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
@@ -239,7 +255,7 @@ fn plan_step_for_file(
         ApplyAction::Update if had_replicas && count.is_none() => {
             notes.push("no longer has Replicas=, so all replicas are removed".into());
         }
-        ApplyAction::Update if has_update_policy => notes.push("rolling update".into()),
+        ApplyAction::Update if has_update_policy && is_launched => notes.push("rolling update".into()),
         ApplyAction::Update if trigger.is_some() && !is_launched => {
             let mut states = view.states.get(unit).into_iter().flat_map(BTreeMap::values);
             let is_busy = states.any(|state| state.active.is_running_or_starting());
@@ -298,7 +314,7 @@ pub fn should_be_running(view: &ClusterView, unit: &UnitName) -> bool {
 
 /// Returns a machine on which `unit` or one of its replicas should run but is inactive, if a start can change that.
 fn machine_with_stopped_copy<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a MachineId> {
-    if UpdateStatus::latest_for_template(view, unit).is_some_and(|update| update.state != UpdateState::Done) {
+    if UpdateStatus::latest(view, unit).is_some_and(|update| update.state != UpdateState::Done) {
         return None;
     }
     replicas_or_self(view, unit).iter().filter(|unit| should_be_running(view, unit)).find_map(|unit| {
@@ -317,8 +333,7 @@ fn machine_with_stopped_copy<'a>(view: &'a ClusterView, unit: &UnitName) -> Opti
 /// Returns a note for the plan if a unit's file is unchanged, but the unit has failed or its rolling update is
 /// incomplete.
 fn unchanged_unit_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
-    if let Some(update) =
-        UpdateStatus::latest_for_template(view, unit).filter(|update| update.state != UpdateState::Done)
+    if let Some(update) = UpdateStatus::latest(view, unit).filter(|update| update.state != UpdateState::Done)
     {
         return Some(format!("update not complete ({}); see `muster unit status {unit}`", update.state));
     }
@@ -336,7 +351,7 @@ fn prune_step(view: &ClusterView, unit: UnitName) -> ApplyStep {
         action: ApplyAction::Prune,
         desired: DesiredUnitState::Inactive,
         file: None,
-        stored_hash: view.units.get(&unit).map(|record| record.hash.clone()),
+        stored_hash: stored_record(view, &unit).map(|record| record.hash.clone()),
         hash: None,
         scale_to: None,
         interrupted: Vec::new(),
@@ -415,6 +430,21 @@ mod tests {
         let target = |kept| plan(kept, &applied(&files), "prod").find_pruned_trigger_target(&folder(kept));
         assert_eq!(target(&files[..1]).unwrap().0.as_str(), "r.service");
         assert_eq!(target(&files[1..]), None);
+    }
+
+    #[test]
+    fn a_changed_template_reaches_the_instance_that_a_timer_starts() {
+        let complete = |service: &str| {
+            let timer = "[Timer]\nOnCalendar=daily\n";
+            let mut folder = folder(&[("b@.timer", timer), ("b@home.timer", timer), ("b@.service", service)]);
+            folder.add_activated_instances().unwrap();
+            folder
+        };
+        let (old, new) = (complete(SERVICE), complete("[Service]\nExecStart=/bin/false\n"));
+        let files: Vec<_> =
+            old.files.iter().map(|(unit, it)| (unit.as_str(), it.parsed.text.as_str())).collect();
+        let plan = ApplyPlan::new(&new, "prod", &applied(&files), &BTreeSet::new(), true);
+        assert_eq!(changes(&plan), ["update b@.service inactive", "update b@home.service inactive"]);
     }
 
     #[test]

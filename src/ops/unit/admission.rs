@@ -3,20 +3,25 @@
 
 use super::change::{UnitCommand, UnitEffect};
 use super::records::UnitRecords;
+use super::update::agent_without_all_updates;
 use crate::client::{Client, EarlyExpiryRisk};
 use crate::cluster::MachineLookup;
 use crate::cluster::machine_infos;
 use crate::ids::UnitName;
-use crate::model;
 use crate::model::options::credentials::{credential_warnings, podman_secret_names};
 use crate::model::records::secret;
 use crate::model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
 use crate::model::unitfile::passwords::password_warnings;
 use crate::model::unitfile::reserved_units::reserved_name_reason;
-use crate::model::unitfile::{self, lint};
+use crate::model::unitfile::{self, image, lint};
+use crate::model::{self, replicas};
 use crate::ops::conditions::check_conditions;
+use crate::ops::preview::load_cluster;
 use crate::ops::{OpsError, ParsedUnit, read_record, read_stored_unit_file};
+use crate::schedule::{PlacementAction, forecast};
 use crate::status::ClusterView;
+
+pub(in crate::ops) const FORMER_JOB_NOTE: &str = "no longer has Schedule=, so it starts now";
 
 /// The user behind a change, and the rules that the user may override.
 #[derive(Clone, Debug, Default)]
@@ -64,6 +69,9 @@ pub(super) async fn admit(
         if let Some(file) = effect.new_file() {
             let mut found = undelivered_credential_warnings(client, file).await;
             found.extend(unitfile::warnings::setting_warnings(&effect.change.unit, &file.text));
+            found.extend(image::unrecorded_image_warning(&file.text));
+            found.extend(surge_warning(client, effect).await);
+            found.extend(effect.starts_former_job().then(|| FORMER_JOB_NOTE.into()));
             warnings.extend(found.iter().map(|warning| format!("{}: {warning}", effect.change.unit)));
         }
         require_unscheduled_timer_service(client, effect, effects).await?;
@@ -87,7 +95,46 @@ pub(super) async fn admit_file(
     }
     require_safe_lease_expiry(client, unit, &file.record).await?;
     require_check_option_support(client, unit, &file.text).await?;
+    require_update_support(client, unit, &file.record).await?;
     require_job_support(client, unit, &file.record).await
+}
+
+/// Rejects `Update=` on a single or global unit while a registered agent, as the scheduler, would ignore it.
+async fn require_update_support(
+    client: &Client,
+    unit: &UnitName,
+    record: &UnitRecord,
+) -> Result<(), OpsError> {
+    if record.options.update.is_none() || record.options.replicas.is_some() {
+        return Ok(());
+    }
+    let Some(hostname) = agent_without_all_updates(client).await? else { return Ok(()) };
+    let reason = format!(
+        "the agent on {hostname} is from a release whose Update= needs Replicas=; upgrade Muster there"
+    );
+    Err(OpsError::refused(unit, reason))
+}
+
+/// Returns a warning if the change begins an update that relies on `MaxSurge=`, and no extra replica could be placed.
+async fn surge_warning(client: &Client, effect: &UnitEffect) -> Option<String> {
+    let (template, record) = effect.new_record().filter(|_| effect.starts_rolling_update())?;
+    let (policy, count) = (record.options.update.as_deref()?, replicas::count(template, record)?);
+    if count == 0 || policy.max_unavailable(count) > 0 {
+        return None;
+    }
+    // A failed read only loses the warning.
+    let mut cluster = load_cluster(client).await.ok()?;
+    let extra = replicas::instance_names(template, count + 1).last()?;
+    cluster.units.entry(extra.clone()).or_insert_with(|| UnitRecord { update: None, ..record.clone() });
+    let reason = forecast(&cluster).into_iter().find_map(|action| match action {
+        PlacementAction::Wait { unit, reason } if unit == extra => Some(reason),
+        _ => None,
+    })?;
+    let outcome = match policy.forbids_unavailable() {
+        true => "the update will fail; add a machine or set MaxUnavailable=1",
+        false => "the replicas are updated in place, one at a time",
+    };
+    Some(format!("the extra replica of MaxSurge= cannot be placed ({reason}), so {outcome}"))
 }
 
 /// Rejects the options of health checks while a registered agent would ignore them, and `OnHeartbeatLost=` with them.

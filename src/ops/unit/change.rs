@@ -8,7 +8,7 @@ use super::update::{VersionsInUse, build_update_request};
 use crate::ids::UnitName;
 use crate::model::options::MAX_REPLICAS;
 use crate::model::records::unit::DesiredUnitState::{Inactive, Launched, Loaded};
-use crate::model::records::unit::{UnitJobType, UnitRecord};
+use crate::model::records::unit::{UnitJobType, UnitRecord, UpdateRequest};
 use crate::model::{RecordTime, replicas};
 use crate::ops::{OpsError, ParsedUnit};
 use crate::status::progress::AwaitedUnitState;
@@ -22,6 +22,8 @@ pub enum UnitCommand {
     Start,
     Stop,
     Restart,
+    /// What a [`Plan`](super::plan::Plan) makes of `Restart` for a unit whose copies must not all stop at once.
+    RestartInSteps,
     Reload,
     Unload,
     Destroy,
@@ -38,7 +40,7 @@ impl UnitCommand {
             Self::Load => ("load", "loaded"),
             Self::Start => ("start", "started"),
             Self::Stop => ("stop", "stopped"),
-            Self::Restart => ("restart", "restarted"),
+            Self::Restart | Self::RestartInSteps => ("restart", "restarted"),
             Self::Reload => ("reload", "reloaded"),
             Self::Unload => ("unload", "unloaded"),
             Self::Destroy => ("destroy", "destroyed"),
@@ -144,7 +146,10 @@ impl ChangeRequest {
         let file = self.file.as_ref().filter(|_| before.is_none() || self.replaces != Replaces::Nothing);
         let file = file.map(|file| &file.record);
         self.check(records, before.as_ref(), file)?;
-        let after = self.next_record(before.as_ref(), file, context);
+        let mut after = self.next_record(before.as_ref(), file, context);
+        if let Some(record) = after.as_mut().filter(|_| self.request == UnitCommand::RestartInSteps) {
+            request_restart(record, records.file(unit).map_or(0, |it| it.modified_index));
+        }
         let copies_of =
             |record: &Option<UnitRecord>| replicas::copies(unit, record.as_ref(), |it| records.contains(it));
         let (copies, kept) = (copies_of(&before), BTreeSet::from_iter(copies_of(&after)));
@@ -177,8 +182,10 @@ impl ChangeRequest {
                 unit,
                 "the unit file has no Replicas= in [X-Muster]; run `muster unit edit` to add it",
             ),
-            UnitCommand::Reload if before.is_none_or(|it| it.desired != Launched) => {
-                OpsError::Refused(format!("cannot reload {unit}: it is not started"))
+            UnitCommand::Reload | UnitCommand::RestartInSteps
+                if before.is_none_or(|it| it.desired != Launched) =>
+            {
+                OpsError::Refused(format!("cannot {} {unit}: it is not started", request.words().0))
             }
             _ => return Ok(()),
         })
@@ -194,12 +201,12 @@ impl ChangeRequest {
         let replacement = file.filter(|file| file.hash != record.hash);
         // Agents act once on each generation, so a request that must not touch running copies keeps it.
         let is_new_request = match self.request {
-            UnitCommand::Submit | UnitCommand::Scale(_) => false,
+            UnitCommand::Submit | UnitCommand::Scale(_) | UnitCommand::RestartInSteps => false,
             UnitCommand::Load => record.desired != Launched,
             _ => true,
         };
         if let Some(file) = replacement {
-            record = with_file(record, file, context);
+            record = with_file(&self.unit, record, file, context);
         }
         if before.is_none() {
             record.generation = context.first_generation;
@@ -207,7 +214,7 @@ impl ChangeRequest {
             (record.generation, record.job_type) = (record.generation + 1, UnitJobType::Start);
         }
         match self.request {
-            UnitCommand::Submit => {}
+            UnitCommand::Submit | UnitCommand::RestartInSteps => {}
             UnitCommand::Load => record.desired = record.desired.max(Loaded),
             UnitCommand::Start => record.desired = Launched,
             UnitCommand::Stop => record.desired = record.desired.min(Loaded),
@@ -225,16 +232,50 @@ impl ChangeRequest {
 }
 
 /// Returns `record` with a new revision of its unit file, and with a rolling update if that file has `Update=`.
-fn with_file(mut record: UnitRecord, file: &UnitRecord, context: &WriteContext) -> UnitRecord {
-    let update = build_update_request(&record, file, &context.versions_in_use);
+fn with_file(
+    unit: &UnitName,
+    mut record: UnitRecord,
+    file: &UnitRecord,
+    context: &WriteContext,
+) -> UnitRecord {
+    let update = build_update_request(unit, &record, file, &context.versions_in_use);
+    let is_unverified = context.versions_in_use.is_unverified(&record);
     add_revision(&mut record, &file.hash, context.now, &context.author);
-    let replicas_override =
-        record.replicas_override.filter(|_| record.options.replicas == file.options.replicas);
+    if let [.., replaced, _] = record.history.as_mut_slice() {
+        replaced.unverified = is_unverified;
+    }
+    // After a failed update the replicas have the count of an earlier version, which a file with its `Replicas=` keeps.
+    let mut earlier = record.update.iter().filter(|_| is_unverified).flat_map(|it| &it.previous);
+    let replicas_override = match earlier.rfind(|it| it.options.replicas == file.options.replicas) {
+        _ if record.options.replicas == file.options.replicas => record.replicas_override,
+        version => version.and_then(|it| record.replicas_override.or(it.replicas_override)),
+    };
     let UnitRecord { desired, generation, history, run_now, folder, .. } = record;
     UnitRecord { desired, generation, history, run_now, folder, update, replicas_override, ..file.clone() }
 }
 
+/// Adds a restart in steps to `record`, whose last write had the store index `index`. That index exceeds the ids in the
+/// placements even if the record has lost its earlier request.
+fn request_restart(record: &mut UnitRecord, index: u64) {
+    let policy = record.options.update.as_deref().cloned().unwrap_or_default();
+    let request =
+        record.update.get_or_insert_with(|| Box::new(UpdateRequest { policy, ..UpdateRequest::default() }));
+    request.restart = index.max(request.restart + 1);
+}
+
 impl UnitEffect {
+    /// Returns the id of the restart in steps that the change requests.
+    pub fn restart_id(&self) -> Option<u64> {
+        let request = self.after.as_ref()?.update.as_ref()?;
+        (self.change.request == UnitCommand::RestartInSteps).then_some(request.restart)
+    }
+
+    /// Returns whether the new file lacks the `Schedule=` of the old one, so that the started unit runs at once.
+    pub(in crate::ops) fn starts_former_job(&self) -> bool {
+        self.before.as_ref().is_some_and(|it| it.options.job.is_scheduled())
+            && self.after.as_ref().is_some_and(|it| it.desired == Launched && !it.options.job.is_scheduled())
+    }
+
     pub(in crate::ops) fn new_record(&self) -> Option<(&UnitName, &UnitRecord)> {
         Some((&self.change.unit, self.after.as_ref()?))
     }
@@ -291,6 +332,7 @@ impl UnitEffect {
         let (request, generation) = (self.change.request, self.generation());
         let goal = match request {
             UnitCommand::Submit | UnitCommand::Scale(_) if !self.was_started() => return Vec::new(),
+            UnitCommand::RestartInSteps => return Vec::new(),
             UnitCommand::Load if self.was_started() => AwaitedUnitState::Started(0),
             UnitCommand::Load => AwaitedUnitState::Loaded(generation),
             UnitCommand::Stop => AwaitedUnitState::Stopped(generation),

@@ -17,6 +17,8 @@ pub struct ParsedUnit {
     pub text: String,
     /// Unit record derived from the unit file. Its desired state is initially `inactive`.
     pub record: UnitRecord,
+    /// The text is an earlier revision, which returns with its own container image.
+    pub is_earlier_revision: bool,
 }
 
 /// Reads the unit file with this hash. Fails with `Corrupt` if it is missing.
@@ -52,7 +54,7 @@ pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, OpsError>
         run_now: None,
         folder: None,
     };
-    Ok(ParsedUnit { text, record })
+    Ok(ParsedUnit { text, record, is_earlier_revision: false })
 }
 
 /// Stores a unit file under its hash and returns the store index.

@@ -30,7 +30,8 @@ pub fn revisions(record: &UnitRecord) -> Vec<UnitRevision> {
     // Add the current file if the history lacks it: it is the unit's first file, or a user edited the record directly.
     if revisions.last().is_none_or(|last| last.hash != record.hash) {
         let revision = revisions.last().map_or(1, |last| last.revision + 1);
-        revisions.push(UnitRevision { revision, hash: record.hash.clone(), since: None, by: String::new() });
+        let (hash, since, by) = (record.hash.clone(), None, String::new());
+        revisions.push(UnitRevision { revision, hash, since, by, unverified: false });
     }
     revisions
 }
@@ -47,6 +48,7 @@ pub(super) fn add_revision(record: &mut UnitRecord, hash: &str, since: Option<Re
         hash: hash.into(),
         since,
         by: by.into(),
+        unverified: false,
     });
     record.history = history.split_off(history.len().saturating_sub(MAX_REVISIONS));
 }

@@ -1,7 +1,8 @@
 //! Records in a unit's text which version of each secret the unit gets.
 //!
 //! A file that equals the stored one keeps the stored versions, so that submitting it again changes nothing. Any other
-//! file gets the newest versions, whatever its text names.
+//! file gets the newest versions, whatever its text names. A new file also keeps the stored one's last request to pull its
+//! container image, and thus that image.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use crate::ids::{SecretName, UnitName};
 use crate::model::options::credentials::{CredentialOptions, SecretShape};
 use crate::model::records::secret::{SECRETS_DIR, SecretRecord, is_reserved};
 use crate::model::records::unit::UnitRecord;
-use crate::model::unitfile::{self, secret_versions};
+use crate::model::unitfile::{self, image, secret_versions};
 use crate::ops::OpsError;
 
 /// The cluster's secrets, read at most once, and only for a unit that has any.
@@ -60,11 +61,11 @@ impl<'a> SecretPinner<'a> {
                 Some(records.get(name)?.versions.get(versions.get(name)?)?.shape)
             })?;
         }
-        let text = secret_versions::pin(&file.text, &versions);
+        let text = secret_versions::pin(&with_stored_pull_request(file, stored), &versions);
         if text != file.text {
             // A rollback may have given the record an update policy that the text lacks.
             let policy = file.record.options.update.clone();
-            *file = parse_unit(unit, text)?;
+            *file = ParsedUnit { is_earlier_revision: file.is_earlier_revision, ..parse_unit(unit, text)? };
             file.record.options.update = policy;
         }
         Ok(())
@@ -105,7 +106,16 @@ pub fn is_stored_file(file: &ParsedUnit, stored: &UnitRecord) -> bool {
 pub fn text_with_stored_versions(file: &ParsedUnit, stored: &UnitRecord) -> String {
     let mut versions = pinned_versions(stored);
     versions.retain(|name, _| file.record.options.secrets.contains_key(name));
-    secret_versions::pin(&file.text, &versions)
+    secret_versions::pin(&with_stored_pull_request(file, Some(stored)), &versions)
+}
+
+fn with_stored_pull_request(file: &ParsedUnit, stored: Option<&UnitRecord>) -> String {
+    let options = &file.record.options;
+    let inherits = options.quadlet && options.image_pull.is_none() && !file.is_earlier_revision;
+    match stored.and_then(|it| it.options.image_pull.as_deref()).filter(|_| inherits) {
+        Some(request) => image::with_pull_request(&file.text, request),
+        None => file.text.clone(),
+    }
 }
 
 /// Returns the latest revision in the history of `stored` that has `file`, with any versions of secrets.
@@ -115,12 +125,12 @@ pub async fn find_revision(
     stored: &UnitRecord,
     file: &ParsedUnit,
 ) -> Result<Option<u64>, OpsError> {
-    let (has_secrets, text) = (!file.record.options.secrets.is_empty(), secret_versions::unpin(&file.text));
+    let has_additions = !file.record.options.secrets.is_empty() || stored.options.image_pull.is_some();
+    let text = image::as_written(&file.text);
     for entry in stored.history.iter().rev() {
         if entry.hash == file.record.hash
-            || has_secrets
-                && secret_versions::unpin(&read_revision(client, unit, stored, entry.revision).await?)
-                    .trim_end()
+            || has_additions
+                && image::as_written(&read_revision(client, unit, stored, entry.revision).await?).trim_end()
                     == text.trim_end()
         {
             return Ok(Some(entry.revision));

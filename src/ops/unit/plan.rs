@@ -6,6 +6,7 @@ use super::admission::{ChangeOrigin, admit, admit_file};
 use super::change::{ChangeRequest, UnitEffect, WriteContext};
 use super::pinning::SecretPinner;
 use super::records::UnitRecords;
+use super::restart::choose_restarts_in_steps;
 use super::write::UnitWriter;
 use crate::client::Client;
 use crate::ids::UnitName;
@@ -44,6 +45,10 @@ impl Plan {
         units.retain(|unit| !records.contains(unit));
         require_not_adopted(client, &units).await?;
         let mut refusals = pin_secrets(client, &records, &mut changes).await?;
+        let mut warnings = match caller.ignores_budgets {
+            true => Vec::new(),
+            false => choose_restarts_in_steps(client, &records, &mut changes).await?,
+        };
         let checks = changes.iter().map(|change| check_change(client, &records, change, &caller)).collect();
         let mut effects = Vec::new();
         for (outcome, change) in run_concurrently(checks).await.into_iter().zip(&changes) {
@@ -53,7 +58,7 @@ impl Plan {
                 Err(error) => refusals.push((change.unit.clone(), error)),
             }
         }
-        let warnings = admit(client, &records, &effects).await?;
+        warnings.extend(admit(client, &records, &effects).await?);
         Ok(Self { effects, refusals, warnings, records, caller })
     }
 
@@ -92,7 +97,8 @@ impl Plan {
                 warnings
                     .push(format!("{unit} no longer has Replicas=, which removes its {count} replica(s)"));
             } else if !self.caller.ignores_budgets {
-                interrupted.extend(effect.interrupted_copies().iter().chain(&effect.surplus).cloned());
+                let surplus = effect.surplus.iter().filter(|_| !effect.starts_rolling_update());
+                interrupted.extend(effect.interrupted_copies().iter().chain(surplus).cloned());
             }
         }
         warnings.extend(interruption_warning(client, &interrupted).await?);

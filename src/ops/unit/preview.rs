@@ -71,6 +71,7 @@ impl UnitEffect {
     pub fn describe_running_copies(&self, view: &ClusterView) -> Vec<String> {
         let (units, fate): (&[UnitName], _) = match self.change.request {
             UnitCommand::Scale(_) => return Vec::new(),
+            UnitCommand::RestartInSteps => (&self.copies, "restarted in its turn"),
             _ if self.drops_replicas() => (&self.copies, "removed"),
             _ if self.starts_rolling_update() => (&self.copies, "updated in its turn"),
             _ if self.replaces_file() => (&self.copies, "restarted"),
@@ -101,7 +102,7 @@ fn start_line(
     record: &UnitRecord,
     actions: &[PlacementAction],
 ) -> Option<String> {
-    let replaces_file = view.units.get(unit).is_some_and(|before| before.hash != record.hash);
+    let replaces_file = view.units.get(unit).is_some_and(|before| before.latest().hash != record.hash);
     let is_armed = job_state(view, unit).map(|job| job.schedule.is_some());
     let is_running = is_armed.unwrap_or(view.machine_running_unit(unit).is_some());
     let verb = match (is_running, record.options.job.is_scheduled()) {

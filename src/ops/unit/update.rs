@@ -1,20 +1,21 @@
-//! Writes requests for rolling updates of a template's replicas. The scheduler carries them out.
+//! Writes requests for updates in steps. The scheduler carries them out.
 
 use std::collections::BTreeSet;
 
 use super::files::delete_unused_unit_files;
-use super::records::edit_record;
+use super::records::{edit_record, require_record};
 use crate::client::Client;
-use crate::cluster::Snapshot;
+use crate::cluster::{Snapshot, machine_infos};
 use crate::ids::UnitName;
-use crate::model::PLACEMENTS_DIR;
+use crate::model::options::UnitOptions;
 use crate::model::records::unit::{DesiredUnitState, UnitJobType, UnitRecord, UnitVersion, UpdateRequest};
-use crate::model::records::update::UpdateProgress;
+use crate::model::records::update::{UpdateProgress, stable_version};
+use crate::model::{ASSIGNMENTS_DIR, MACHINES_DIR, PLACEMENTS_DIR};
 use crate::ops::{OpsError, read_record};
 use crate::status::ClusterView;
 use crate::status::update_status::{UpdateState, UpdateStatus};
 
-/// Versions of a template that its replicas may be running, according to their placements and the update's progress.
+/// Versions of a unit that its copies may be running, according to their placements and the update's progress.
 #[derive(Debug, Default)]
 pub(super) struct VersionsInUse {
     progress: Option<UpdateProgress>,
@@ -23,13 +24,20 @@ pub(super) struct VersionsInUse {
 }
 
 impl VersionsInUse {
-    pub async fn read(client: &Client, template: &UnitName) -> Result<Self, OpsError> {
-        let snapshot = Snapshot::load(client, &[PLACEMENTS_DIR]).await?;
-        let placements =
-            snapshot.placements.all_valid().filter(|(unit, _)| unit.template().as_ref() == Some(template));
-        let placed =
-            placements.map(|(_, placement)| placement.version.as_ref().map(|version| version.id)).collect();
-        Ok(Self { progress: snapshot.updates.valid(template).cloned(), placed })
+    pub async fn read(client: &Client, unit: &UnitName, record: &UnitRecord) -> Result<Self, OpsError> {
+        let directories: &[&str] =
+            if record.options.global { &[PLACEMENTS_DIR, ASSIGNMENTS_DIR] } else { &[PLACEMENTS_DIR] };
+        let snapshot = Snapshot::load(client, directories).await?;
+        let is_copy = |it: &UnitName| it == unit || it.template().as_ref() == Some(unit);
+        let placed = snapshot.placements.all_valid().filter(|(it, _)| is_copy(it)).map(|(_, it)| &it.version);
+        let assigned = snapshot.assignments.of_unit(unit).filter_map(|(_, row)| Some(&row.valid()?.version));
+        let placed = placed.chain(assigned).map(|version| version.as_ref().map(|it| it.id)).collect();
+        Ok(Self { progress: snapshot.updates.valid(unit).cloned(), placed })
+    }
+
+    /// Returns whether the update to the current file of `record` has failed or is unfinished.
+    pub fn is_unverified(&self, record: &UnitRecord) -> bool {
+        record.update.as_deref().is_some_and(|it| stable_version(it, self.progress.as_ref()) != it.id)
     }
 
     /// Returns whether a replica may still run version `id`. This is the case if a placement uses the version. The
@@ -45,16 +53,25 @@ impl VersionsInUse {
     }
 }
 
+/// Returns whether both files run as the same copies: as replicas, on every machine, or as one unit that is no job.
+pub(super) fn have_same_copies(one: &UnitOptions, other: &UnitOptions) -> bool {
+    let kind = |it: &UnitOptions| (it.replicas.is_some(), it.global, it.job.is_scheduled());
+    kind(one) == kind(other)
+}
+
 /// Builds the request for a rolling update from the unit record `current` to `new`. Returns `None` if `new` has no
-/// `Update=` or `current` has no started replicas. In that case, all replicas get the new file at once.
+/// `Update=`, the unit is not started, or its copies change in kind. In that case, all copies get the new file at once.
 pub(super) fn build_update_request(
+    unit: &UnitName,
     current: &UnitRecord,
     new: &UnitRecord,
     in_use: &VersionsInUse,
 ) -> Option<Box<UpdateRequest>> {
     let policy = new.options.update.as_deref()?.clone();
-    let is_running = current.desired == DesiredUnitState::Launched;
-    if !is_running || current.options.replicas.is_none() {
+    if current.desired != DesiredUnitState::Launched
+        || !have_same_copies(&current.options, &new.options)
+        || unit.is_template() != new.options.replicas.is_some()
+    {
         return None;
     }
     let needed = |request: &UpdateRequest| {
@@ -72,13 +89,18 @@ pub(super) fn build_update_request(
         options: current.options.clone(),
         on_partition: current.on_partition,
         stop_seconds: current.stop_seconds,
+        replicas_override: None,
     });
+    for version in &mut previous {
+        version.replicas_override = current.replicas_override.or(version.replicas_override);
+    }
+    let restart = current.update.as_ref().map_or(0, |it| it.restart);
     Some(Box::new(UpdateRequest {
         id: current.generation + 1,
         previous,
         policy,
-        paused: false,
-        promoted: false,
+        restart,
+        ..UpdateRequest::default()
     }))
 }
 
@@ -103,10 +125,10 @@ async fn retry_rolling_update(
     template: &UnitName,
     failed: &UnitRecord,
 ) -> Result<(), OpsError> {
-    let in_use = VersionsInUse::read(client, template).await?;
+    let in_use = VersionsInUse::read(client, template, failed).await?;
     let retry = |record: &mut UnitRecord| {
         if let Some(request) =
-            build_update_request(record, record, &in_use).filter(|_| record.update == failed.update)
+            build_update_request(template, record, record, &in_use).filter(|_| record.update == failed.update)
         {
             (record.generation, record.job_type) = (request.id, UnitJobType::Start);
             record.update = Some(request);
@@ -125,25 +147,29 @@ pub async fn retire_replaced_versions(client: &Client, template: &UnitName, id: 
     delete_unused_unit_files(client, request.previous.into_iter().map(|version| version.hash).collect()).await
 }
 
+/// Returns the host name of a machine whose agent is too old for restarts in steps, for `Update=` without `Replicas=`, and
+/// for the digests of images.
+pub(super) async fn agent_without_all_updates(client: &Client) -> Result<Option<String>, OpsError> {
+    let infos = machine_infos(&client.read_tree(MACHINES_DIR).await?.files);
+    let old = infos.all_valid().find(|(_, info)| !info.supports_all_updates());
+    Ok(old.map(|(_, info)| info.hostname.clone()))
+}
+
 pub async fn read_update_status(
     client: &Client,
     template: &UnitName,
 ) -> Result<Option<UpdateStatus>, OpsError> {
-    Ok(UpdateStatus::latest_for_template(&ClusterView::load(client).await?, template))
+    Ok(UpdateStatus::latest(&ClusterView::load(client).await?, template))
 }
 
-/// Returns the record of `template`, or explains why the unit cannot be updated in steps.
-pub async fn require_template(client: &Client, template: &UnitName) -> Result<UnitRecord, OpsError> {
-    if !template.is_template() {
-        let example = format!("{}@.{}", template.prefix(), template.suffix());
-        return Err(OpsError::Usage(format!(
-            "only templates with Replicas=, such as {example}, are updated in steps; run `muster unit start --replace` \
-             to replace the file of {template}"
-        )));
+/// Returns the record of a unit that is to be updated. Fails for a replica, which is updated with its template.
+pub async fn require_updatable(client: &Client, unit: &UnitName) -> Result<UnitRecord, OpsError> {
+    match require_record(client, unit).await {
+        Err(OpsError::UnknownUnit(_)) => Err(OpsError::Refused(format!(
+            "unit {unit} not found; run `muster unit start` for its first version"
+        ))),
+        record => record,
     }
-    read_record(client, template).await?.map(|stored| stored.record).ok_or_else(|| {
-        OpsError::Refused(format!("unit {template} not found; run `muster unit start` for its first version"))
-    })
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,7 +191,7 @@ pub struct UpdateChange {
 
 impl UpdateChange {
     pub async fn pause(client: &Client, template: &UnitName) -> Result<Self, OpsError> {
-        let record = require_template(client, template).await?;
+        let record = require_updatable(client, template).await?;
         let status = read_update_status(client, template).await?;
         let status = status.filter(|it| {
             matches!(it.state, UpdateState::Running | UpdateState::Paused | UpdateState::Canary)
@@ -177,7 +203,7 @@ impl UpdateChange {
 
     /// Plans to continue a paused update, promote a canary, or retry a failed update.
     pub async fn resume(client: &Client, template: &UnitName) -> Result<Self, OpsError> {
-        let record = require_template(client, template).await?;
+        let record = require_updatable(client, template).await?;
         let status = read_update_status(client, template).await?.filter(|it| it.state != UpdateState::Done);
         let status =
             status.ok_or_else(|| OpsError::Refused(format!("{template} has no update to resume")))?;
@@ -214,10 +240,14 @@ mod tests {
     use crate::model::records::update::UpdatePhase;
     use crate::ops::parse_unit;
 
+    fn template() -> UnitName {
+        "web@.service".parse().unwrap()
+    }
+
     fn record(number: u64) -> UnitRecord {
         let text =
             format!("[Service]\nExecStart=/bin/web {number}\n[X-Muster]\nReplicas=2\nUpdate=rolling\n");
-        let record = parse_unit(&"web@.service".parse().unwrap(), text).unwrap().record;
+        let record = parse_unit(&template(), text).unwrap().record;
         UnitRecord { desired: DesiredUnitState::Launched, generation: number, ..record }
     }
 
@@ -229,7 +259,7 @@ mod tests {
     fn an_earlier_version_is_kept_while_a_replica_may_need_it() {
         let replace = |current: &UnitRecord, in_use: &VersionsInUse| {
             let new = record(current.generation + 1);
-            UnitRecord { update: build_update_request(current, &new, in_use), ..new }
+            UnitRecord { update: build_update_request(&template(), current, &new, in_use), ..new }
         };
         let fifth = (1..5).fold(record(1), |current, _| replace(&current, &VersionsInUse::default()));
         assert_eq!(previous_ids(&fifth), [1, 2, 3, 4], "the scheduler has not begun");
@@ -242,14 +272,21 @@ mod tests {
             surge: 0,
             waiting_for,
             failure,
+            restart: None,
         };
         let in_use = VersionsInUse { progress: Some(progress), placed: [Some(4), Some(5)].into() };
         assert_eq!(previous_ids(&replace(&fifth, &in_use)), [2, 4, 5]);
     }
 
     #[test]
+    fn an_instance_with_its_own_copy_of_a_replicated_file_is_not_updated_in_steps() {
+        let instance = "web@a.service".parse().unwrap();
+        assert_eq!(build_update_request(&instance, &record(1), &record(2), &VersionsInUse::default()), None);
+    }
+
+    #[test]
     fn stopped_replicas_get_the_new_file_at_once() {
         let stopped = UnitRecord { desired: DesiredUnitState::Loaded, ..record(1) };
-        assert_eq!(build_update_request(&stopped, &record(2), &VersionsInUse::default()), None);
+        assert_eq!(build_update_request(&template(), &stopped, &record(2), &VersionsInUse::default()), None);
     }
 }

@@ -107,7 +107,7 @@ impl UnitWriter<'_> {
             // archiving the new file.
             archive_unit_file(client, unit, &file.record.hash).await?;
             if before.update.is_some() {
-                context.versions_in_use = VersionsInUse::read(client, unit).await?;
+                context.versions_in_use = VersionsInUse::read(client, unit, before).await?;
             }
         }
         context.author = self.caller.name.clone().unwrap_or_else(current_user_at_host);

@@ -4,6 +4,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::options::conditions::CopySpecifiers;
 use crate::model::records::conditions::{ConditionState, StartPermit};
 use crate::model::records::unit::{DesiredUnitState, UnitRecord};
+use crate::model::records::update::GlobalCopy;
 use crate::schedule::cluster::{ClusterState, MachineState};
 
 /// A placed or pending unit, or a global unit on one machine.
@@ -49,13 +50,13 @@ pub(super) fn copies_with_conditions(
         while placements.next_if(|(name, _)| *name < unit).is_some() {}
         let placement = placements.next_if(|(name, _)| *name == unit).map(|(_, placement)| placement);
         let has_state = placement.is_some_and(|it| it.conditions.is_some());
-        if record.options.conditions.is_none() && !has_state
-            || !is_selected(unit, record)
+        if record.versions().all(|it| it.options.conditions.is_none()) && !has_state
+            || !record.versions().any(|it| is_selected(unit, it))
             || !cluster.should_schedule(unit, record)
         {
             continue;
         }
-        let mut add = |machine_id, generation, state, is_finished| {
+        let mut add = |record, machine_id, generation, state, is_finished| {
             let machine = Option::and_then(machine_id, |id| cluster.machines.get::<MachineId>(id));
             copies.push(UnitCopy { unit, record, machine_id, machine, generation, state, is_finished });
         };
@@ -63,10 +64,12 @@ pub(super) fn copies_with_conditions(
             let assigned =
                 cluster.assignments.iter().filter_map(|(id, units)| Some((id, units.get(unit)?.as_ref()?)));
             for (id, it) in assigned.filter(|(_, it)| it.desired > DesiredUnitState::Inactive) {
-                add(Some(id), it.generation.max(record.generation), it.conditions.as_deref(), false);
+                let copy = GlobalCopy::new(record, Some(it));
+                add(copy.record, Some(id), copy.generation, it.conditions.as_deref(), false);
             }
         } else if let Some(it) = placement {
             add(
+                record,
                 it.machine.as_ref(),
                 it.generation,
                 it.conditions.as_deref(),

@@ -12,7 +12,7 @@ use crate::model::options::conditions::{
 use crate::model::providers::{Providers, heartbeat_aliases, is_named_by, tags_and_services};
 use crate::model::records::conditions::{KeyDigests, WaitKind, key_digest};
 use crate::model::records::job::RunOutcome;
-use crate::model::records::unit::{DesiredUnitState, UnitState};
+use crate::model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
 use crate::schedule::cluster::ClusterState;
 
 /// How far the stored unit states and heartbeats reflect the machines.
@@ -305,7 +305,7 @@ impl<'a> ConditionFacts<'a> {
                 return Some(false);
             }
             // Without a process, the state is that of an earlier run with `RemainAfterExit=`.
-            let is_current = state.hash == record.hash && state.unit_generation >= record.generation
+            let is_current = runs_wanted_file(record, state) && state.unit_generation >= record.generation
                 || is_left_running && state.main_pid.is_some();
             (state.active.is_running() && is_current && !self.has_no_agent(id)).then_some(true)
         };
@@ -328,10 +328,15 @@ impl<'a> ConditionFacts<'a> {
             own.any(|beat| beat.machine == *id && beat.pid == state.main_pid)
         };
         state.generation >= generation
-            && state.hash == record.hash
+            && runs_wanted_file(record, state)
             && !self.cluster.is_withdrawn(unit)
             && (state.finished || state.active.is_running() && (!record.options.has_heartbeat || beats()))
     }
+}
+
+/// The copies of a global unit run different versions during an update.
+fn runs_wanted_file(record: &UnitRecord, state: &UnitState) -> bool {
+    state.hash == record.hash || record.options.global && record.versions().any(|it| it.hash == state.hash)
 }
 
 fn unreadable_key(path: &str) -> Verdict {

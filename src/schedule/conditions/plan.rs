@@ -13,6 +13,7 @@ use crate::model::RecordTime;
 use crate::model::options::conditions::{Condition, ConditionOptions, ConditionSubject, CopySpecifiers};
 use crate::model::records::conditions::{ConditionState, ConditionWait, KeyDigests, WaitKind};
 use crate::model::records::unit::{DesiredUnitState, UnitJobType, UnitState};
+use crate::model::records::update::is_updated_replica;
 
 /// Longest time for which a new standby waits for a primary that is starting.
 const PRIMARY_START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -81,13 +82,18 @@ pub fn plan_conditions(
     plan
 }
 
-/// Returns the replicas that could not start with the file of their template's update, each with the reason.
+/// Returns the replicas that could not start with the file of their update, each with the reason.
 fn blocked_updates(facts: &ConditionFacts<'_>) -> BTreeMap<UnitName, (WaitKind, String)> {
     let cluster = facts.cluster;
     let blocked = cluster.units.iter().filter_map(|(unit, record)| {
         let version = record.version_id()?;
-        let template = cluster.units.get(&unit.template()?).filter(|it| it.version_id() != Some(version))?;
-        let options = template.options.conditions.as_ref()?;
+        let owner =
+            if is_updated_replica(unit, record) { cluster.units.get(&unit.template()?)? } else { record };
+        let options = Some(owner.latest())
+            .filter(|it| it.version_id() != Some(version))?
+            .options
+            .conditions
+            .as_ref()?;
         let (id, machine) =
             cluster.machines.get_key_value(cluster.placements.get(unit)?.machine.as_ref()?)?;
         let specifiers = CopySpecifiers { unit, machine_id: id.as_str(), hostname: &machine.hostname };

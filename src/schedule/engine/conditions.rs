@@ -11,6 +11,7 @@ use crate::client::{Client, ClientError};
 use crate::clock::wall_time;
 use crate::model::journal::JournalQuery;
 use crate::model::options::conditions::{MAX_KEY_WATCHES, watch_root};
+use crate::model::records::unit::UnitRecord;
 use crate::model::{self, MACHINES_DIR, RecordTime};
 use crate::schedule::assignments::global_assignment_after_step;
 use crate::schedule::cluster::ClusterState;
@@ -154,8 +155,13 @@ impl ConditionStage {
         client: &Client,
         may_declare_dead: bool,
     ) -> ReportTrust {
-        let mut options =
-            cache.cluster.units.values().filter_map(|it| it.options.conditions.as_deref()).peekable();
+        let mut options = cache
+            .cluster
+            .units
+            .values()
+            .flat_map(UnitRecord::versions)
+            .filter_map(|it| it.options.conditions.as_deref())
+            .peekable();
         if options.peek().is_none() {
             self.sources = ConditionSources::default();
             return ReportTrust::Nothing;
@@ -213,7 +219,8 @@ impl ConditionStage {
         }
         if paths.len() > MAX_SINGLE_READS {
             let options =
-                steps().filter_map(|it| cache.cluster.units.get(&it.unit)?.options.conditions.as_deref());
+                steps().filter_map(|it| cache.cluster.units.get(&it.unit)).flat_map(UnitRecord::versions);
+            let options = options.filter_map(|it| it.options.conditions.as_deref());
             paths = options.flat_map(|it| it.key_paths()).map(watch_root).collect();
         }
         let trees =

@@ -313,6 +313,7 @@ impl<'a> ActiveScheduler<'a> {
         metrics.record_plan_time(began.elapsed());
         let healthy_at = self.keep_budget_slots_until_heartbeat(cluster);
         self.next_update_check_at = self.advance_updates(cluster, &mut actions).await;
+        self.delete_unused_image_digests().await;
         self.conditions.add_restarts(cluster, &mut actions);
         let jobs_at = add_job_steps(cluster, &mut actions, wall_time()).map(|wait| Instant::now() + wait);
         let runs = self.read_runs().await;

@@ -7,9 +7,11 @@ use tokio::time::Instant;
 
 use super::ActiveScheduler;
 use crate::client::{GetOptions, Mirror};
-use crate::ids::UnitName;
+use crate::ids::{MachineId, UnitName};
+use crate::model::images::{self, IMAGES_DIR};
+use crate::model::records::unit::AssignmentRecord;
 use crate::model::records::update::{UpdateProgress, progress_key};
-use crate::model::{HEARTBEATS_DIR, MACHINES_DIR, unit_record_key};
+use crate::model::{HEARTBEATS_DIR, MACHINES_DIR, unit_assignment_key, unit_record_key};
 use crate::schedule::cluster::ClusterState;
 use crate::schedule::plan::PlacementAction;
 use crate::schedule::workloads::updates::{self, ReplicaReport, ReplicaTimers, UpdatePlan};
@@ -63,7 +65,8 @@ impl ActiveScheduler<'_> {
             _ => self.updates.quorum_confirmed_at = None,
         }
         plan.add_steps_to(actions);
-        let UpdatePlan { progress, is_advancing, .. } = plan;
+        let UpdatePlan { progress, assignments, is_advancing, .. } = plan;
+        let has_written_steps = self.write_global_steps(&assignments).await;
         let write = |(template, progress): (&UnitName, &Option<UpdateProgress>)| {
             (progress_key(template), progress.as_ref().and_then(|it| serde_json::to_string(it).ok()))
         };
@@ -72,7 +75,7 @@ impl ActiveScheduler<'_> {
         for ((template, next), _) in progress.iter().zip(&written).filter(|(_, written)| **written) {
             log_phase_change(template, cluster.updates.get(template), next.as_ref());
         }
-        let has_failed_write = written.contains(&false);
+        let has_failed_write = written.contains(&false) || !has_written_steps;
         if has_failed_write {
             self.cache.invalidate();
         }
@@ -80,6 +83,32 @@ impl ActiveScheduler<'_> {
             return retry_at;
         }
         is_unfinished.then(|| Instant::now() + IDLE_POLL_INTERVAL)
+    }
+
+    /// Returns whether all writes succeeded. The cache keeps the old indexes until its next refresh, so the rest of this round
+    /// cannot overwrite a step with an assignment that was derived before it.
+    async fn write_global_steps(&mut self, steps: &[(MachineId, UnitName, AssignmentRecord)]) -> bool {
+        let (mut indexes, mut writes) = (BTreeMap::new(), Vec::new());
+        for (id, unit, record) in steps {
+            let key = unit_assignment_key(id, unit);
+            indexes.extend(self.cache.modified_indexes.get(&key).map(|index| (key.clone(), *index)));
+            writes.push((key, serde_json::to_string(record).ok()));
+        }
+        writes.is_empty() || !self.writer.write_if_unchanged(&mut indexes, writes).await.contains(&false)
+    }
+
+    /// Deletes the recorded image digests of destroyed units. Users may not write them.
+    pub(super) async fn delete_unused_image_digests(&mut self) {
+        let indexes = &mut self.cache.modified_indexes;
+        let keys = indexes.range(IMAGES_DIR.to_string()..).map(|(key, _)| key);
+        let is_unused = |key: &&String| {
+            images::parse_key(key).is_some_and(|unit| self.cache.snapshot.units.row(&unit).is_none())
+        };
+        let unused = keys.take_while(|key| key.starts_with(IMAGES_DIR)).filter(is_unused);
+        let deletions: Vec<_> = unused.map(|key| (key.clone(), None)).collect();
+        if !deletions.is_empty() {
+            self.writer.write_if_unchanged(indexes, deletions).await;
+        }
     }
 
     /// Returns whether the store has had a quorum long enough for a healthy replica to report. If it has none, the timers

@@ -233,7 +233,7 @@ impl<'a> Preemptor<'a> {
 
 /// Returns the unit's template if the unit is a replica and that template has had an update requested.
 fn replica_template(unit: &PlannedUnit<'_>) -> Option<UnitName> {
-    unit.record.update.as_ref().and_then(|_| unit.name.template())
+    unit.name.template().filter(|_| unit.record.update.is_some() && unit.record.options.replicas.is_some())
 }
 
 fn budget_allowances(cluster: &ClusterState) -> Vec<BudgetAllowance<'_>> {

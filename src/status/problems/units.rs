@@ -169,13 +169,12 @@ fn adopted_problem(view: &ClusterView, adopted: &AdoptedUnit, now: Timestamp) ->
 fn has_failed_update(view: &ClusterView, template: &UnitName) -> bool {
     let failed = view.updates.get(template).filter(|progress| progress.phase.has_failed());
     failed.is_some_and(|progress| {
-        view.units.get(template).and_then(|it| it.version_id()) == Some(progress.target)
+        view.units.get(template).and_then(|it| it.latest().version_id()) == Some(progress.target)
     })
 }
 
 fn update_problem(view: &ClusterView, template: &UnitName) -> Option<Problem> {
-    let status =
-        has_failed_update(view, template).then(|| UpdateStatus::latest_for_template(view, template))??;
+    let status = has_failed_update(view, template).then(|| UpdateStatus::latest(view, template))??;
     let text = format!("{template}: {}", status.failure_summary());
     let command = restore_command(view, template)
         .unwrap_or_else(|| format!("muster unit rollback {}", shell_word(template.as_str())));
@@ -187,7 +186,7 @@ fn update_problem(view: &ClusterView, template: &UnitName) -> Option<Problem> {
         command,
     );
     Some(Problem {
-        since: view.units.get(template)?.history.last().and_then(|revision| revision.since),
+        since: view.units.get(template)?.latest().history.last().and_then(|revision| revision.since),
         ..problem
     })
 }

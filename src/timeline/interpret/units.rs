@@ -43,6 +43,9 @@ pub(super) fn unit_record_events(change: &RecordChange, unit: &str) -> Vec<Timel
         }
         _ if toggled("paused") => Some((EventKind::UpdateProgress, "had its update resumed")),
         _ if toggled("promoted") => Some((EventKind::UpdateProgress, "had its update promoted")),
+        _ if new["update"]["restart"].as_u64() > old["update"]["restart"].as_u64() => {
+            Some((EventKind::RestartRequested, "was told to restart in steps"))
+        }
         _ if !change.is_field_changed("generation") => None,
         _ if new["run_now"] == new["generation"] => Some((EventKind::StartRequested, "was told to run now")),
         "restart" => Some((EventKind::RestartRequested, "was told to restart")),
@@ -143,7 +146,8 @@ pub(super) fn job_event(change: &RecordChange, unit: &str) -> Option<TimelineEve
 
 pub(super) fn rolling_update_event(change: &RecordChange, unit: &str) -> Option<TimelineEvent> {
     let RecordChange { old, new, .. } = change;
-    if !change.is_field_changed("phase") && !change.is_field_changed("target") {
+    // The target is 0 for a unit that has only been restarted in steps.
+    if !change.is_field_changed("phase") && !change.is_field_changed("target") || new["target"] == 0 {
         return None;
     }
     let event = |kind, what: &str| change.event(kind, format!("the update of {unit} {what}")).with_unit(unit);

@@ -12,7 +12,7 @@ use crate::cluster::{Snapshot, expand_units, machine_infos};
 use crate::ids::{MachineId, UnitName};
 use crate::model::records::machine::effective_metadata;
 use crate::model::records::unit::{self, DesiredUnitState, UnitRecord};
-use crate::model::unitfile::secret_versions;
+use crate::model::unitfile::image;
 use crate::model::{
     self, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNIT_FILES_DIR, UNITS_DIR, replicas,
 };
@@ -31,6 +31,7 @@ async fn load_units(client: &Client) -> Result<(Snapshot, UnitRecords), AgentApi
     let mut records = snapshot.units.to_map();
     let unlinked = expand_units(&mut records, &snapshot.placements.to_map(), &snapshot.updates.to_map());
     records.extend(unlinked);
+    records.values_mut().for_each(|record| *record = record.latest().clone());
     Ok((snapshot, records))
 }
 
@@ -55,8 +56,8 @@ fn to_fleet_unit(snapshot: &Snapshot, records: &UnitRecords, name: &UnitName, te
         desired_state: Some(record.desired.to_string()),
         machine_id: placed_on(snapshot, name).filter(|_| !record.options.global).cloned(),
         name: Some(name.to_string()),
-        // fleetctl compares these options with the local file, which has no versions of secrets.
-        options: Some(parse_options(&secret_versions::unpin(text))),
+        // fleetctl compares these options with the local file, which lacks the sections that Muster adds.
+        options: Some(parse_options(&image::as_written(text))),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The commands that change units: turns arguments into changes, and prints and awaits their results.
 
 use super::failures::{append_unprocessed_units, label_failures_by_unit};
-use super::update_watch::wait_for_states_and_updates;
+use super::update_watch::{wait_for_states_and_updates, watch_restarts};
 use super::verify::{verify_new_files, verify_unit_texts};
 use super::wait::wait_for_unit_states;
 use super::{DryRunArgs, UnitActionArgs, WaitArgs, combine_failures, names, source, unit_names};
@@ -83,7 +83,7 @@ pub(super) fn caller(force: bool) -> ChangeOrigin {
     ChangeOrigin { ignores_budgets: force, ..ChangeOrigin::default() }
 }
 
-async fn print_warnings(client: &Client, plan: &Plan) -> Result<(), OpsError> {
+pub(super) async fn print_warnings(client: &Client, plan: &Plan) -> Result<(), OpsError> {
     for warning in plan.check_budgets(client).await?.iter().chain(&plan.warnings) {
         errln!("muster: warning: {warning}");
     }
@@ -145,13 +145,14 @@ impl Changes {
                 return Ok(());
             }
         }
-        let mut goals = Vec::new();
+        let (mut goals, mut restarts) = (Vec::new(), Vec::new());
         for (unit, outcome) in plan.apply(client).await.map_err(abort)? {
             match outcome {
                 Err(error) => failures.push((unit.to_string(), error.into())),
                 Ok(effect) if units.contains(&unit) => {
                     print_effect(&effect)?;
                     goals.extend(effect.goals());
+                    restarts.extend(effect.restart_id().map(|id| (unit, id)));
                 }
                 Ok(effect) if effect.before.is_none() && !unit.is_template() => {
                     errln!("{unit}: submitted with its timer")
@@ -166,7 +167,10 @@ impl Changes {
             }
             _ => wait_for_states_and_updates(client, goals, wait_args).await,
         };
-        combine_failures(label_failures_by_unit(failures).into_iter().chain(waited.err()).collect())
+        let restarted = watch_restarts(client, &restarts, wait_args).await;
+        combine_failures(
+            label_failures_by_unit(failures).into_iter().chain(waited.err()).chain(restarted.err()).collect(),
+        )
     }
 }
 

@@ -61,6 +61,9 @@ enum UnitSubcommand {
     /// Stop units and wait until they are inactive; they keep their placement
     Stop(UnitActionArgs),
     /// Restart units, or start them if they do not run
+    ///
+    /// Replicas and global units restart in steps if they have Update=rolling, Update=canary or a budget. The command then
+    /// waits without a time limit by default. --force restarts all copies at once.
     Restart(UnitActionArgs),
     /// Reload the configuration of running units
     Reload(UnitActionArgs),

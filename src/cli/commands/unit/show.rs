@@ -22,7 +22,7 @@ use crate::model::replicas;
 use crate::ops;
 use crate::status::conditions::condition_state;
 use crate::status::problems::{ProblemKind, unit_problems};
-use crate::status::update_status::UpdateStatus;
+use crate::status::update_status;
 use crate::status::{ClusterView, job_status};
 
 pub(super) async fn print_unit_files(client: &Client, arguments: &[String]) -> Result<(), Failure> {
@@ -235,9 +235,6 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
                     if let Some(count) = replicas::count(unit, record) {
                         add_line("Replicas:", count.to_string());
                     }
-                    UpdateStatus::latest_for_template(view, unit)
-                        .into_iter()
-                        .for_each(|it| add_line("Update:", it.summary()));
                 }
                 None if record.desired > DesiredUnitState::Inactive => add_line("Placed:", "not yet".into()),
                 None => {}
@@ -245,6 +242,7 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
         }
         None => add_line("Desired:", "none (destroyed)".into()),
     }
+    update_status::status_lines(view, unit).into_iter().for_each(|(name, text)| add_line(name, text));
     job_status::status_lines(view, unit).into_iter().for_each(|(name, text)| add_line(name, text));
     let mut status_texts = Vec::new();
     for (id, state) in view.states.get(unit).into_iter().flatten() {

@@ -1,6 +1,7 @@
-//! Follows an update of a template's replicas until it ends.
+//! Follows an update or a restart in steps until it ends.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -11,12 +12,12 @@ use super::{WaitArgs, combine_failures};
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::UnitName;
-use crate::ops;
+use crate::ops::{self, UnitRecords};
 use crate::status::progress::AwaitedUnitState;
-use crate::status::update_status::{UpdateState, UpdateStatus};
+use crate::status::update_status::{UpdateState, UpdateStatus, restart_progress, restart_summary};
 use crate::status::{ClusterView, LiveClusterView};
 
-/// Like [`wait::wait_for_unit_states`], but if the command started a rolling update of a template, prints the progress
+/// Like [`wait::wait_for_unit_states`], but if the command started a rolling update, prints the progress
 /// of that update until it ends. Does nothing with `--no-block`.
 pub(in crate::cli::commands) async fn wait_for_states_and_updates(
     client: &Client,
@@ -27,33 +28,36 @@ pub(in crate::cli::commands) async fn wait_for_states_and_updates(
         return Ok(());
     }
     let mut goals = BTreeMap::from_iter(goals);
-    let started_template = |(unit, goal): (&UnitName, &AwaitedUnitState)| match goal {
-        AwaitedUnitState::Started(generation) if unit.is_template() && *generation > 0 => {
-            Some((unit.clone(), *generation))
-        }
+    let started = |(unit, goal): (&UnitName, &AwaitedUnitState)| match goal {
+        AwaitedUnitState::Started(generation) if *generation > 0 => Some((unit.clone(), *generation)),
         _ => None,
     };
-    let templates: Vec<(UnitName, u64)> = goals.iter().filter_map(started_template).collect();
+    let mut started_units: Vec<(UnitName, u64)> = goals.iter().filter_map(started).collect();
+    // The records cost far less to read than the whole view, and most units have no update.
+    let records =
+        UnitRecords::read(client, &Vec::from_iter(started_units.iter().map(|it| it.0.clone()))).await?;
+    started_units
+        .retain(|(unit, _)| matches!(records.get(unit), Ok(Some(record)) if record.update.is_some()));
     let mut updates = Vec::new();
-    if !templates.is_empty() {
+    if !started_units.is_empty() {
         let view = ClusterView::load(client).await?;
-        for (template, generation) in templates {
-            match UpdateStatus::latest_for_template(&view, &template) {
+        for (unit, generation) in started_units {
+            match UpdateStatus::latest(&view, &unit) {
                 Some(status) if status.id >= generation => {
-                    goals.remove(&template);
-                    updates.push((template, generation));
+                    goals.remove(&unit);
+                    updates.push((unit, generation));
                 }
                 Some(status) if !status.failure.is_empty() => {
-                    errln!("muster: {template}: {}", status.summary())
+                    errln!("muster: {unit}: {}", status.summary())
                 }
                 Some(status) => conclude_update(client, &status).await?,
                 None => {}
             }
         }
     }
-    let watch = |(template, id): &(UnitName, u64)| {
-        let (template, id) = (template.clone(), *id);
-        async move { watch_update(client, &template, id, wait_args.wait, Format::Simple).await }
+    let watch = |(unit, id): &(UnitName, u64)| {
+        let (unit, id) = (unit.clone(), *id);
+        async move { watch_update(client, &unit, id, wait_args.wait, Format::Simple).await }
     };
     let (states, updates) = tokio::join!(
         wait::wait_for_unit_states(client, goals, wait_args),
@@ -69,35 +73,19 @@ pub(in crate::cli::commands) async fn wait_for_states_and_updates(
 /// default timeout applies only until the scheduler starts the update.
 pub(super) async fn watch_update(
     client: &Client,
-    template: &UnitName,
+    unit: &UnitName,
     id: u64,
     timeout: Option<Duration>,
     format: Format,
 ) -> Result<(), Failure> {
-    let mut live = LiveClusterView::open(client);
-    let deadline = Instant::now() + timeout.unwrap_or(DEFAULT_TIMEOUT);
-    let (mut shown, mut has_begun) = (None::<UpdateStatus>, false);
-    let continues = format!("the update continues; run `muster unit status {template}` to check it");
+    let (mut watch, mut shown) = (ProgressWatch::new(client, unit, "update", timeout), None::<UpdateStatus>);
     loop {
-        tokio::select! {
-            () = live.changed() => {}
-            _ = tokio::signal::ctrl_c() => {
-                return Err(Failure::with_code(INTERRUPTED_EXIT_STATUS, format!("interrupted; {continues}")));
-            }
-            () = sleep_until(deadline), if timeout.is_some() || !has_begun => {
-                let hint = wait::no_scheduler_hint(client).await;
-                return Err(Failure::new(format!("{template}: timed out{hint}; {continues}")));
-            }
-        }
-        let Some(view) = live.view() else { continue };
-        let Some(status) =
-            UpdateStatus::latest_for_template(&view, template).filter(|status| status.id == id)
-        else {
-            return Err(Failure::new(format!(
-                "{template}: another command has replaced or destroyed the unit during the update"
-            )));
+        let view = watch.next_view().await?;
+        let Some(status) = UpdateStatus::latest(&view, unit).filter(|status| status.id == id) else {
+            return Err(watch.replaced());
         };
-        has_begun = view.updates.get(template).is_some_and(|progress| progress.target == id);
+        let has_begun = view.updates.get(unit).is_some_and(|progress| progress.target == id);
+        watch.has_begun = has_begun;
         if shown.as_ref() != Some(&status) && (has_begun || status.is_finished_or_awaits_user()) {
             print_update_status(&status, format)?;
         }
@@ -105,6 +93,99 @@ pub(super) async fn watch_update(
             return conclude_update(client, &status).await;
         }
         shown = Some(status);
+    }
+}
+
+/// Prints the progress of restarts in steps, given by unit and id, until they end. Does nothing with `--no-block`.
+pub(super) async fn watch_restarts(
+    client: &Client,
+    restarts: &[(UnitName, u64)],
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    let watches = restarts.iter().filter(|_| !wait_args.no_block);
+    let outcomes = join_all(watches.map(|(unit, id)| watch_restart(client, unit, *id, wait_args.wait))).await;
+    combine_failures(outcomes.into_iter().filter_map(Result::err).collect())
+}
+
+async fn watch_restart(
+    client: &Client,
+    unit: &UnitName,
+    id: u64,
+    timeout: Option<Duration>,
+) -> Result<(), Failure> {
+    let (mut watch, mut shown) = (ProgressWatch::new(client, unit, "restart", timeout), String::new());
+    loop {
+        let view = watch.next_view().await?;
+        // A later restart includes this one.
+        let Some(progress) = restart_progress(&view, unit).filter(|it| it.id >= id) else {
+            return Err(watch.replaced());
+        };
+        watch.has_begun = view.updates.get(unit).is_some_and(|it| it.restart.as_ref() == Some(&progress));
+        let (line, has_ended) =
+            (format!("{unit}: {}", restart_summary(&progress)), progress.waiting_for.is_empty());
+        if !progress.failure.is_empty() {
+            return Err(Failure::new(line));
+        }
+        if watch.has_begun && line != shown {
+            outln!("{line}");
+            shown = line;
+        }
+        if has_ended {
+            return Ok(());
+        }
+    }
+}
+
+/// The views that follow a request for an update or restart.
+struct ProgressWatch<'a> {
+    client: &'a Client,
+    unit: &'a UnitName,
+    /// `update` or `restart`.
+    operation: &'static str,
+    live: LiveClusterView,
+    timeout: Option<Duration>,
+    deadline: Instant,
+    /// Once the scheduler has begun, only an explicit `timeout` applies.
+    has_begun: bool,
+}
+
+impl<'a> ProgressWatch<'a> {
+    fn new(
+        client: &'a Client,
+        unit: &'a UnitName,
+        operation: &'static str,
+        timeout: Option<Duration>,
+    ) -> Self {
+        let (live, deadline) =
+            (LiveClusterView::open(client), Instant::now() + timeout.unwrap_or(DEFAULT_TIMEOUT));
+        Self { client, unit, operation, live, timeout, deadline, has_begun: false }
+    }
+
+    async fn next_view(&mut self) -> Result<Arc<ClusterView>, Failure> {
+        let Self { unit, operation, .. } = *self;
+        let continues = format!("the {operation} continues; run `muster unit status {unit}` to check it");
+        loop {
+            tokio::select! {
+                () = self.live.changed() => {}
+                _ = tokio::signal::ctrl_c() => {
+                    return Err(Failure::with_code(INTERRUPTED_EXIT_STATUS, format!("interrupted; {continues}")));
+                }
+                () = sleep_until(self.deadline), if self.timeout.is_some() || !self.has_begun => {
+                    let hint = wait::no_scheduler_hint(self.client).await;
+                    return Err(Failure::new(format!("{unit}: timed out{hint}; {continues}")));
+                }
+            }
+            if let Some(view) = self.live.view() {
+                return Ok(view);
+            }
+        }
+    }
+
+    fn replaced(&self) -> Failure {
+        let Self { unit, operation, .. } = self;
+        Failure::new(format!(
+            "{unit}: another command has replaced or destroyed the unit during the {operation}"
+        ))
     }
 }
 

@@ -1,18 +1,24 @@
-//! Updates of replicas in steps. `replica` describes the state of each replica, `plan` decides the next steps from that,
-//! and `step` turns a step into a placement. None of them does I/O.
+//! Updates and restarts in steps. Here a *replica* is any copy of a unit: an instance of a template, a single unit, or a
+//! global unit on one machine.
+//!
+//! `copy` finds a unit's replicas and `replica` describes their state. `rollout` and `restart` decide the next steps
+//! from that, `plan` chooses between the two, and `step` turns a step into a record. None of them does I/O.
 //!
 //! Every decision follows from stored records and from timers that may restart at any moment. A new scheduler therefore
 //! continues an update, at worst after waiting `UpdateHealthy=` once more.
 
+mod copy;
 mod plan;
 mod replica;
+mod restart;
+mod rollout;
 mod step;
 
 pub(in crate::schedule) use plan::{UpdatePlan, plan_updates, unfinished_updates};
 pub(crate) use replica::ReplicaReport;
 pub(in crate::schedule) use replica::ReplicaTimers;
 pub use step::UpdateStep;
-pub(in crate::schedule) use step::apply_step;
+pub(in crate::schedule) use step::{apply_step, current_version};
 
 #[cfg(test)]
 mod simulation_test;

@@ -3,20 +3,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::copy::{CopyId, StoredCopy};
+use super::step::UpdateStep;
 use crate::ids::{MachineId, UnitName};
 use crate::model;
 use crate::model::ActiveState;
 use crate::model::options::update_policy::UpdatePolicy;
 use crate::model::records::conditions::WaitKind;
 use crate::model::records::heartbeat::{HeartbeatRecord, heartbeat_key, machine_heartbeat_key};
-use crate::model::records::unit::{PlacementRecord, UnitRecord, UnitState};
+use crate::model::records::unit::{UNMET_CONDITION_PREFIX, UnitState};
 use crate::model::tree::DirectoryTree;
 use crate::schedule::cluster::ClusterState;
 use crate::schedule::first_seen::FirstSeenTracker;
+use crate::schedule::planner::constraints::unmet_machine_constraint;
 
 /// Maximum time to wait for an agent to delete the heartbeat of a replica that is leaving service discovery. The limit
 /// is needed because agents of version 0.1 never delete it.
 const HEARTBEAT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time after which an update or restart goes on without a replica that has no machine.
+const STRANDED_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) type ReplicaSteps = Vec<(CopyId, UpdateStep)>;
 
 /// The stored state and heartbeat of a replica on the machine where it is placed.
 #[derive(Clone, Debug, Default)]
@@ -70,10 +77,25 @@ impl ReplicaHealth {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Replica {
-    pub name: UnitName,
+    pub id: CopyId,
+    /// The unit's name, followed by its machine if it is global.
+    pub name: String,
     pub version: u64,
+    /// The latest restart in which the replica has had its turn.
+    pub restart: u64,
     pub hash: String,
+    /// Whether the replica has a record in which a step can be stored.
     pub is_placed: bool,
+    /// Whether the replica is on a machine whose agent runs.
+    pub has_machine: bool,
+    /// Whether the replica has had no such machine for [`STRANDED_TIMEOUT`].
+    pub is_stranded: bool,
+    /// Whether the replica is a copy of a global unit that a condition keeps from running on its machine.
+    pub is_idle: bool,
+    /// Whether the replica is a copy of a global unit whose newest file excludes its machine.
+    pub is_excluded: bool,
+    /// Whether the replica's machine has carried out its last step.
+    pub is_confirmed: bool,
     pub is_stopped_by_condition: bool,
     /// The condition that the replica waits for. Its deadline does not run meanwhile.
     pub wait: Option<(WaitKind, String)>,
@@ -107,12 +129,13 @@ enum TimedReplicaCondition {
     Unverified,
     Withdrawn,
     Draining,
+    WithoutMachine,
 }
 
 /// A replica, the generation of its placement, and one of its conditions.
-type TimerKey = (UnitName, u64, TimedReplicaCondition);
+type TimerKey = (CopyId, u64, TimedReplicaCondition);
 
-/// The timers of one template's replicas.
+/// The timers of one unit's replicas.
 #[derive(Debug, Default)]
 pub(in crate::schedule) struct ReplicaTimers {
     conditions: FirstSeenTracker<TimerKey>,
@@ -125,99 +148,115 @@ impl ReplicaTimers {
         &mut self,
         cluster: &ClusterState,
         policy: &UpdatePolicy,
-        reports: &[(UnitName, ReplicaReport)],
+        reports: &[(StoredCopy<'_>, ReplicaReport)],
         now: Duration,
     ) -> Vec<Replica> {
-        let key = |unit: &UnitName, condition| {
-            (
-                unit.clone(),
-                cluster.placements.get(unit).map_or(0, |placement| placement.generation),
-                condition,
-            )
+        use TimedReplicaCondition::{Draining, Healthy, Unhealthy, Unverified, Withdrawn, WithoutMachine};
+        // A new reason for being pending raises the generation, and must not restart the timers.
+        let key = |copy: &StoredCopy<'_>, condition| {
+            let generation = if copy.machine.is_some() { copy.generation } else { copy.version.id };
+            (copy.id.clone(), generation, condition)
         };
         let mut replicas = Vec::new();
         let mut conditions = BTreeSet::new();
-        for (unit, report) in reports {
-            let Some(replica) = Replica::new(cluster, unit, report) else { continue };
-            let healthy = TimedReplicaCondition::Healthy {
-                main_pid: report.state.as_ref().and_then(|state| state.main_pid),
-            };
+        for (copy, report) in reports {
+            let replica = Replica::new(cluster, copy, report);
+            let healthy = Healthy { main_pid: report.state.as_ref().and_then(|state| state.main_pid) };
             let current = [
                 (healthy, replica.health == ReplicaHealth::Healthy),
-                (TimedReplicaCondition::Unhealthy, matches!(replica.health, ReplicaHealth::Unhealthy(_))),
-                (TimedReplicaCondition::Withdrawn, replica.is_withdrawn),
-                (TimedReplicaCondition::Draining, replica.is_withdrawn && !replica.has_heartbeat),
+                (Unhealthy, matches!(replica.health, ReplicaHealth::Unhealthy(_))),
+                (Withdrawn, replica.is_withdrawn),
+                (Draining, replica.is_withdrawn && !replica.has_heartbeat),
+                (WithoutMachine, !replica.has_machine),
             ];
-            conditions.extend(current.into_iter().filter(|(_, holds)| *holds).map(|(it, _)| key(unit, it)));
-            replicas.push((replica, healthy));
+            conditions.extend(current.into_iter().filter(|(_, holds)| *holds).map(|(it, _)| key(copy, it)));
+            replicas.push((replica, copy, healthy));
         }
-        let has_lasted = |ages: &BTreeMap<TimerKey, Duration>, unit: &UnitName, condition, time| {
-            ages.get(&key(unit, condition)).is_some_and(|age| *age >= time)
-        };
         let ages = self.conditions.update(conditions, now);
-        for (replica, healthy) in &mut replicas {
-            let lasted = |condition, time| has_lasted(&ages, &replica.name, condition, time);
-            let is_drained = lasted(TimedReplicaCondition::Draining, policy.drain_time())
-                || lasted(TimedReplicaCondition::Withdrawn, policy.drain_time() + HEARTBEAT_REMOVAL_TIMEOUT);
-            let exceeded =
-                Some(policy.unhealthy_timeout()).filter(|it| lasted(TimedReplicaCondition::Unhealthy, *it));
+        for (replica, copy, healthy) in &mut replicas {
+            let lasted = |condition, time| ages.get(&key(copy, condition)).is_some_and(|age| *age >= time);
+            replica.is_drained = lasted(Draining, policy.drain_time())
+                || lasted(Withdrawn, policy.drain_time() + HEARTBEAT_REMOVAL_TIMEOUT);
+            replica.exceeded_limit = Some(policy.unhealthy_timeout()).filter(|it| lasted(Unhealthy, *it));
             replica.is_verified = lasted(*healthy, policy.min_healthy_time());
-            (replica.is_drained, replica.exceeded_limit) = (is_drained, exceeded);
+            replica.is_stranded = lasted(WithoutMachine, STRANDED_TIMEOUT);
         }
         let unverified =
-            replicas.iter().filter(|(replica, _)| !replica.is_verified && replica.wait.is_none());
-        let unverified = unverified.map(|(replica, _)| key(&replica.name, TimedReplicaCondition::Unverified));
-        let ages = self.deadlines.update(unverified.collect(), now);
-        let check_deadline = |(mut replica, _): (Replica, _)| {
-            if has_lasted(
-                &ages,
-                &replica.name,
-                TimedReplicaCondition::Unverified,
-                policy.replica_update_timeout(),
-            ) {
-                replica.exceeded_limit = Some(policy.replica_update_timeout());
+            replicas.iter().filter(|(replica, ..)| !replica.is_verified && replica.wait.is_none());
+        let ages = self.deadlines.update(unverified.map(|(_, copy, _)| key(copy, Unverified)).collect(), now);
+        let deadline = policy.replica_update_timeout();
+        for (replica, copy, _) in &mut replicas {
+            if ages.get(&key(copy, Unverified)).is_some_and(|age| *age >= deadline) {
+                replica.exceeded_limit = Some(deadline);
             }
-            replica
-        };
-        replicas.into_iter().map(check_deadline).collect()
+        }
+        replicas.into_iter().map(|(replica, ..)| replica).collect()
     }
 }
 
+/// Returns how many of `count` replicas must stay available. Stranded replicas do not count as unavailable, so that a fix
+/// can be rolled out while a machine is down. They never justify stopping the last replica.
+pub(super) fn min_available(count: usize, stranded: usize, max_unavailable: usize) -> usize {
+    count.saturating_sub(stranded + max_unavailable).max(usize::from(count > max_unavailable))
+}
+
 impl Replica {
-    /// Determines a replica's state. Returns `None` if the record of `unit` is missing, invalid or not derived from a
-    /// template.
-    fn new(cluster: &ClusterState, unit: &UnitName, report: &ReplicaReport) -> Option<Self> {
-        let record = cluster.units.get(unit).filter(|_| !cluster.unreadable_units.contains(unit))?;
-        let placement = cluster.placements.get(unit);
-        let wait = placement.and_then(|it| it.conditions.as_ref()?.waits_for.as_ref());
-        let health = match placement {
+    fn new(cluster: &ClusterState, copy: &StoredCopy<'_>, report: &ReplicaReport) -> Self {
+        let (CopyId { unit, global_on }, record, state) = (&copy.id, copy.record, report.state.as_ref());
+        let wait = copy.conditions.and_then(|it| it.waits_for.as_ref());
+        let health = match (copy.machine, copy.placement) {
             _ if wait.is_some() => ReplicaHealth::Pending("waits for a condition".into()),
             _ if cluster.is_finished(unit) => ReplicaHealth::Healthy,
-            Some(placement) if placement.machine.is_some() => {
-                health_of_placed_replica(record, placement, report)
-            }
-            Some(placement) => ReplicaHealth::Pending(format!("is pending: {}", placement.reason)),
-            None => ReplicaHealth::Pending("is not placed yet".into()),
+            (Some(_), _) => health_of_placed_replica(copy, report),
+            (None, Some(placement)) => ReplicaHealth::Unhealthy(format!("is pending: {}", placement.reason)),
+            (None, None) => ReplicaHealth::Pending("is not placed yet".into()),
         };
-        let (state, replaced_file_hash) = (report.state.as_ref(), cluster.replaced_file_hash(unit));
-        Some(Self {
-            name: unit.clone(),
-            version: record.version_id()?,
+        let machine = copy.machine.and_then(|id| cluster.machines.get(id));
+        let global_on = global_on.as_ref().zip(machine);
+        let is_stopped_by_condition = copy.conditions.is_some_and(|it| it.stopped);
+        let is_skipped_by_systemd = state.is_some_and(|it| it.error.starts_with(UNMET_CONDITION_PREFIX));
+        let newest = &cluster.units[unit].latest().options;
+        Self {
+            id: copy.id.clone(),
+            name: global_on.map_or_else(|| unit.to_string(), |(_, it)| format!("{unit} on {}", it.hostname)),
+            version: copy.version.id,
+            restart: copy.version.restart,
             hash: record.hash.clone(),
-            is_placed: placement.is_some(),
-            is_stopped_by_condition: cluster.is_stopped_by_condition(unit),
+            is_placed: copy.placement.is_some() || global_on.is_some(),
+            has_machine: machine.is_some_and(|it| !it.agent_stopped) || cluster.is_finished(unit),
+            is_stranded: false,
+            is_idle: global_on.is_some() && (is_stopped_by_condition || is_skipped_by_systemd),
+            is_excluded: global_on.is_some_and(|(id, it)| unmet_machine_constraint(newest, id, it).is_some()),
+            is_confirmed: state.is_some_and(|state| state.generation >= copy.generation),
+            is_stopped_by_condition,
             wait: wait.map(|it| (it.kind, it.reason.clone())),
             update_blocker: cluster.blocked_starts.get(unit).cloned(),
             health,
             has_heartbeat: report.has_heartbeat,
-            is_withdrawn: cluster.is_withdrawn(unit),
-            replaced_file_hash: replaced_file_hash.cloned(),
-            runs_withdrawn_copy: state.is_some_and(|state| replaced_file_hash == Some(&state.hash)),
+            is_withdrawn: copy.is_withdrawn(),
+            replaced_file_hash: copy.version.withdrawn.clone(),
+            runs_withdrawn_copy: state
+                .is_some_and(|state| copy.version.withdrawn.as_ref() == Some(&state.hash)),
             has_latest_request: state.is_none_or(|state| state.unit_generation >= record.generation),
             is_drained: false,
             is_verified: false,
             exceeded_limit: None,
-        })
+        }
+    }
+
+    /// Describes the wait for a replica that is not available, such as "web@1.service, which is starting".
+    pub fn describe_wait(&self, policy: &UpdatePolicy) -> String {
+        let name = &self.name;
+        match &self.health {
+            _ if self.is_withdrawn => format!("{name} to leave service discovery"),
+            ReplicaHealth::Healthy => {
+                format!(
+                    "{name} to stay healthy for {}",
+                    humantime::format_duration(policy.min_healthy_time())
+                )
+            }
+            health => format!("{name}, which {}", health.description()),
+        }
     }
 
     /// Returns an error message if the replica has failed or has not become healthy in time. Such a replica makes the
@@ -238,15 +277,12 @@ impl Replica {
     }
 }
 
-fn health_of_placed_replica(
-    record: &UnitRecord,
-    placement: &PlacementRecord,
-    report: &ReplicaReport,
-) -> ReplicaHealth {
+fn health_of_placed_replica(copy: &StoredCopy<'_>, report: &ReplicaReport) -> ReplicaHealth {
+    let record = copy.record;
     let Some(state) = &report.state else {
         return ReplicaHealth::Pending("has not been reported by its machine".into());
     };
-    let is_current = state.hash == record.hash && state.generation >= placement.generation;
+    let is_current = state.hash == record.hash && state.generation >= copy.generation;
     let needs_heartbeat = record.options.has_heartbeat;
     // A stopped unit is not a failure until its machine has handled the latest start request.
     let is_started = is_current && state.unit_generation >= record.generation && !state.refused;

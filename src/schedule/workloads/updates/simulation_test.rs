@@ -83,6 +83,12 @@ fn template() -> UnitName {
     "web@.service".parse().unwrap()
 }
 
+fn options(lines: &str) -> UnitOptions {
+    let text =
+        format!("[X-Muster]\nReplicas={REPLICAS}\nHeartbeat=yes\nUpdateHealthy=4\nUpdateDrain=2\n{lines}");
+    UnitOptions::parse(&template(), &text).unwrap()
+}
+
 fn entry(value: &impl serde::Serialize) -> VersionedValue {
     VersionedValue { value: serde_json::to_string(value).unwrap(), modified_index: 1 }
 }
@@ -90,10 +96,7 @@ fn entry(value: &impl serde::Serialize) -> VersionedValue {
 impl Simulation {
     /// Starts the replicas of version `good1` on four machines.
     fn new(lines: &str) -> Self {
-        let text = format!(
-            "[X-Muster]\nReplicas={REPLICAS}\nHeartbeat=yes\nUpdateHealthy=4\nUpdateDrain=2\n{lines}"
-        );
-        let options = UnitOptions::parse(&template(), &text).unwrap();
+        let options = options(lines);
         let record = json!({"hash": "good1", "options": options, "desired": "launched", "generation": 1});
         let (schedule, copies, budgets, timers, affected) = Default::default();
         let mut simulation = Self {
@@ -125,11 +128,23 @@ impl Simulation {
             options: record.options.clone(),
             on_partition: record.on_partition,
             stop_seconds: None,
+            replicas_override: None,
         });
         record.generation += 1;
         let policy = *record.options.update.clone().unwrap();
         record.update =
             Some(Box::new(UpdateRequest { id: record.generation, previous, policy, ..Default::default() }));
+    }
+
+    fn submit_with(&mut self, hash: &str, lines: &str) {
+        self.submit(hash);
+        self.record.options = options(lines);
+        self.request().policy = *options(lines).update.unwrap();
+    }
+
+    fn lose_machine(&mut self) {
+        let lost = self.machines.pop_first().unwrap();
+        self.copies.retain(|(id, _), _| *id != lost);
     }
 
     fn request(&mut self) -> &mut UpdateRequest {
@@ -380,6 +395,63 @@ fn extra_replicas_do_not_exhaust_a_budget() {
     }
 }
 
+#[test]
+fn a_changed_replica_count_lasts_only_if_the_update_succeeds() {
+    for (hash, count, result, copies) in [
+        ("crashes", 1, "good1", 5),
+        ("crashes", 7, "good1", 5),
+        ("good2", 2, "good2", 2),
+        ("good2", 7, "good2", 7),
+    ] {
+        for policy in ["Update=rolling", "MaxSurge=1"] {
+            let mut it = Simulation::new(policy);
+            it.submit_with(hash, &format!("{policy}\nReplicas={count}"));
+            it.finish();
+            let case = format!("{hash} {count} {policy}");
+            assert_eq!((it.count(result), it.listed(), it.copies.len()), (copies, copies, copies), "{case}");
+            assert!(it.fewest_listed >= copies.min(4) && it.shortest_drain >= 2, "{case}");
+        }
+    }
+}
+
+#[test]
+fn an_update_goes_on_without_a_replica_that_has_no_machine() {
+    for rounds_before_loss in [0, 12, 25] {
+        let mut it = Simulation::new("Update=rolling\nMaxPerMachine=2");
+        it.submit("good2");
+        (0..rounds_before_loss).for_each(|_| it.step());
+        (0..2).for_each(|_| it.lose_machine());
+        it.finish();
+        assert_eq!((it.progress().phase, it.count("good2")), (UpdatePhase::Done, 4), "{rounds_before_loss}");
+        it.machines.insert("m5".parse().unwrap());
+        it.finish();
+        assert_eq!(it.count("good2"), 5);
+    }
+}
+
+#[test]
+fn a_file_that_cannot_be_placed_is_reverted() {
+    let mut it = Simulation::new("Update=rolling");
+    it.submit_with("good2", "Update=rolling\n[X-Fleet]\nMachineMetadata=role=none");
+    it.finish();
+    assert!(it.progress().failure.contains("is pending"), "{:?}", it.progress());
+    assert_eq!((it.count("good1"), it.fewest_listed), (5, 4));
+}
+
+#[test]
+fn without_room_for_an_extra_replica_the_update_proceeds_in_place_if_it_may() {
+    for (lines, result, fewest_listed) in [("", "good2", 4), ("MaxUnavailable=0", "good1", 5)] {
+        let mut it = Simulation::new("MaxSurge=1");
+        it.machines.insert("m5".parse().unwrap());
+        it.record.options = options(&format!("MaxSurge=1\nMaxPerMachine=1\n{lines}"));
+        (0..5).for_each(|_| it.step());
+        it.fewest_listed = it.listed();
+        it.submit("good2");
+        it.finish();
+        assert_eq!((it.count(result), it.fewest_listed), (5, fewest_listed), "{:?}", it.progress());
+    }
+}
+
 #[derive(Clone, Debug)]
 enum Event {
     Wait(u8),
@@ -413,10 +485,7 @@ proptest! {
             match event {
                 Event::Wait(rounds) => (0..rounds).for_each(|_| it.step()),
                 Event::NewScheduler => it.timers.clear(),
-                Event::LoseMachine if it.machines.len() > 1 => {
-                    let lost = it.machines.pop_first().unwrap();
-                    it.copies.retain(|(id, _), _| *id != lost);
-                }
+                Event::LoseMachine if it.machines.len() > 1 => it.lose_machine(),
                 Event::Submit(hash) if hash != it.record.hash => it.submit(hash),
                 Event::Scale(count) => it.record.replicas_override = Some(count),
                 Event::LoseMachine | Event::Submit(_) => {}

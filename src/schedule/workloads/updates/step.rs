@@ -1,9 +1,10 @@
-//! The changes that an update makes to a replica's placement.
+//! The changes that an update or restart makes to a replica's placement or assignment.
 
 use std::fmt;
 
-use crate::ids::UnitName;
-use crate::model::records::unit::{PlacedVersion, PlacementRecord};
+use super::copy::StoredCopy;
+use crate::ids::{MachineId, UnitName};
+use crate::model::records::unit::{AssignmentRecord, PlacedVersion, PlacementRecord};
 use crate::schedule::cluster::ClusterState;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,7 +13,9 @@ pub enum UpdateStep {
     Withdraw,
     /// Return the replica to service discovery.
     Restore,
-    /// Switch the replica to another version of its template.
+    /// Give the replica its turn in the restart with this id.
+    Restart(u64),
+    /// Switch the replica to another version.
     Switch {
         version: u64,
         /// Whether the replica must restart. This is false if both versions have the same unit file.
@@ -26,7 +29,27 @@ pub enum UpdateStep {
 impl UpdateStep {
     /// Returns whether the step takes a running copy out of service, so that disruption budgets apply.
     pub fn is_disruptive(self) -> bool {
-        matches!(self, Self::Withdraw | Self::Switch { restarts: true, .. })
+        self == Self::Withdraw || self.restarts()
+    }
+
+    fn restarts(self) -> bool {
+        matches!(self, Self::Restart(_) | Self::Switch { restarts: true, .. })
+    }
+
+    fn next_version(self, copy: &StoredCopy<'_>) -> PlacedVersion {
+        let (mut version, hash) = (copy.version.clone(), Some(copy.record.hash.clone()));
+        match self {
+            Self::Withdraw => version.withdrawn = hash,
+            Self::Restore => version.withdrawn = None,
+            Self::Restart(id) => version.restart = id,
+            Self::Switch { version: id, restarts, keeps_withdrawn } => {
+                version.id = id;
+                // Keep the old version out of service discovery, because it runs until the new one is ready to start.
+                version.withdrawn =
+                    version.withdrawn.filter(|_| keeps_withdrawn).or(hash.filter(|_| restarts));
+            }
+        }
+        version
     }
 }
 
@@ -35,6 +58,7 @@ impl fmt::Display for UpdateStep {
         f.write_str(match self {
             Self::Withdraw => "taken out of service discovery for an update",
             Self::Restore => "returned to service discovery",
+            Self::Restart(_) => "restarted in its turn",
             Self::Switch { .. } => "switched to another version",
         })
     }
@@ -50,21 +74,11 @@ pub(in crate::schedule) fn apply_step(
     since: &str,
 ) -> Option<PlacementRecord> {
     let placement = cluster.placements.get(unit)?.clone();
-    let record = cluster.units.get(unit);
-    let Some((id, hash)) = record.and_then(|record| Some((record.version_id()?, record.hash.clone()))) else {
-        return Some(placement);
-    };
-    let version = |id, withdrawn| Some(PlacedVersion { id, withdrawn });
-    let withdrawn = cluster.replaced_file_hash(unit).cloned();
-    Some(match step {
-        UpdateStep::Withdraw => PlacementRecord { version: version(id, Some(hash)), ..placement },
-        UpdateStep::Restore => PlacementRecord { version: version(id, None), ..placement },
-        UpdateStep::Switch { version: id, restarts: false, keeps_withdrawn } => {
-            PlacementRecord { version: version(id, withdrawn.filter(|_| keeps_withdrawn)), ..placement }
-        }
-        // Keep the old version out of service discovery, because it runs until the new one is ready to start.
-        UpdateStep::Switch { version: id, restarts: true, keeps_withdrawn } => PlacementRecord {
-            version: version(id, withdrawn.filter(|_| keeps_withdrawn).or(Some(hash))),
+    let Some(copy) = StoredCopy::placed(cluster, unit) else { return Some(placement) };
+    let placement = PlacementRecord { version: Some(step.next_version(&copy)), ..placement };
+    Some(match step.restarts() {
+        false => placement,
+        true => PlacementRecord {
             generation: generation.max(placement.generation + 1),
             since: since.into(),
             finished_generation: None,
@@ -73,4 +87,20 @@ pub(in crate::schedule) fn apply_step(
             ..placement
         },
     })
+}
+
+/// Returns a global unit's assignment on machine `id` after `step`. The next round derives the rest from its version.
+pub(super) fn apply_global_step(
+    cluster: &ClusterState,
+    unit: &UnitName,
+    id: &MachineId,
+    step: UpdateStep,
+) -> Option<AssignmentRecord> {
+    let version = Some(step.next_version(&StoredCopy::global(cluster, unit, id)?));
+    Some(AssignmentRecord { version, ..cluster.assignments.get(id)?.get(unit)?.clone()? })
+}
+
+/// Returns the version to record in a new placement of `unit`.
+pub(in crate::schedule) fn current_version(cluster: &ClusterState, unit: &UnitName) -> Option<PlacedVersion> {
+    StoredCopy::placed(cluster, unit).map(|copy| copy.version)
 }

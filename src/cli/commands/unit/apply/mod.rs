@@ -50,7 +50,8 @@ pub struct Args {
 }
 
 pub(in crate::cli) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let folder = read_folder(&args.directory, args.recursive).map_err(append_nothing_changed_note)?;
+    let mut folder = read_folder(&args.directory, args.recursive).map_err(append_nothing_changed_note)?;
+    folder.add_activated_instances().map_err(|error| append_nothing_changed_note(error.into()))?;
     let client = Client::new(&context.client_settings()?)?;
     block_on(async {
         let (plan, view) = build_plan(&client, args, &folder).await.map_err(append_nothing_changed_note)?;
@@ -86,13 +87,12 @@ pub(in crate::cli) fn run(args: &Args, context: &Context) -> Result<(), Failure>
     })
 }
 
-/// Fails if the plan leaves a template's unit file unchanged and the template's last rolling update has failed.
+/// Fails if the plan leaves a unit's file unchanged and the unit's last rolling update has failed.
 fn require_no_failed_update(plan: &ApplyPlan, view: &ClusterView) -> Result<(), Failure> {
     let kept =
         plan.steps.iter().filter(|step| !matches!(step.action, ApplyAction::Update | ApplyAction::Prune));
-    let failed = kept
-        .filter_map(|step| UpdateStatus::latest_for_template(view, &step.unit))
-        .filter(|it| !it.failure.is_empty());
+    let failed =
+        kept.filter_map(|step| UpdateStatus::latest(view, &step.unit)).filter(|it| !it.failure.is_empty());
     super::combine_failures(failed.map(|it| Failure::new(format!("{}: {}", it.unit, it.summary()))).collect())
 }
 

@@ -3,70 +3,95 @@
 use std::path::Path;
 
 use crate::cli::arguments::unit_name;
-use crate::cli::commands::unit::change::apply_change;
-use crate::cli::commands::unit::source;
-use crate::cli::commands::unit::update_watch::{conclude_update, print_update_status, watch_update};
+use crate::cli::commands::unit::change::{caller, print_warnings};
+use crate::cli::commands::unit::update_watch::{
+    conclude_update, print_update_status, wait_for_states_and_updates, watch_update,
+};
 use crate::cli::commands::unit::verify::verify_unit_texts;
+use crate::cli::commands::unit::{WaitArgs, source};
+use crate::cli::terminal::say;
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::UnitName;
-use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::ops::{self, ChangeRequest, ParsedUnit, UpdateChange};
+use crate::model::records::unit::UnitRecord;
+use crate::ops::{self, ChangeRequest, ParsedUnit, Plan, UpdateChange};
 
-/// Submits the local file of a template if it has changed, and shows the template's latest update.
+/// Submits the local file of a unit if it has changed, and shows the unit's latest update. `pull` makes a new revision in
+/// any case.
 pub(super) async fn update(
     client: &Client,
     argument: &str,
+    pull: bool,
     watch: bool,
     format: Format,
 ) -> Result<(), Failure> {
-    let template = unit_name(argument)?;
-    let record = ops::require_template(client, &template).await?;
-    if let Some(text) = changed_local_file(client, argument, &template, &record).await? {
-        if text.record.options.update.is_none() {
-            return Err(Failure::new(format!(
-                "{template}: the new unit file has no Update= in [X-Muster]; add Update=rolling, or run `muster unit \
-                 start --replace {argument}` to restart all replicas at once"
-            )));
+    let unit = unit_name(argument)?;
+    let record = ops::require_updatable(client, &unit).await?;
+    let file = changed_local_file(client, argument, &unit, &record).await?;
+    if let Some(file) = &file {
+        verify_unit_texts(&[(unit.clone(), file.text.clone())]).await?;
+    }
+    let (change, done) = match file {
+        _ if pull => {
+            (ops::pull_change(client, &unit, &record, file).await?, "a revision that pulls the image again")
         }
-        if record.desired != DesiredUnitState::Launched || record.options.replicas.is_none() {
-            return Err(Failure::new(format!(
-                "{template} has no started replicas; run `muster unit start --replace {argument}`"
-            )));
+        Some(file) => (ChangeRequest::replacement(unit.clone(), file, &record.hash), "the changed unit file"),
+        None => return show_latest_update(client, &unit, watch, format).await,
+    };
+    let plan = Plan::all_or_nothing(client, vec![change], caller(false)).await?;
+    if !pull && !plan.effects[0].starts_rolling_update() {
+        let has_policy = plan.effects[0].after.as_ref().is_some_and(|it| it.options.update.is_some());
+        return Err(Failure::new(match has_policy {
+            true => format!(
+                "{unit} has no started replicas that could get this file in steps; run `muster unit start --replace \
+                 {argument}`"
+            ),
+            false => format!(
+                "{unit}: the new unit file has no Update= in [X-Muster]; add Update=rolling, or run `muster unit start \
+                 --replace {argument}` to restart all copies at once"
+            ),
+        }));
+    }
+    print_warnings(client, &plan).await?;
+    let effect = plan.apply_one(client).await?;
+    match format {
+        Format::Json if effect.starts_rolling_update() => {}
+        Format::Json => {
+            let revision = effect.after.as_ref().map(ops::current_revision);
+            jsonln!(serde_json::json!({"unit": unit, "state": "none", "revision": revision}).to_string());
+            say::send_text_to_stderr();
         }
-        verify_unit_texts(&[(template.clone(), text.text.clone())]).await?;
-        let change = ChangeRequest::replacement(template.clone(), text, &record.hash);
-        let id = apply_change(client, change, false).await?.generation();
-        if format != Format::Json {
-            outln!("{template}: submitted the changed unit file");
-        }
-        if watch {
-            return watch_update(client, &template, id, None, format).await;
+        _ => outln!("{unit}: submitted {done}"),
+    }
+    match (effect.starts_rolling_update(), watch) {
+        (true, true) => watch_update(client, &unit, effect.generation(), None, format).await,
+        (true, false) => show_latest_update(client, &unit, false, format).await,
+        (false, _) => {
+            let wait_args = WaitArgs { no_block: !watch, wait: None, force: false };
+            wait_for_states_and_updates(client, effect.goals(), wait_args).await
         }
     }
-    show_latest_update(client, &template, watch, format).await
 }
 
-/// Returns the template's local unit file if it differs from the stored one. A local file that equals an earlier
-/// revision is probably outdated, and submitting it would roll the template back. Such a file is ignored unless
+/// Returns the unit's local unit file if it differs from the stored one. A local file that equals an earlier
+/// revision is probably outdated, and submitting it would roll the unit back. Such a file is ignored unless
 /// `argument` is its exact path.
 async fn changed_local_file(
     client: &Client,
     argument: &str,
-    template: &UnitName,
+    unit: &UnitName,
     record: &UnitRecord,
 ) -> Result<Option<ParsedUnit>, Failure> {
-    let local =
-        source::read_local_unit(argument, template)?.filter(|text| !ops::is_stored_file(text, record));
+    let local = source::read_local_unit(argument, unit)?.filter(|text| !ops::is_stored_file(text, record));
     let Some(text) = local else { return Ok(None) };
     if Path::new(argument).is_file() {
         return Ok(Some(text));
     }
-    match ops::find_revision(client, template, record, &text).await? {
+    match ops::find_revision(client, unit, record, &text).await? {
         None => Ok(Some(text)),
         Some(number) => {
             errln!(
-                "muster: {template}: the local file holds the earlier revision {number}; give its full name to submit it"
+                "muster: {unit}: the local file holds the earlier revision {number}; give its full name to submit it"
             );
             Ok(None)
         }
@@ -74,9 +99,9 @@ async fn changed_local_file(
 }
 
 pub(super) async fn pause(client: &Client, argument: &str, format: Format) -> Result<(), Failure> {
-    let template = unit_name(argument)?;
-    UpdateChange::pause(client, &template).await?.apply(client).await?;
-    show_latest_update(client, &template, false, format).await
+    let unit = unit_name(argument)?;
+    UpdateChange::pause(client, &unit).await?.apply(client).await?;
+    show_latest_update(client, &unit, false, format).await
 }
 
 pub(super) async fn resume(
@@ -85,29 +110,29 @@ pub(super) async fn resume(
     watch: bool,
     format: Format,
 ) -> Result<(), Failure> {
-    let template = unit_name(argument)?;
-    UpdateChange::resume(client, &template).await?.apply(client).await?;
-    show_latest_update(client, &template, watch, format).await
+    let unit = unit_name(argument)?;
+    UpdateChange::resume(client, &unit).await?.apply(client).await?;
+    show_latest_update(client, &unit, watch, format).await
 }
 
 async fn show_latest_update(
     client: &Client,
-    template: &UnitName,
+    unit: &UnitName,
     watch: bool,
     format: Format,
 ) -> Result<(), Failure> {
-    match ops::read_update_status(client, template).await? {
-        Some(status) if watch => watch_update(client, template, status.id, None, format).await,
+    match ops::read_update_status(client, unit).await? {
+        Some(status) if watch => watch_update(client, unit, status.id, None, format).await,
         Some(status) => {
             print_update_status(&status, format)?;
             conclude_update(client, &status).await
         }
         None if format == Format::Json => {
-            jsonln!(serde_json::json!({"unit": template, "state": "none"}).to_string());
+            jsonln!(serde_json::json!({"unit": unit, "state": "none"}).to_string());
             Ok(())
         }
         None => {
-            outln!("{template}: no update has been requested");
+            outln!("{unit}: no update has been requested");
             Ok(())
         }
     }

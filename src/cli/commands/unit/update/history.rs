@@ -13,6 +13,7 @@ use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::ids::{SecretName, UnitName};
 use crate::model::records::unit::UnitRevision;
+use crate::model::unitfile::image::TaggedImage;
 use crate::ops;
 use crate::status::ClusterView;
 use crate::status::update_status::{UpdateState, UpdateStatus};
@@ -29,6 +30,26 @@ struct HistoryRow {
     update: Option<UpdateState>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     secrets: BTreeMap<SecretName, Option<u64>>,
+    /// The digest of the container's image on each processor architecture that has run it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    images: BTreeMap<String, String>,
+}
+
+impl HistoryRow {
+    fn cells(&self) -> Vec<String> {
+        let UnitRevision { revision, hash, since, by, unverified } = &self.revision;
+        let note = match (self.current, self.update) {
+            (_, Some(state)) => Some(format!("current; update {state}")),
+            (true, None) => Some("current".into()),
+            (false, None) => unverified.then(|| "update did not succeed".into()),
+        };
+        let secrets = self.secrets.iter().filter_map(|(name, it)| it.map(|it| format!("secret {name}:{it}")));
+        let images = self.images.values().map(|digest| format!("image {digest:.19}"));
+        let parts: Vec<String> = note.into_iter().chain(secrets).chain(images).collect();
+        let since = since.map(|since| since.to_string()).unwrap_or_default();
+        let hash = hash.chars().take(7).collect();
+        vec![revision.to_string(), hash, since, by.clone(), self.active.to_string(), parts.join("; ")]
+    }
 }
 
 pub(super) async fn print_history(
@@ -51,21 +72,25 @@ pub(super) async fn print_history(
         let is_latest = !revisions.iter().any(|it| it.hash == *hash && it.revision > *number);
         let active = states().filter(|state| is_latest && state.active.is_running() && state.hash == *hash);
         let current = *number == ops::current_revision(&record);
-        let update =
-            UpdateStatus::latest_for_template(&view, unit).filter(|_| current).map(|status| status.state);
+        let update = UpdateStatus::latest(&view, unit).filter(|_| current).map(|status| status.state);
         HistoryRow {
             revision: revision.clone(),
             current,
             active: active.count(),
             update,
             secrets: BTreeMap::new(),
+            images: BTreeMap::new(),
         }
     };
     let mut rows: Vec<HistoryRow> = revisions.iter().map(row).collect();
-    for row in rows.iter_mut().filter(|_| !record.options.secrets.is_empty()) {
+    let digests = ops::read_image_digests(client, unit).await?;
+    for row in rows.iter_mut().filter(|_| !record.options.secrets.is_empty() || record.options.quadlet) {
         // A revision whose file is lost is still listed.
         let text = ops::read_revision(client, unit, &record, row.revision.revision).await;
         if let Ok(file) = text.and_then(|text| ops::parse_unit(unit, text)) {
+            let image = TaggedImage::find(&file.text).filter(TaggedImage::is_recorded);
+            row.images =
+                image.map(|it| digests.by_architecture(&it.name, it.pull_revision)).unwrap_or_default();
             row.secrets = file.record.options.secrets;
         }
     }
@@ -73,27 +98,8 @@ pub(super) async fn print_history(
         jsonln!(serde_json::to_string_pretty(&rows)?);
         return Ok(());
     }
-    let cells = |row: &HistoryRow| {
-        let UnitRevision { revision, hash, since, by } = &row.revision;
-        let note = match (row.current, row.update) {
-            (_, Some(state)) => format!("current; update {state}"),
-            (true, None) => "current".into(),
-            (false, None) => String::new(),
-        };
-        let secrets = row.secrets.iter().filter_map(|(name, it)| it.map(|it| format!("secret {name}:{it}")));
-        let parts: Vec<String> = std::iter::once(note).filter(|it| !it.is_empty()).chain(secrets).collect();
-        let since = since.map(|since| since.to_string()).unwrap_or_default();
-        vec![
-            revision.to_string(),
-            hash.chars().take(7).collect(),
-            since,
-            by.clone(),
-            row.active.to_string(),
-            parts.join("; "),
-        ]
-    };
     let header = ["REVISION", "HASH", "SINCE", "BY", "ACTIVE", "NOTE"];
-    out!("{}", table::render(&header, &rows.iter().map(cells).collect::<Vec<_>>()));
+    out!("{}", table::render(&header, &rows.iter().map(HistoryRow::cells).collect::<Vec<_>>()));
     Ok(())
 }
 

@@ -14,10 +14,10 @@ use crate::client::Client;
 
 #[derive(Subcommand, Debug)]
 pub(super) enum UpdateCommand {
-    /// Give a template's replicas its changed unit file in steps, or show the latest update
+    /// Roll out a changed unit file or a container's newest image, or show the latest update
     Update(UpdateArgs),
     /// Pause an update; replicas that are being updated finish their step
-    Pause(TemplateArgs),
+    Pause(PauseArgs),
     /// Continue a paused update, promote a canary, or retry a failed update
     Resume(ResumeArgs),
     /// List the last ten revisions of a unit file
@@ -30,9 +30,13 @@ pub(super) enum UpdateCommand {
 
 #[derive(clap::Args, Debug)]
 pub(super) struct UpdateArgs {
-    /// Name or file of a template with Replicas= and Update=, such as web@
+    /// Name or file of a unit with Update=, such as web@
     #[arg(value_name = "UNIT")]
-    template: String,
+    unit: String,
+
+    /// Make a new revision with the image that the container's tag names now; needs no Update=
+    #[arg(long)]
+    pull: bool,
 
     /// Print each step until the update ends; status 1 if it fails
     #[arg(short, long)]
@@ -40,17 +44,17 @@ pub(super) struct UpdateArgs {
 }
 
 #[derive(clap::Args, Debug)]
-pub(super) struct TemplateArgs {
-    /// Name of a template, such as web@
-    #[arg(value_name = "TEMPLATE")]
-    template: String,
+pub(super) struct PauseArgs {
+    /// Name of a unit with Update=, such as web@
+    #[arg(value_name = "UNIT")]
+    unit: String,
 }
 
 #[derive(clap::Args, Debug)]
 pub(super) struct ResumeArgs {
-    /// Name of a template, such as web@
-    #[arg(value_name = "TEMPLATE")]
-    template: String,
+    /// Name of a unit with Update=, such as web@
+    #[arg(value_name = "UNIT")]
+    unit: String,
 
     /// Print each step until the update ends; status 1 if it fails
     #[arg(short, long)]
@@ -74,7 +78,7 @@ pub(super) struct RollbackArgs {
     #[arg(value_name = "UNIT")]
     unit: String,
 
-    /// Revision to return to [default: the last healthy one if the latest update has not succeeded, else the previous one]
+    /// Revision to return to [default: the last healthy one before the current one]
     #[arg(long, value_name = "N")]
     to: Option<u64>,
 
@@ -107,9 +111,11 @@ pub(super) struct DiffArgs {
 
 pub(super) async fn run(client: &Client, command: UpdateCommand, format: Format) -> Result<(), Failure> {
     match command {
-        UpdateCommand::Pause(args) => control::pause(client, &args.template, format).await,
-        UpdateCommand::Resume(args) => control::resume(client, &args.template, args.watch, format).await,
-        UpdateCommand::Update(args) => control::update(client, &args.template, args.watch, format).await,
+        UpdateCommand::Pause(args) => control::pause(client, &args.unit, format).await,
+        UpdateCommand::Resume(args) => control::resume(client, &args.unit, args.watch, format).await,
+        UpdateCommand::Update(args) => {
+            control::update(client, &args.unit, args.pull, args.watch, format).await
+        }
         UpdateCommand::History(args) => {
             history::print_history(client, &args.unit, args.revision, format).await
         }

@@ -1,0 +1,41 @@
+//! Makes a revision that pulls a container's image again, and reads the digests that revisions run.
+
+use super::files::{ParsedUnit, parse_unit, read_stored_unit_file};
+use super::history::current_revision;
+use super::update::agent_without_all_updates;
+use crate::client::Client;
+use crate::ids::UnitName;
+use crate::model::images::{self, ImageDigests};
+use crate::model::records::unit::UnitRecord;
+use crate::model::unitfile::image::{self, TaggedImage};
+use crate::ops::{ChangeRequest, OpsError};
+
+/// Returns the change that gives `unit` the image that its tag names now. `file` also replaces the unit's file.
+pub async fn pull_change(
+    client: &Client,
+    unit: &UnitName,
+    record: &UnitRecord,
+    file: Option<ParsedUnit>,
+) -> Result<ChangeRequest, OpsError> {
+    let text = match file {
+        Some(file) => file.text,
+        None => read_stored_unit_file(client, unit, &record.hash).await?,
+    };
+    let Some(tagged) = TaggedImage::find(&text) else {
+        return Err(OpsError::refused(
+            unit,
+            "--pull needs a container whose Image= names a tag, not a digest or a file",
+        ));
+    };
+    if let Some(hostname) = agent_without_all_updates(client).await? {
+        let reason =
+            format!("the agent on {hostname} is from a release without --pull; upgrade Muster there");
+        return Err(OpsError::refused(unit, reason));
+    }
+    let text = image::with_pull_request(&text, &tagged.new_pull_request(current_revision(record) + 1));
+    Ok(ChangeRequest::replacement(unit.clone(), parse_unit(unit, text)?, &record.hash))
+}
+
+pub async fn read_image_digests(client: &Client, unit: &UnitName) -> Result<ImageDigests, OpsError> {
+    Ok(client.read_record(&images::key(unit)).await?.map(|it| it.record).unwrap_or_default())
+}

@@ -1,0 +1,77 @@
+//! Decides the next steps of a restart in steps. Each replica keeps its version, so a failure ends the restart and
+//! reverts nothing.
+
+use super::replica::{Replica, ReplicaHealth, ReplicaSteps, min_available};
+use super::step::UpdateStep;
+use crate::model::records::unit::{DesiredUnitState, UnitRecord, UpdateRequest};
+use crate::model::records::update::RestartProgress;
+
+/// Returns the progress of the restart in `request`, and its next steps. `stored` is the progress so far.
+pub(super) fn plan_restart(
+    record: &UnitRecord,
+    request: &UpdateRequest,
+    stored: Option<&RestartProgress>,
+    all: &[Replica],
+) -> (RestartProgress, ReplicaSteps) {
+    let id = request.restart;
+    let should_run: Vec<_> = all.iter().filter(|it| !it.is_stopped_by_condition && !it.is_idle).collect();
+    let mut replicas: Vec<&Replica> = should_run.iter().copied().filter(|it| !it.is_stranded).collect();
+    let is_available = |it: &Replica| {
+        it.health == ReplicaHealth::Healthy && !it.is_withdrawn && (it.restart < id || it.is_verified)
+    };
+    let failure = match stored.filter(|it| it.id == id && !it.failure.is_empty()) {
+        Some(stored) => Some(stored.failure.clone()),
+        None if record.desired != DesiredUnitState::Launched => {
+            Some("another command stopped the unit".into())
+        }
+        None if replicas.is_empty() => should_run.first().map(|it| format!("{} has no machine", it.name)),
+        None => {
+            replicas.iter().filter(|it| it.restart >= id && it.has_machine).find_map(|it| it.failure_reason())
+        }
+    };
+    let restarted = replicas.iter().filter(|it| it.restart >= id && is_available(it)).count();
+    let mut progress = RestartProgress { id, copies: all.len(), restarted, ..RestartProgress::default() };
+    if failure.is_some() || restarted == replicas.len() {
+        // An update would take a withdrawn replica for one that it has begun to replace.
+        let steps: ReplicaSteps =
+            all.iter().filter(|it| it.is_withdrawn).map(|it| (it.id.clone(), UpdateStep::Restore)).collect();
+        progress.failure = failure.unwrap_or_default();
+        progress.waiting_for = if steps.is_empty() { String::new() } else { "the scheduler".into() };
+        return (progress, steps);
+    }
+    let limit = request.policy.max_unavailable(all.len().try_into().unwrap_or(u32::MAX)).max(1) as usize;
+    let is_changing = |it: &Replica| it.is_withdrawn || it.restart >= id && !it.is_verified;
+    let mut free_turns = limit.saturating_sub(replicas.iter().filter(|it| is_changing(it)).count());
+    let needed = min_available(should_run.len(), should_run.len() - replicas.len(), limit);
+    let mut available = replicas.iter().filter(|it| is_available(it)).count();
+    replicas.sort_by_key(|it| (is_available(it), !is_changing(it)));
+    let mut step_for = |replica: &Replica| {
+        if replica.restart >= id {
+            // The old process must not return to service discovery, unless a condition delays its restart.
+            let may_return = replica.is_confirmed || replica.wait.is_some();
+            return (replica.is_withdrawn && may_return).then_some(UpdateStep::Restore);
+        }
+        if replica.is_withdrawn {
+            return replica.is_drained.then_some(UpdateStep::Restart(id));
+        }
+        // Budgets count a replica as down until its machine has handled the latest request, and would not protect it.
+        let must_stay = is_available(replica) && (available <= needed || !replica.has_latest_request);
+        if free_turns == 0 || must_stay || !replica.has_machine {
+            return None;
+        }
+        free_turns -= 1;
+        available -= usize::from(is_available(replica));
+        Some(if replica.has_heartbeat { UpdateStep::Withdraw } else { UpdateStep::Restart(id) })
+    };
+    let steps: Vec<_> = replicas.iter().filter_map(|it| Some((*it, step_for(it)?))).collect();
+    let awaited = replicas.iter().copied().find(|it| !is_available(it));
+    progress.waiting_for = match (awaited, steps.first()) {
+        (Some(it), _) if it.is_withdrawn && it.restart >= id => format!("{} to restart", it.name),
+        (Some(it), _) if is_changing(it) => it.describe_wait(&request.policy),
+        (_, Some((it, _))) => format!("the restart of {} to begin, if budgets allow", it.name),
+        _ => awaited
+            .or(should_run.iter().copied().find(|it| it.is_stranded))
+            .map_or("the scheduler".into(), |it| it.describe_wait(&request.policy)),
+    };
+    (progress, steps.into_iter().map(|(it, step)| (it.id.clone(), step)).collect())
+}

@@ -1,0 +1,343 @@
+//! Decides the next steps of one unit's update, or of its revert.
+
+use super::replica::{Replica, ReplicaHealth, ReplicaSteps, min_available};
+use super::step::UpdateStep;
+use crate::model::options::UnitOptions;
+use crate::model::options::update_policy::{UpdatePolicy, UpdateStrategy};
+use crate::model::records::conditions::WaitKind;
+use crate::model::records::unit::{DesiredUnitState, UnitRecord, UpdateRequest};
+use crate::model::records::update::{ReplicaCounts, UpdatePhase, UpdateProgress};
+
+/// One unit's update and the state of its replicas.
+pub(super) struct UnitUpdate<'a> {
+    pub record: &'a UnitRecord,
+    pub request: &'a UpdateRequest,
+    pub progress: &'a UpdateProgress,
+    /// `None` for a single or global unit.
+    pub counts: Option<ReplicaCounts>,
+    /// Whether the new file of a global unit excludes every machine.
+    pub excludes_all_machines: bool,
+    pub regular: &'a [Replica],
+    /// The replicas that a lower `Replicas=` removes if the update succeeds.
+    pub outgoing: &'a [Replica],
+    /// The replicas that are removed at the end, such as those of `MaxSurge=`.
+    pub extra: &'a [Replica],
+}
+
+/// Limits on how many replicas may begin to change their version now.
+struct VersionSwitchLimits {
+    /// Number of replicas that must remain available.
+    min_available: usize,
+    max_new_steps: usize,
+}
+
+impl UnitUpdate<'_> {
+    fn policy(&self) -> &UpdatePolicy {
+        &self.request.policy
+    }
+
+    fn all_replicas(&self) -> impl Iterator<Item = &Replica> {
+        self.regular.iter().chain(self.outgoing).chain(self.extra)
+    }
+
+    fn replica_count(&self) -> u32 {
+        u32::try_from(self.regular.len()).unwrap_or(u32::MAX)
+    }
+
+    pub fn plan_next_steps(&self) -> (UpdateProgress, ReplicaSteps) {
+        let mut next = UpdateProgress { waiting_for: String::new(), blocked: false, ..self.progress.clone() };
+        let steps = match next.phase {
+            UpdatePhase::Failed => self.plan_restore_steps(),
+            UpdatePhase::Running | UpdatePhase::Canary
+                if self.record.desired != DesiredUnitState::Launched =>
+            {
+                next.waiting_for = "the replicas to be started".into();
+                self.plan_restore_steps()
+            }
+            UpdatePhase::Running | UpdatePhase::Canary => self.plan_rollout_steps(&mut next),
+            UpdatePhase::Done | UpdatePhase::Reverting | UpdatePhase::Reverted => {
+                self.converge_to_stable_version(&mut next)
+            }
+        };
+        let is_rolling_out = next.phase == UpdatePhase::Running && !self.request.paused;
+        let blocker = self.updatable_replicas().find_map(|it| {
+            if it.version == self.request.id { it.wait.as_ref() } else { it.update_blocker.as_ref() }
+        });
+        if let Some((kind, reason)) = blocker.filter(|_| is_rolling_out && steps.is_empty()) {
+            (next.waiting_for, next.blocked) =
+                (format!("a condition: {reason}"), *kind != WaitKind::Transient);
+        }
+        (next, steps)
+    }
+
+    fn plan_restore_steps(&self) -> ReplicaSteps {
+        self.all_replicas()
+            .filter(|it| it.replaced_file_hash.is_some())
+            .map(|it| (it.id.clone(), UpdateStep::Restore))
+            .collect()
+    }
+
+    /// Returns whether the update goes on without a replica. The replica gets the new version once the update has succeeded.
+    fn is_exempt(&self, replica: &Replica) -> bool {
+        if replica.version == self.request.id {
+            return replica.is_stranded && self.is_excused(replica);
+        }
+        // If no replica has a machine, the new file may be the fix for that.
+        let is_left_behind = replica.is_stranded && self.all_replicas().any(|it| it.has_machine);
+        !replica.is_withdrawn && (replica.is_idle || replica.is_excluded || is_left_behind)
+    }
+
+    /// Returns whether a replica with the new version lacks a machine, and that is no fault of the new file.
+    fn is_excused(&self, replica: &Replica) -> bool {
+        let placement_options = |options: &UnitOptions| UnitOptions {
+            update: None,
+            replicas: None,
+            image_pull: None,
+            secrets: options.secrets.keys().map(|name| (name.clone(), None)).collect(),
+            ..options.clone()
+        };
+        let stable = self.request.previous.iter().find(|version| version.id == self.progress.stable);
+        !replica.has_machine
+            && (self.record.options.global
+                || self.extra.iter().any(|it| it.id == replica.id)
+                || stable.is_none_or(|it| {
+                    placement_options(&it.options) == placement_options(&self.record.options)
+                }))
+    }
+
+    fn updatable_replicas(&self) -> impl Iterator<Item = &Replica> {
+        self.regular.iter().chain(self.extra).filter(|it| !self.is_exempt(it))
+    }
+
+    /// Ends the rollout if a replica has failed or all are verified. Returns whether it has ended.
+    fn conclude_rollout(&self, next: &mut UpdateProgress) -> bool {
+        let target = self.request.id;
+        let mut updated = self.all_replicas().filter(|it| it.version == target && !self.is_excused(it));
+        let no_machine =
+            self.excludes_all_machines.then(|| "no machine is eligible for the new unit file".into());
+        if let Some(failure) =
+            updated.find_map(Replica::failure_reason).or_else(|| self.surge_failure()).or(no_machine)
+        {
+            (next.failure, next.phase) = (failure, UpdatePhase::Failed);
+            if self.policy().reverts_on_failure() {
+                (next.phase, next.waiting_for) = (UpdatePhase::Reverting, "the scheduler".into());
+                next.surge += self.counts.map_or(0, |it| it.regular.saturating_sub(it.stable));
+            }
+            return true;
+        }
+        let required: Vec<_> = self.regular.iter().filter(|it| !self.is_exempt(it)).collect();
+        let has_succeeded = required.iter().all(|it| it.version == target && it.is_verified)
+            && (!required.is_empty() || self.regular.iter().all(|it| it.has_machine));
+        if has_succeeded {
+            (next.phase, next.stable, next.waiting_for) = (UpdatePhase::Done, target, "the scheduler".into());
+            next.surge += self.counts.map_or(0, |it| it.outgoing);
+        }
+        has_succeeded
+    }
+
+    /// Moves the replicas to the target version.
+    fn plan_rollout_steps(&self, next: &mut UpdateProgress) -> ReplicaSteps {
+        if self.conclude_rollout(next) {
+            return ReplicaSteps::new();
+        }
+        let (target, policy, count) = (self.request.id, self.policy(), self.replica_count());
+        let is_canary = policy.strategy == UpdateStrategy::Canary && !self.request.promoted;
+        let max_surge = self.counts.map_or(0, |_| policy.max_surge(count));
+        next.surge = next.surge.max(if is_canary { max_surge.min(1) } else { max_surge });
+        let is_canary_healthy =
+            is_canary && self.all_replicas().any(|it| it.version == target && it.is_verified);
+        let keeps_waiting = is_canary && self.progress.phase == UpdatePhase::Canary;
+        next.phase =
+            if is_canary_healthy || keeps_waiting { UpdatePhase::Canary } else { UpdatePhase::Running };
+
+        let is_changing = |it: &&Replica| it.is_withdrawn || it.version == target && !it.is_verified;
+        let step_size = (policy.max_unavailable(count) + max_surge).max(1) as usize;
+        let max_new_steps = match (self.request.paused, is_canary) {
+            (true, _) => 0,
+            (_, true) => {
+                usize::from(!self.updatable_replicas().any(|it| it.is_withdrawn || it.version == target))
+            }
+            _ => step_size.saturating_sub(self.updatable_replicas().filter(is_changing).count()),
+        };
+        let is_in_place = self.lacks_room_for_surge();
+        let max_unavailable = policy.max_unavailable(count).max(is_in_place.into()) as usize;
+        let (stranded, skipped): (Vec<_>, Vec<_>) =
+            self.regular.iter().filter(|it| self.is_exempt(it)).partition(|it| it.is_stranded);
+        let min_available =
+            min_available(self.regular.len() - skipped.len(), stranded.len(), max_unavailable);
+        let any_has_machine = self.all_replicas().any(|it| it.has_machine);
+        let replicas =
+            self.updatable_replicas().filter(|it| it.has_machine || it.is_withdrawn || !any_has_machine);
+        let steps = self.plan_version_switches(
+            target,
+            replicas,
+            VersionSwitchLimits { min_available, max_new_steps },
+        );
+        next.waiting_for = match next.phase {
+            UpdatePhase::Canary => "muster unit resume".into(),
+            _ if self.request.paused => "muster unit resume".into(),
+            _ => self.describe_wait_reason(target, &steps),
+        };
+        let is_stalled = steps.is_empty() && self.updatable_replicas().all(|it| self.is_available(it));
+        if next.phase == UpdatePhase::Running && !self.request.paused {
+            if is_in_place {
+                next.waiting_for.push_str(" (in place, because no machine has room for MaxSurge=)");
+            } else if is_stalled && any_has_machine && !stranded.is_empty() {
+                next.waiting_for.push_str("; raise MaxUnavailable= to stop the last running copy");
+            }
+        }
+        steps
+    }
+
+    /// Returns whether the update relies on the extra replicas of `MaxSurge=`, and none of them can be placed.
+    fn lacks_room_for_surge(&self) -> bool {
+        self.policy().max_unavailable(self.replica_count()) == 0
+            && !self.extra.is_empty()
+            && self.extra.iter().all(|it| it.is_stranded)
+    }
+
+    /// Returns an error message if the update needs the extra replicas of `MaxSurge=`, but they cannot run.
+    fn surge_failure(&self) -> Option<String> {
+        let needs_surge = self.policy().max_unavailable(self.replica_count()) == 0 && self.progress.surge > 0;
+        let counts = self.counts.filter(|_| needs_surge)?;
+        match self.extra.first() {
+            None => Some(format!(
+                "MaxSurge= needs instance {}, which was started by name; destroy it or set MaxUnavailable=1",
+                counts.regular + counts.outgoing + 1
+            )),
+            Some(extra) if self.lacks_room_for_surge() && self.policy().forbids_unavailable() => {
+                Some(format!(
+                    "MaxSurge= needs {}, which {}; add a machine or set MaxUnavailable=1",
+                    extra.name,
+                    extra.health.description()
+                ))
+            }
+            Some(_) => None,
+        }
+    }
+
+    /// Plans the steps that switch all replicas to the template's stable version and then remove the `MaxSurge=`
+    /// replicas.
+    fn converge_to_stable_version(&self, next: &mut UpdateProgress) -> ReplicaSteps {
+        let (stable, count) = (self.progress.stable, self.replica_count());
+        let is_launched = self.record.desired == DesiredUnitState::Launched;
+        let is_settled = |it: &Replica| it.version == stable && !it.is_withdrawn;
+        if !self.regular.iter().all(is_settled) {
+            let max_unavailable = self.policy().max_unavailable(count).max(1) as usize;
+            // Do not wait for replicas that fail even with the stable version, because they may never recover.
+            let broken = self
+                .regular
+                .iter()
+                .filter(|it| {
+                    it.version == stable && it.failure_reason().is_some() || it.is_stranded || it.is_idle
+                })
+                .count();
+            let is_paused = self.request.paused && next.phase == UpdatePhase::Done;
+            let limits = VersionSwitchLimits {
+                min_available: self.regular.len().saturating_sub(max_unavailable + broken),
+                max_new_steps: if is_paused { 0 } else { usize::MAX },
+            };
+            let steps = self.plan_version_switches(stable, self.regular.iter(), limits);
+            next.waiting_for = self.describe_wait_reason(stable, &steps);
+            return steps;
+        }
+        let is_awaited = |it: &&Replica| {
+            let may_recover =
+                it.wait.is_none() && !it.is_stranded && !it.is_idle && it.failure_reason().is_none();
+            it.health != ReplicaHealth::Healthy && may_recover
+        };
+        if is_launched && self.regular.iter().any(|it| is_awaited(&it)) {
+            next.waiting_for = self.describe_wait_reason(stable, &ReplicaSteps::new());
+            return ReplicaSteps::new();
+        }
+        let in_service = || self.extra.iter().filter(|it| it.has_heartbeat || it.is_withdrawn);
+        if in_service().any(|replica| !replica.is_drained) {
+            next.waiting_for = "the extra replicas to leave service discovery".into();
+            let listed = in_service().filter(|replica| !replica.is_withdrawn);
+            return listed.map(|replica| (replica.id.clone(), UpdateStep::Withdraw)).collect();
+        }
+        next.surge = 0;
+        if next.phase == UpdatePhase::Reverting {
+            next.phase = UpdatePhase::Reverted;
+        }
+        ReplicaSteps::new()
+    }
+
+    /// Returns whether a replica counts as available. A replica with the new version counts only after it has been
+    /// healthy for `UpdateHealthy=`.
+    fn is_available(&self, replica: &Replica) -> bool {
+        let needs_verification = replica.version == self.request.id
+            && matches!(self.progress.phase, UpdatePhase::Running | UpdatePhase::Canary);
+        replica.health == ReplicaHealth::Healthy
+            && !replica.is_withdrawn
+            && (replica.is_verified || !needs_verification)
+    }
+
+    /// Returns the steps that move `replicas` towards `version`. Unavailable replicas go first.
+    fn plan_version_switches<'a>(
+        &self,
+        version: u64,
+        replicas: impl Iterator<Item = &'a Replica>,
+        mut limits: VersionSwitchLimits,
+    ) -> ReplicaSteps {
+        let previous = self.request.previous.iter().find(|previous| previous.id == version);
+        let hash = previous.map_or(&self.record.hash, |previous| &previous.hash);
+        let mut available = self.all_replicas().filter(|replica| self.is_available(replica)).count();
+        let mut replicas: Vec<&Replica> = replicas.filter(|replica| replica.is_placed).collect();
+        replicas.sort_by_key(|replica| self.is_available(replica));
+        let awaits_user =
+            self.request.paused || self.policy().strategy == UpdateStrategy::Canary && !self.request.promoted;
+        let mut step_for = |replica: &Replica| {
+            if replica.version == version {
+                return replica.is_withdrawn.then_some(UpdateStep::Restore);
+            }
+            // While its machine pulls the next image, the replica may still run a unit file that an earlier step took
+            // out of service discovery. That file must stay out.
+            let keeps_withdrawn =
+                replica.runs_withdrawn_copy && replica.replaced_file_hash.as_ref() != Some(hash);
+            let restart = UpdateStep::Switch { version, restarts: true, keeps_withdrawn };
+            if replica.hash == *hash {
+                return Some(UpdateStep::Switch { version, restarts: false, keeps_withdrawn });
+            }
+            // A stopped replica needs no turn. Otherwise it would start with the old file when its wait ends.
+            if replica.is_stopped_by_condition && !awaits_user {
+                return Some(restart);
+            }
+            if version == self.request.id && replica.update_blocker.is_some() && replica.wait.is_none() {
+                return replica.is_withdrawn.then_some(UpdateStep::Restore);
+            }
+            if replica.is_withdrawn {
+                return replica.is_drained.then_some(restart);
+            }
+            let is_available = self.is_available(replica);
+            // Do not stop a replica before its machine has handled the latest request. Until then, disruption budgets
+            // count the replica as already unavailable and would not protect it.
+            let is_unprotected = is_available && !replica.has_latest_request;
+            if limits.max_new_steps == 0
+                || is_unprotected
+                || is_available && available <= limits.min_available
+            {
+                return None;
+            }
+            limits.max_new_steps -= 1;
+            available -= usize::from(is_available);
+            Some(if replica.has_heartbeat { UpdateStep::Withdraw } else { restart })
+        };
+        replicas.into_iter().filter_map(|replica| Some((replica.id.clone(), step_for(replica)?))).collect()
+    }
+
+    /// Describes what an update to `version` is waiting for, such as "web@1.service to leave service discovery".
+    fn describe_wait_reason(&self, version: u64, steps: &ReplicaSteps) -> String {
+        let mut unavailable: Vec<&Replica> =
+            self.all_replicas().filter(|it| !self.is_available(it) && !it.is_idle).collect();
+        unavailable.sort_by_key(|it| (!it.is_withdrawn, it.is_stranded, it.version != version));
+        let next = steps.first().and_then(|(id, _)| self.all_replicas().find(|it| it.id == *id));
+        match (unavailable.first(), next) {
+            (Some(replica), next) if replica.is_withdrawn || next.is_none() => {
+                replica.describe_wait(self.policy())
+            }
+            (_, Some(next)) => format!("the update of {} to begin, if budgets allow", next.name),
+            _ => "the scheduler".into(),
+        }
+    }
+}

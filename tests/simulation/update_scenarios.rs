@@ -1,0 +1,196 @@
+//! Scripted restarts in steps, updates of single and global units, and rollbacks.
+
+use std::cell::Cell;
+
+use muster::model::records::unit::UnitRecord;
+use muster::model::records::update::{UpdatePhase, UpdateProgress, progress_key};
+use muster::model::unit_record_key;
+
+use crate::faults::Fault::*;
+use crate::operations::Operation::*;
+use crate::operations::UnitOperation::{self, BrokenUpdate, RestartInSteps, Resume, Rollback, Update};
+use crate::process::Role::Agent;
+use crate::scenarios::check;
+use crate::script::*;
+use crate::systemd::name;
+use crate::workloads::*;
+use crate::world::{World, seconds, with};
+
+fn is_copy(workload: Workload, unit: &muster::ids::UnitName) -> bool {
+    unit.template().as_ref().unwrap_or(unit).as_str() == workload.unit
+}
+
+/// Returns the file hash of each healthy copy.
+fn healthy_copies(world: &World, workload: Workload) -> Vec<String> {
+    let units = world.machines.iter().flat_map(|it| &it.manager.units);
+    let healthy = units.filter(|(unit, it)| is_copy(workload, unit) && it.is_healthy);
+    healthy.map(|(_, it)| it.started_with.hash.clone()).collect()
+}
+
+fn start_count(workload: Workload) -> usize {
+    with(|world| world.history.starts.iter().filter(|it| is_copy(workload, it.0)).map(|it| it.1.len()).sum())
+}
+
+fn stored(world: &World, workload: Workload) -> UnitRecord {
+    world.store.read(&unit_record_key(&name(workload.unit))).expect("a unit record")
+}
+
+fn rewrite(workload: Workload, old: &str, new: &str) {
+    let text = workload.file.replace(old, new).replace("; ", "\n") + "\n";
+    with(|world| world.operator.files.insert(name(workload.unit), text));
+}
+
+/// Starts a unit, and returns the hash of its file.
+async fn start(workload: Workload) -> String {
+    submit(workload).await;
+    wait(15).await;
+    with(|world| stored(world, workload).hash)
+}
+
+/// Waits until the unit's update and restart rest in `phase`. Returns the lowest number of healthy copies meanwhile.
+async fn until_phase(workload: Workload, phase: UpdatePhase) -> usize {
+    let fewest = Cell::new(usize::MAX);
+    until(&format!("the phase {phase:?}"), |world| {
+        fewest.set(fewest.get().min(healthy_copies(world, workload).len()));
+        let request = stored(world, workload).update.expect("a request");
+        world.store.read::<UpdateProgress>(&progress_key(&name(workload.unit))).is_some_and(|it| {
+            (it.target, it.phase) == (request.id, phase)
+                && (it.waiting_for.is_empty() || phase == UpdatePhase::Canary)
+                && !it.has_pending_restart(&request)
+        })
+    })
+    .await;
+    fewest.get()
+}
+
+async fn change_until(workload: Workload, operation: UnitOperation, phase: UpdatePhase) -> usize {
+    change(workload, operation).await;
+    until_phase(workload, phase).await
+}
+
+fn require_copies(workload: Workload, hash: &str, count: usize) {
+    let copies = with(|world| healthy_copies(world, workload));
+    require!(
+        copies == vec![hash; count],
+        "{} has the healthy copies {copies:?}, not {count} of {hash}",
+        workload.unit
+    );
+}
+
+#[test]
+fn each_copy_restarts_once_and_in_its_turn() {
+    const BUDGETED: Workload = Workload {
+        file: "[Service]; ExecStartPre=/root/work 1-4; ExecStart=/root/work hold 0-2; [X-Muster]; Replicas=3",
+        ..DATABASE
+    };
+    for workload in [WEB, DATABASE, BUDGETED, CHECKED_GLOBAL] {
+        check(async move || {
+            if workload.file == BUDGETED.file {
+                run(SetBudget(name(workload.unit), 1)).await;
+            }
+            let hash = start(workload).await;
+            change(workload, RestartInSteps).await;
+            wait(5).await;
+            inject(0, Kill(Agent, seconds(1)));
+            let fewest = until_phase(workload, UpdatePhase::Done).await;
+            require!(
+                (fewest, start_count(workload)) == (2, 6),
+                "{fewest} healthy, {} starts",
+                start_count(workload)
+            );
+            require_copies(workload, &hash, 3);
+        });
+    }
+}
+
+#[test]
+fn a_restart_ends_at_the_first_copy_that_does_not_recover() {
+    check(async || {
+        start(WEB).await;
+        change(WEB, RestartInSteps).await;
+        until("the first restart", |world| world.history.starts[&name("web@1.service")].len() == 2).await;
+        wait(2).await;
+        (0..3).for_each(|number| inject(number, Crash(name("web@1.service"))));
+        until_phase(WEB, UpdatePhase::Done).await;
+        wait(60).await;
+        // systemd has started the crashed copy once more.
+        require!(start_count(WEB) == 5, "{} starts", start_count(WEB));
+    });
+}
+
+#[test]
+fn a_restart_after_a_revert_keeps_the_healthy_file() {
+    check(async || {
+        let hash = start(WEB).await;
+        change(WEB, BrokenUpdate).await;
+        let fewest = change_until(WEB, RestartInSteps, UpdatePhase::Reverted).await;
+        require!((fewest, start_count(WEB)) == (2, 8), "{fewest} healthy, {} starts", start_count(WEB));
+        require_copies(WEB, &hash, 3);
+    });
+}
+
+#[test]
+fn a_broken_file_reaches_one_copy_of_a_single_or_global_unit_and_is_reverted() {
+    for (workload, count) in [(CHECKED, 1), (CHECKED_GLOBAL, 3)] {
+        check(async move || {
+            let hash = start(workload).await;
+            change_until(workload, BrokenUpdate, UpdatePhase::Reverted).await;
+            require!(start_count(workload) == count + 2, "{} starts", start_count(workload));
+            require_copies(workload, &hash, count);
+            let fewest = change_until(workload, Update, UpdatePhase::Done).await;
+            require!(fewest == count - 1, "{fewest} healthy");
+            require_copies(workload, &with(|world| stored(world, workload).hash), count);
+            change_until(workload, Rollback, UpdatePhase::Done).await;
+            require_copies(workload, &hash, count);
+        });
+    }
+}
+
+#[test]
+fn a_global_unit_is_updated_without_an_absent_machine_which_catches_up() {
+    check(async || {
+        start(CHECKED_GLOBAL).await;
+        inject(2, Partition(seconds(120)));
+        change_until(CHECKED_GLOBAL, Update, UpdatePhase::Done).await;
+    });
+}
+
+#[test]
+fn a_global_unit_stays_if_its_new_file_matches_no_machine() {
+    check(async || {
+        let hash = start(CHECKED_GLOBAL).await;
+        rewrite(CHECKED_GLOBAL, "role=edge", "role=egde");
+        let fewest = change_until(CHECKED_GLOBAL, Update, UpdatePhase::Reverted).await;
+        require!(fewest == 3, "{fewest} healthy");
+        require_copies(CHECKED_GLOBAL, &hash, 3);
+        rewrite(CHECKED_GLOBAL, "", "");
+        change(CHECKED_GLOBAL, Rollback).await;
+    });
+}
+
+#[test]
+fn an_update_waits_for_a_condition_that_only_the_new_file_has() {
+    for (workload, count) in [(CHECKED, 1), (CHECKED_GLOBAL, 3)] {
+        check(async move || {
+            let hash = start(workload).await;
+            rewrite(workload, "Heartbeat=yes", "Heartbeat=yes; WaitFor=key:/muster/flags/ready");
+            change(workload, Update).await;
+            wait(60).await;
+            require_copies(workload, &hash, count);
+            run(SetFlag(READY, 0, None)).await;
+            until_phase(workload, UpdatePhase::Done).await;
+        });
+    }
+}
+
+#[test]
+fn a_rollback_does_not_stop_at_a_canary() {
+    check(async || {
+        let canary = Workload { file: WEB.file.replace("rolling", "canary").leak(), ..WEB };
+        let hash = start(canary).await;
+        change_until(canary, Update, UpdatePhase::Canary).await;
+        change_until(canary, Resume, UpdatePhase::Done).await;
+        change_until(canary, Rollback, UpdatePhase::Done).await;
+        require_copies(canary, &hash, 3);
+    });
+}
