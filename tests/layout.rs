@@ -165,7 +165,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("reboot", "client clock cluster config daemon ids model schedule systemd"),
     ("schedule", "client clock cluster ids model"),
     ("heartbeat", "client clock cluster daemon ids model systemd"),
-    ("doctor", "agent client clock cluster config enrollment ids model reboot setup status store systemd"),
+    (
+        "doctor",
+        "agent client clock cluster config enrollment ids model ops reboot setup status store systemd",
+    ),
     (
         "setup",
         "agent client clock cluster config daemon enrollment ids lock model ops reboot schedule store systemd trust",

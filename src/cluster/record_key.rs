@@ -6,13 +6,15 @@ use crate::model::records::heartbeat::{HeartbeatName, parse_heartbeat_key};
 use crate::model::records::notify::ChannelName;
 use crate::model::records::run::{self, RunId, RunKeyKind};
 use crate::model::records::{adoption, budget, certificate, secret, store_nodes, update};
-use crate::model::{self, CA_RECORD_KEY, MachineKey, REBALANCE_REQUEST_KEY};
+use crate::model::{self, CA_RECORD_KEY, MachineKey, REBALANCE_REQUEST_KEY, homes};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecordKey {
     Unit(UnitName),
     Placement(UnitName),
     Update(UnitName),
+    Home(UnitName),
+    Move(UnitName),
     State((UnitName, MachineId)),
     Assignment((UnitName, MachineId)),
     Adoption((MachineId, UnitName)),
@@ -63,6 +65,7 @@ impl RecordKey {
             "schedule" => update::parse_progress_key(key)
                 .map(Self::Update)
                 .or_else(|| model::images::parse_key(key).map(|_| Self::ImageDigests))
+                .or_else(|| homes::parse_home_key(key).map(Self::Home))
                 .or_else(|| model::parse_unit_key(key).map(Self::Placement)),
             "machines" => match model::parse_machine_key(key) {
                 Some((id, MachineKey::Info)) => Some(Self::Machine(id)),
@@ -97,6 +100,7 @@ impl RecordKey {
                 RunKeyKind::BlockedReason => None,
             },
             _ if key == REBALANCE_REQUEST_KEY => Some(Self::RebalanceRequest),
+            "balance" => homes::parse_move_key(key).map(Self::Move),
             _ if key == CA_RECORD_KEY => Some(Self::Authority),
             _ if key == store_nodes::STORE_NODES_KEY => Some(Self::StoreNodes),
             _ if key.starts_with(model::REVOCATIONS_DIR) => {

@@ -8,6 +8,7 @@ use super::record_key::RecordKey;
 use super::table::{Invalid, Row, Table, set_entry};
 use crate::config::{ClientApi, RebootPolicy};
 use crate::ids::{AdmissionId, MachineId, SecretName, UnitName};
+use crate::model::homes::{Home, MoveRequest};
 use crate::model::images::ImageDigests;
 use crate::model::records::adoption::{AdoptedUnit, AdoptedUnitReport, AdoptionRecord};
 use crate::model::records::budget::{Budget, MaxUnavailable};
@@ -32,6 +33,8 @@ pub struct Snapshot {
     pub units: Table<UnitName, UnitRecord>,
     pub placements: Table<UnitName, PlacementRecord>,
     pub updates: Table<UnitName, UpdateProgress>,
+    pub homes: Table<UnitName, Home>,
+    pub moves: Table<UnitName, MoveRequest>,
     pub states: Table<(UnitName, MachineId), UnitState>,
     pub assignments: Table<(UnitName, MachineId), AssignmentRecord>,
     pub adoptions: Table<(MachineId, UnitName), AdoptionRecord>,
@@ -75,7 +78,7 @@ pub struct Changes {
     pub keys: Vec<String>,
     /// A directory was read for the first time, or again after its watch failed.
     pub has_reloaded: bool,
-    /// Units with a change of their record, placement or update, which can alter the records that are derived.
+    /// Units with a change of their record, placement, home or update, which can alter the records that are derived.
     pub definitions: BTreeSet<UnitName>,
     /// Templates with any change of their update's progress, even of its status text.
     pub updates: BTreeSet<UnitName>,
@@ -124,6 +127,8 @@ impl Snapshot {
             RecordKey::Unit(unit) => self.units.set(unit, key, file),
             RecordKey::Placement(unit) => self.placements.set(unit, key, file),
             RecordKey::Update(unit) => self.updates.set(unit, key, file),
+            RecordKey::Home(unit) => self.homes.set(unit, key, file),
+            RecordKey::Move(unit) => self.moves.set(unit, key, file),
             RecordKey::State(copy) => self.states.set(copy, key, file),
             RecordKey::Assignment(copy) => self.assignments.set(copy, key, file),
             RecordKey::Adoption(name) => self.adoptions.set(name, key, file),
@@ -190,7 +195,9 @@ impl Snapshot {
         let stage_before = stage(self);
         changes.keys.push(key.into());
         match self.set(key, file) {
-            Some(RecordKey::Unit(unit) | RecordKey::Placement(unit)) => changes.definitions.extend([unit]),
+            Some(RecordKey::Unit(unit) | RecordKey::Placement(unit) | RecordKey::Home(unit)) => {
+                changes.definitions.extend([unit])
+            }
             Some(RecordKey::Update(unit)) => {
                 changes.definitions.extend((stage(self) != stage_before).then(|| unit.clone()));
                 changes.updates.insert(unit);
@@ -214,7 +221,13 @@ impl Snapshot {
         Changes {
             keys: Vec::new(),
             has_reloaded: true,
-            definitions: self.units.names().chain(self.placements.names()).cloned().collect(),
+            definitions: self
+                .units
+                .names()
+                .chain(self.placements.names())
+                .chain(self.homes.names())
+                .cloned()
+                .collect(),
             updates: self.updates.names().cloned().collect(),
             copies: self.states.names().chain(self.assignments.names()).cloned().collect(),
             machines: self.machines.names().chain(self.settings.names()).chain(refused).cloned().collect(),
@@ -234,12 +247,15 @@ impl Snapshot {
         self.indexes.range(format!("{directory}/")..format!("{directory}0")).map(|(key, _)| key)
     }
 
-    /// Returns the error in a unit's placement or record. The scheduler leaves such a unit unchanged.
+    /// Returns the error in a unit's placement, home or record. The scheduler leaves such a unit unchanged.
     pub fn unit_error(&self, unit: &UnitName) -> Option<&Invalid> {
         if self.invalid.is_empty() {
             return None;
         }
-        self.placements.invalid(unit).or_else(|| self.units.invalid(unit))
+        self.placements
+            .invalid(unit)
+            .or_else(|| self.homes.invalid(unit))
+            .or_else(|| self.units.invalid(unit))
     }
 
     /// Returns the settings that apply to a machine, if it has any. Invalid settings count as a cordon, because the user

@@ -7,18 +7,24 @@ use super::table::set_entry;
 use crate::ids::UnitName;
 use crate::model::records::unit::{PlacementRecord, UnitRecord};
 use crate::model::records::update::{self, UpdateProgress};
-use crate::model::{replicas, timer_services};
+use crate::model::{groups, replicas, timer_services};
 
-/// Adds the replicas of templates to `units`, each in the version that it should run, and links timers to their
-/// services. The results must not be stored. Returns the records of timers and their services without the links.
+/// Adds the replicas of templates to `units`, each in the version that it should run, links timers to their services,
+/// and finds the groups. The results must not be stored. Returns the records of timers and their services without the links.
 pub fn expand_units(
     units: &mut BTreeMap<UnitName, UnitRecord>,
     placements: &BTreeMap<UnitName, PlacementRecord>,
     updates: &BTreeMap<UnitName, UpdateProgress>,
 ) -> BTreeMap<UnitName, UnitRecord> {
+    replicas::count_sidecars(units, |template, record| {
+        record.update.as_ref().map_or(0, |request| update::surge_count(request, updates.get(template)))
+    });
     replicas::expand_templates(units);
     update::select_replica_versions(units, placements, updates);
-    timer_services::colocate_with_timers(units)
+    groups::resolve_instance_names(units);
+    let unlinked = timer_services::colocate_with_timers(units);
+    groups::link_units(units);
+    unlinked
 }
 
 impl Snapshot {
@@ -64,7 +70,7 @@ impl Snapshot {
         affected
     }
 
-    /// Returns whether a `changed` unit has replicas, or may take part in the link between a timer and its service.
+    /// Returns whether a `changed` unit has replicas, or may take part in a link between units.
     fn may_affect_other_units(
         &self,
         changed: &BTreeSet<UnitName>,
@@ -72,13 +78,19 @@ impl Snapshot {
     ) -> bool {
         let services: BTreeSet<_> =
             timer_services::timers_with_services(before).map(|(_, service)| service).collect();
-        // A timer is not linked if a chain of `MachineOf=` already joins it to its service.
+        let is_stored = |unit: &UnitName| {
+            self.units.row(unit).is_some() || unit.template().is_some_and(|it| self.units.row(&it).is_some())
+        };
         let may_link = |record: &UnitRecord| {
             let versions = record.update.iter().flat_map(|update| &update.previous).map(|it| &it.options);
             versions
                 .chain([&record.options])
-                .any(|it| it.job.service.is_some() || !services.is_empty() && !it.machine_of.is_empty())
+                .any(|it| it.job.service.is_some() || it.group.is_some() || it.linked_units().any(is_stored))
         };
+        if before.values().flat_map(|record| record.options.linked_units()).any(|unit| changed.contains(unit))
+        {
+            return true;
+        }
         changed.iter().any(|unit| {
             let template = unit.template().and_then(|template| self.units.valid(&template));
             unit.is_template()

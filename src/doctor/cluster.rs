@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use url::Url;
 
-use super::{Finding, SettingsSource, records};
+use super::{Finding, SettingsSource, placements, records};
 use crate::client::{Client, MemberInfo};
 use crate::clock::wall_time;
 use crate::cluster::patch::child_names;
@@ -72,6 +72,7 @@ pub(super) async fn check_cluster(source: &impl SettingsSource) -> Vec<Finding> 
         findings.push(check_versions(&view));
     }
     findings.extend(records::check_records(&client).await);
+    findings.extend(Box::pin(placements::check_placements(&client)).await);
     findings.extend(check_rebootd_reports(&client).await);
     let user_client = source.client_settings().ok().and_then(|settings| Client::new(&settings).ok());
     let problems = match &user_client {

@@ -3,6 +3,7 @@
 mod cluster;
 mod disk;
 mod files;
+mod placements;
 mod records;
 mod services;
 
@@ -26,6 +27,8 @@ pub enum FindingStatus {
     Ok,
     /// The check failed and an operator should act.
     Wrong,
+    /// Nothing is wrong yet.
+    Warning,
     /// The check could not run.
     Unknown,
 }
@@ -58,6 +61,10 @@ impl Finding {
             message: message.into(),
             suggested_fix: Some(fix.into()),
         }
+    }
+
+    pub fn warning(check: &'static str, message: impl Into<String>) -> Self {
+        Self { state: FindingStatus::Warning, ..Self::ok(check, message) }
     }
 
     pub fn unknown(check: &'static str, message: impl Into<String>) -> Self {

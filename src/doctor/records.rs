@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use super::Finding;
 use crate::client::Client;
 use crate::cluster::{Directories, RecordKey, Snapshot};
+use crate::model::homes::{HOMES_DIR, MOVES_DIR};
 use crate::model::records::adoption::ADOPTED_UNITS_DIR;
 use crate::model::records::budget::BUDGETS_DIR;
 use crate::model::records::patch::PATCH_DIR;
@@ -18,12 +19,14 @@ use crate::status::invalid_records::{repair_advice, shell_word};
 use crate::util::text::strip_controls;
 
 /// Directories in which a foreign key can take the place of a record. An inner directory precedes its parent.
-const RESERVED_DIRS: [&str; 7] = [
+const RESERVED_DIRS: [&str; 9] = [
     UNITS_DIR,
+    HOMES_DIR,
     UPDATES_DIR,
     PLACEMENTS_DIR,
     MACHINE_SETTINGS_DIR,
     BUDGETS_DIR,
+    MOVES_DIR,
     REBALANCE_DIR,
     LEASE_GUARDS_DIR,
 ];

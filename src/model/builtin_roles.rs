@@ -7,6 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::FLAGS_DIR;
+use super::homes::MOVES_DIR;
 use super::records::patch::PATCH_DIR;
 use super::records::token::TOKENS_DIR;
 use super::{
@@ -172,6 +173,7 @@ fn shared_machine_role() -> BuiltinRole {
             descendants_pattern(ASSIGNMENTS_DIR),
             descendants_pattern(BUDGETS_DIR),
             REBALANCE_REQUEST_KEY.into(),
+            descendants_pattern(MOVES_DIR),
             format!("{PATCH_DIR}/*/progress"),
             SCHEDULER_LEASE_KEY.into(),
         ]
@@ -209,6 +211,7 @@ fn operator_role() -> BuiltinRole {
         descendants_pattern(RUNS_DIR),
         descendants_pattern(EXPECTED_DIR),
         descendants_pattern(MUTES_DIR),
+        descendants_pattern(MOVES_DIR),
         REBALANCE_REQUEST_KEY.into(),
         format!("{REBOOT_DIR}/*/requests/*"),
         format!("{REBOOT_DIR}/*/share"),

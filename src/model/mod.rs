@@ -10,6 +10,8 @@ pub mod duplicate_id;
 pub mod erasure;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz_test;
+pub mod groups;
+pub mod homes;
 pub mod images;
 pub mod journal;
 pub mod lookup;

@@ -24,6 +24,31 @@ pub fn max_count(unit: &UnitName, record: &UnitRecord) -> Option<u32> {
     Some(earlier.filter_map(|version| count_of_version(record, version)).fold(count(unit, record)?, u32::max))
 }
 
+/// Returns the template whose replicas each get an instance of `unit`: a template without `Replicas=` that has a line such
+/// as `MachineOf=web@%i.service`.
+pub fn sidecar_target<'a>(unit: &UnitName, record: &'a UnitRecord) -> Option<&'a UnitName> {
+    let options = &record.options;
+    options
+        .machine_of
+        .iter()
+        .find(|target| target.is_template() && unit.is_template() && options.replicas.is_none())
+}
+
+/// Gives each sidecar template the replica count of its target. `extra` returns a template's temporary replicas.
+pub fn count_sidecars(
+    units: &mut BTreeMap<UnitName, UnitRecord>,
+    extra: impl Fn(&UnitName, &UnitRecord) -> u32,
+) {
+    let counts = units.iter().filter_map(|(unit, record)| {
+        let target = sidecar_target(unit, record)?;
+        let target_record = units.get(target).filter(|it| it.options.replicas.is_some());
+        Some((unit.clone(), target_record.and_then(|it| Some(count(target, it)? + extra(target, it)))))
+    });
+    for (unit, count) in counts.collect::<Vec<_>>() {
+        units.entry(unit).and_modify(|record| record.replicas_override = count);
+    }
+}
+
 /// Returns the names of instances 1 to `count`.
 pub fn instance_names(template: &UnitName, count: u32) -> impl Iterator<Item = UnitName> {
     let (prefix, suffix) = (template.prefix().to_string(), template.suffix().to_string());

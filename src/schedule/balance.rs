@@ -70,7 +70,7 @@ pub fn plan_all_moves(cluster: &ClusterState) -> Vec<PlacementAction> {
 struct Balancer<'a> {
     planner: Planner<'a>,
     /// For each machine, the indexes of the units that rebalancing may move. A unit may move if it is running, has
-    /// `OnPartition=keep`, and no other unit names it in `MachineOf=`.
+    /// `OnPartition=keep`, is neither sticky nor in a group, and no other unit names it in `MachineOf=`.
     movable_units: Vec<Vec<usize>>,
     global_units: Vec<usize>,
     /// Whether `planner` must be rebuilt before the next move is planned. This is set if the last move may affect other
@@ -92,6 +92,8 @@ impl<'a> Balancer<'a> {
                 && unit.record.on_partition == PartitionPolicy::Keep
                 && cluster.running.get(unit.name).is_some_and(|machines| machines.contains(id))
                 && !followed.contains(unit.name)
+                && unit.group.is_none()
+                && !unit.record.options.is_sticky()
             {
                 movable[machine].push(number);
             }

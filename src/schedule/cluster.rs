@@ -7,6 +7,7 @@ use super::secret_access::{SecretAccess, SecretRecords};
 use crate::cluster::{Changes, Row, Snapshot, expand_units, set_entry};
 use crate::ids::{MachineId, UnitName};
 use crate::model::ActiveState;
+use crate::model::homes::Home;
 use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::adoption::AdoptedUnit;
 use crate::model::records::budget::{BUDGETS_DIR, Budget};
@@ -30,6 +31,9 @@ pub struct ClusterState {
     pub secrets: SecretRecords,
     /// The current placements.
     pub placements: BTreeMap<UnitName, PlacementRecord>,
+    pub homes: BTreeMap<UnitName, Home>,
+    /// The machine to which a user has asked to move each unit.
+    pub moves: BTreeMap<UnitName, MachineId>,
     /// Progress of each template's latest update.
     pub updates: BTreeMap<UnitName, UpdateProgress>,
     /// Units with an invalid record or placement. The scheduler leaves them unchanged.
@@ -195,6 +199,11 @@ impl ClusterState {
     pub fn refresh(&mut self, snapshot: &Snapshot, changes: &Changes) -> (BTreeSet<UnitName>, bool) {
         let mut units =
             snapshot.refresh_units(changes, &mut self.units, &mut self.placements, &mut self.updates);
+        for unit in &changes.definitions {
+            set_entry(&mut self.homes, unit, snapshot.homes.valid(unit).cloned());
+        }
+        self.moves =
+            snapshot.moves.all_valid().map(|(unit, it)| (unit.clone(), it.machine.clone())).collect();
         let mut machines: BTreeSet<_> = changes.machines.union(&changes.reboots).collect();
         if changes.has_secrets {
             self.secrets = snapshot.secrets.to_map().into();
@@ -223,7 +232,7 @@ impl ClusterState {
         (units, have_machines_changed)
     }
 
-    /// Derives replicas and timer links again, after the caller has changed `units` or the version in a placement.
+    /// Derives replicas, timer links and groups again, after the caller has changed `units` or the version in a placement.
     pub fn expand_units(&mut self) {
         expand_units(&mut self.units, &self.placements, &self.updates);
     }

@@ -1,7 +1,7 @@
 //! Scheduling rules for oneshot services that have run to completion.
 //!
-//! A finished service normally stays placed on its machine, even if that machine is dead. It moves only if `MachineOf=`
-//! links it to another unit, such as its timer. The new machine then loads the service without starting it. The service
+//! A finished service normally stays placed on its machine, even if that machine is dead. It moves only if a group or
+//! `MachineOf=` links it to another unit, such as its timer. The new machine then loads the service without starting it. The service
 //! runs again only if it [prepares the machine](has_unfinished_dependent) for another unit.
 
 use std::collections::BTreeSet;
@@ -11,12 +11,13 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::records::unit::DesiredUnitState;
 use crate::model::unitfile::trigger::is_trigger_unit;
 
-/// Returns the units that have a `MachineOf=` or are named in one.
+/// Returns the units that are in a group, have a `MachineOf=` or are named in one.
 pub(super) fn colocated_units(cluster: &ClusterState) -> BTreeSet<&UnitName> {
     let pairs = cluster
         .units_to_schedule()
         .flat_map(|(unit, record)| record.options.machine_of.iter().map(move |other| [unit, other]));
-    pairs.flatten().collect()
+    let grouped = cluster.units_to_schedule().filter(|(_, record)| record.options.group.is_some());
+    pairs.flatten().chain(grouped.map(|(unit, _)| unit)).collect()
 }
 
 /// Returns the oneshot services that a machine reports as finished, but that the scheduler has not yet recorded as

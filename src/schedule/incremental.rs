@@ -36,7 +36,8 @@ pub struct IncrementalPlanner {
     constrained_units: BTreeSet<UnitName>,
     /// All `Conflicts=` and `Replaces=` patterns.
     conflict_patterns: Vec<UnitPatterns>,
-    machine_of_targets: BTreeSet<UnitName>,
+    /// Units that others name in `MachineOf=` or as a handler.
+    linked_units: BTreeSet<UnitName>,
     /// Templates with affinity rules, whose instances affect each other's placement.
     affinity_templates: BTreeSet<UnitName>,
 }
@@ -48,6 +49,8 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
     } = options;
     let has_none = machine_id.is_none() && machine_metadata.is_empty() && machine_of.is_empty();
     let has_none = has_none && !options.quadlet && options.secrets.is_empty();
+    let has_none =
+        has_none && options.group.is_none() && !options.is_sticky() && options.loaded_handlers.is_empty();
     has_none && conflicts.is_empty() && replaces.is_empty() && !global && affinity.is_none()
 }
 
@@ -65,6 +68,9 @@ impl IncrementalPlanner {
             .collect();
         let constrained = rules.iter().filter(|(_, rules)| !is_unconstrained(rules.options));
         planner.constrained_units = constrained.map(|(unit, _)| (*unit).clone()).collect();
+        let linked =
+            rules.values().flat_map(|it| it.options.machine_of.iter().chain(&it.options.loaded_handlers));
+        planner.linked_units = linked.cloned().collect();
         let mut units_by_machine: BTreeMap<&MachineId, UnitsOnMachine<'_>> =
             cluster.machines.keys().map(|id| (id, UnitsOnMachine::new())).collect();
         for (unit, rules) in rules.iter().filter(|(_, rules)| !rules.options.global) {
@@ -75,7 +81,6 @@ impl IncrementalPlanner {
                     .into_iter()
                     .filter(|patterns| !patterns.is_empty()),
             );
-            planner.machine_of_targets.extend(options.machine_of.iter().cloned());
             planner.affinity_templates.extend(unit.template().filter(|_| !options.affinity.is_none()));
             if let Some(id) = cluster.placements.get(*unit).and_then(|record| record.machine.as_ref()) {
                 planner.placed.insert((*unit).clone(), id.clone());
@@ -213,7 +218,8 @@ impl IncrementalPlanner {
         let is_simple = cluster.units.get(unit).is_none_or(|record| is_unconstrained(&record.options));
         let concerns_others = self.constrained_units.contains(unit)
             || self.conflict_patterns.iter().any(|patterns| patterns.matches(unit))
-            || self.machine_of_targets.contains(unit)
+            || self.linked_units.contains(unit)
+            || cluster.homes.contains_key(unit)
             || unit.template().is_some_and(|template| self.affinity_templates.contains(&template));
         let placement = cluster.placements.get(unit);
         // The unit can stay on its machine, or it is neither placed nor running.
@@ -222,7 +228,12 @@ impl IncrementalPlanner {
                 .machines
                 .get(id)
                 .is_some_and(|machine| constraints::eviction_reason(machine).is_none()),
-            None => placement.is_none() && !cluster.running.contains_key(unit),
+            // Only the full planner spreads replicas.
+            None => {
+                placement.is_none()
+                    && !cluster.running.contains_key(unit)
+                    && cluster.units.get(unit).is_none_or(|record| record.options.replicas.is_none())
+            }
         };
         let is_resized = placement
             .zip(cluster.units.get(unit))

@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::cell::LazyCell;
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::failure::FailureHistory;
@@ -18,6 +18,7 @@ use super::cluster::ClusterState;
 use super::conditions::ConditionStep;
 use super::finished;
 use super::planner::explain;
+use super::planner::homes::{self, NewPlacements};
 use super::planner::{MachineChoice, Planner, Preemptor, UnplacedReasonCache, UnplacedUnits};
 use super::workloads::jobs::JobStep;
 use super::workloads::retry::{self, UnitRetry};
@@ -85,6 +86,22 @@ impl PlacementAction {
     }
 }
 
+pub(super) fn new_placements(actions: &[PlacementAction]) -> NewPlacements<'_> {
+    let placements = actions.iter().filter_map(|action| match action {
+        PlacementAction::Place { unit, machine, .. } => Some((unit, machine)),
+        _ => None,
+    });
+    placements.collect()
+}
+
+/// Explains why `unit` and its group cannot move to the registered machine `target`, if they cannot.
+pub fn move_obstacle(cluster: &ClusterState, unit: &UnitName, target: &MachineId) -> Option<String> {
+    let mut planner = Planner::new(cluster);
+    planner.keep_valid_placements();
+    planner.add_global_units();
+    planner.move_obstacle(planner.unit_index(unit)?, target)
+}
+
 /// Returns the actions that bring the placements up to date.
 pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
     let mut planner = Planner::new(cluster);
@@ -94,6 +111,7 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
     unplaced.extend(planner.evict_units_that_no_longer_fit());
     let mut actions = plan_placement_deletions(cluster, &planner);
     let mut preemptor = Preemptor::default();
+    actions.extend(planner.plan_requested_moves(&mut unplaced));
     actions.extend(planner.place_units(&mut unplaced, &mut preemptor));
     if actions.iter().any(PlacementAction::is_preemption) {
         // Do not record why units are pending yet: the next plan may place them where units were just preempted.
@@ -101,17 +119,27 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
     }
     // A finished unit that fits nowhere else keeps its placement.
     unplaced.retain(|unit, _| !cluster.is_finished(planner.units[*unit].name));
+    let group_reasons = planner.group_wait_reasons(&unplaced);
     let idle_globals =
         planner.global_units().into_iter().filter(|unit| planner.units[*unit].machines.is_empty());
     let mut reasons = UnplacedReasonCache::new(&planner);
     for (unit, eviction) in unplaced.into_iter().chain(idle_globals.map(|unit| (unit, None))) {
-        let mut reason = Cow::Borrowed(reasons.unplaced_reason(unit));
+        let of_group = group_reasons.get(&planner.first_of_group(unit)).map(String::as_str);
+        let mut reason = Cow::Borrowed(of_group.unwrap_or_else(|| reasons.unplaced_reason(unit)));
         if let Some(obstacle) = preemptor.obstacles.get(&unit) {
             reason = format!("{reason}; cannot preempt: {obstacle}").into();
         }
         actions.extend(planner.plan_pending_reason(unit, &reason, eviction.as_deref()));
     }
-    actions.extend(retry::all_retries(cluster).filter_map(|retry| planner.plan_retry(retry)));
+    for retry in retry::all_retries(cluster) {
+        let (followers, retry) = planner.plan_retry(retry).unzip();
+        let followers = followers.unwrap_or_default();
+        if !followers.is_empty() {
+            let moved = new_placements(&followers);
+            actions.retain(|action| !moved.contains_key(&action.clone().into_unit()));
+        }
+        actions.extend(retry.into_iter().chain(followers));
+    }
     // Skip units that this plan moves, because their new placement record already marks them as finished.
     let unmoved = finished::unrecorded_completions(cluster).filter(|(unit, id)| {
         planner.find_unit_by_name(unit).and_then(|unit| unit.placed_on).is_none_or(|to| to == *id)
@@ -150,30 +178,28 @@ fn plan_placement_deletions(cluster: &ClusterState, planner: &Planner<'_>) -> Ve
 }
 
 impl<'a> Planner<'a> {
-    /// Returns the action that restarts a failed unit. Returns `None` if the unit's backoff has not elapsed, or if the
-    /// unit is already being moved to another machine.
-    fn plan_retry(&mut self, retry: UnitRetry<'a>) -> Option<PlacementAction> {
+    /// Returns the actions that take a failed unit's group along, and the one that restarts the unit. Returns `None` if
+    /// the unit's backoff has not elapsed, or if the unit is already being moved to another machine.
+    fn plan_retry(&mut self, retry: UnitRetry<'a>) -> Option<(Vec<PlacementAction>, PlacementAction)> {
         let UnitRetry { unit, failed_on: from, failures, max_retries: limit, .. } = retry;
         let number = self.unit_index(unit)?;
         if !retry.backoff.is_zero() || self.units[number].placed_on != Some(from) {
             return None;
         }
-        self.remove_unit(number);
-        let failed = self.machines.machine_set_from_ids(&failures.machines);
-        let mut others =
-            self.eligible_machines(number).difference(&self.machines.machine_set_from_ids([from]));
-        if retry.refused {
-            others.remove_all(&failed);
-        }
-        if let Some(tried) = self.cluster.failed_moves.get(unit) {
-            others.remove_all(&self.machines.machine_set_from_ids(tried.keys()));
-        }
-        let best = self.best_machine(number, others, &failed).filter(|_| retry.prefers_move);
-        let id = best
-            .map(|choice| self.machines.ids[choice.machine])
-            .or(retry.may_restart_in_place.then_some(from));
-        self.place_on_machine(number, id.unwrap_or(from));
-        let id = id?;
+        let mut members = self.group_of(number);
+        members.retain(|member| self.units[*member].placed_on == Some(from));
+        let tried =
+            members.iter().filter_map(|member| self.cluster.failed_moves.get(self.units[*member].name));
+        let refusing = failures.machines.iter().filter(|_| retry.refused);
+        let avoided =
+            self.machines.machine_set_from_ids(tried.flat_map(BTreeMap::keys).chain(refusing).chain([from]));
+        let has_moved = retry.prefers_move
+            && (!retry.refused || self.may_move_group_after_refusal(number, &members))
+            && self.move_together(&members, &self.machines.schedulable.difference(&avoided));
+        let id = self.units[number].placed_on.filter(|_| has_moved || retry.may_restart_in_place)?;
+        members.retain(|member| *member != number);
+        let followers =
+            self.plan_moved_units(&members, &format!("moved with {unit}"), &mut UnplacedUnits::new());
         let hostname = self.cluster.machines.get(from).map_or(from.short(), |machine| &machine.hostname);
         let limit = if limit == u32::MAX { String::new() } else { format!(" of {limit}") };
         let reason = match (self.cluster.refused.get(unit), self.cluster.move_failure(unit, from)) {
@@ -184,7 +210,90 @@ impl<'a> Planner<'a> {
             }
             _ => format!("failed on {hostname}; retry {}{limit}", failures.count),
         };
-        Some(PlacementAction::Retry { unit: unit.clone(), machine: id.clone(), reason, failures })
+        Some((
+            followers,
+            PlacementAction::Retry { unit: unit.clone(), machine: id.clone(), reason, failures },
+        ))
+    }
+
+    /// A refusal moves a group that has just arrived. It does not disturb units that ran before the refused one was added or
+    /// changed.
+    fn may_move_group_after_refusal(&self, refused: usize, members: &[usize]) -> bool {
+        let generation = |unit: usize| self.units[unit].stored.map(|it| it.generation);
+        let planned = &self.units[refused];
+        let is_unchanged = planned.stored.is_some_and(|it| it.unit_generation == planned.record.generation);
+        members.iter().filter(|unit| **unit != refused).all(|unit| {
+            is_unchanged && generation(*unit) >= generation(refused)
+                || !self.cluster.running.contains_key(self.units[*unit].name)
+        })
+    }
+
+    fn plan_requested_moves(&mut self, unplaced: &mut UnplacedUnits) -> Vec<PlacementAction> {
+        let (mut actions, mut handled) = (Vec::new(), BTreeSet::new());
+        for (unit, target) in &self.cluster.moves {
+            let Some(members) = self.unit_index(unit).map(|unit| self.group_of(unit)) else { continue };
+            if handled.insert(members[0]) && self.move_on_request(&members, target) {
+                actions.extend(self.plan_moved_units(&members, "moved on request", unplaced));
+            }
+        }
+        actions
+    }
+
+    /// Removes those of `units` that have a machine from `unplaced`, and returns the actions for those whose machine is new.
+    fn plan_moved_units(
+        &self,
+        units: &[usize],
+        reason: &str,
+        unplaced: &mut UnplacedUnits,
+    ) -> Vec<PlacementAction> {
+        let action = |number: &usize| {
+            let unit = &self.units[*number];
+            let (machine, eviction) = (unit.placed_on?.clone(), unplaced.remove(number).flatten());
+            let reason = eviction.map_or_else(|| reason.into(), |cause| format!("{cause}; {reason}"));
+            (!unit.stays_on_same_machine()).then(|| PlacementAction::Place {
+                unit: unit.name.clone(),
+                machine,
+                reason,
+            })
+        };
+        units.iter().filter_map(action).collect()
+    }
+
+    /// Places a group. If units remain unplaced, those with `Preempt=yes` may make room for themselves.
+    fn place_group(
+        &mut self,
+        members: &[usize],
+        unplaced: &mut UnplacedUnits,
+        preemptor: &mut Preemptor<'a>,
+    ) -> Vec<PlacementAction> {
+        self.unite(members);
+        let reason = format!("in a group with {}", self.units[members[0]].name);
+        let mut actions = self.plan_moved_units(&members[1..], &reason, unplaced);
+        if let Some(second) = members.get(1) {
+            let reason = format!("in a group with {}", self.units[*second].name);
+            actions.splice(0..0, self.plan_moved_units(&members[..1], &reason, unplaced));
+        }
+        let mut pending = members.iter().filter(|unit| unplaced.contains_key(unit));
+        actions.extend(pending.find_map(|unit| self.plan_preemption(*unit, preemptor)).into_iter().flatten());
+        actions
+    }
+
+    fn plan_preemption(
+        &mut self,
+        unit: usize,
+        preemptor: &mut Preemptor<'a>,
+    ) -> Option<Vec<PlacementAction>> {
+        let (machine, victims) = preemptor.choose_preemption_for(self, unit)?;
+        Some(victims.into_iter().map(|victim| self.preempt_action(victim, machine, unit)).collect())
+    }
+
+    /// Explains the `unplaced` units that are in a group or have a home, by the first unit of their group.
+    fn group_wait_reasons(&mut self, unplaced: &UnplacedUnits) -> BTreeMap<usize, String> {
+        let is_bound =
+            |unit: &&usize| self.units[**unit].group.is_some() || self.units[**unit].home.is_some();
+        let firsts: BTreeSet<usize> =
+            unplaced.keys().filter(is_bound).map(|unit| self.first_of_group(*unit)).collect();
+        firsts.into_iter().map(|first| (first, self.group_wait_reason(&self.group_of(first)))).collect()
     }
 
     /// Places the units that fit on a machine, and removes them from `unplaced`. For a unit that fits nowhere and has
@@ -195,20 +304,27 @@ impl<'a> Planner<'a> {
         preemptor: &mut Preemptor<'a>,
     ) -> Vec<PlacementAction> {
         let mut actions = Vec::new();
-        let mut pending: Vec<usize> = unplaced.keys().copied().collect();
-        pending.sort_by_key(|unit| Reverse(self.units[*unit].priority()));
+        // A group has the priority of its most important unit.
+        let groups = self.groups.iter().filter(|members| !self.is_united(members));
+        let groups = groups
+            .filter_map(|members| members.iter().rev().max_by_key(|unit| self.units[**unit].priority()));
+        let singles = unplaced.keys().filter(|unit| self.units[**unit].group.is_none());
+        let mut pending: Vec<usize> = groups.chain(singles).copied().collect();
+        pending.sort_by_key(|unit| (Reverse(self.units[*unit].priority()), *unit));
         loop {
             let before = unplaced.len();
             pending.retain(|&unit| {
+                if self.units[unit].group.is_some() {
+                    actions.extend(self.place_group(&self.group_of(unit), unplaced, preemptor));
+                    return false;
+                }
                 let Some(choice) = self.best_machine(
                     unit,
                     self.eligible_machines(unit),
                     &self.machines_where_unit_failed(unit),
                 ) else {
-                    if let Some((machine, victims)) = preemptor.choose_preemption_for(self, unit) {
-                        actions.extend(
-                            victims.into_iter().map(|victim| self.preempt_action(victim, machine, unit)),
-                        );
+                    if let Some(preemptions) = self.plan_preemption(unit, preemptor) {
+                        actions.extend(preemptions);
                         return false;
                     }
                     // Try the unit again in the next pass only if it has `MachineOf=`. Placing other units cannot
@@ -250,7 +366,9 @@ impl<'a> Planner<'a> {
             let value = self.machines.states[machine].metadata.get(key).map_or("none", String::as_str);
             reason.push_str(&format!("{others} other instance(s) in {key}={value}, "));
         }
-        reason.push_str(&if is_new_machine {
+        reason.push_str(&if self.units[number].home.is_some() {
+            format!("{} has its data", homes::hostname(self.cluster, id))
+        } else if is_new_machine {
             format!("least loaded ({load})")
         } else {
             "already running on the machine".into()
@@ -269,7 +387,14 @@ impl<'a> Planner<'a> {
         let is_recorded = self.cluster.placements.get(unit).is_some_and(|record| {
             // Ignore the eviction reason that was appended in parentheses.
             let same = record.reason == reason || record.reason.starts_with(&format!("{reason} ("));
-            record.machine.is_none() && record.unit_generation == unit_generation && same
+            // Commands take a reason for final only if it is newer than the placements that it depends on.
+            let is_current = !self.units[number].record.options.machine_of.iter().any(|target| {
+                self.cluster
+                    .placements
+                    .get(target)
+                    .is_some_and(|it| it.machine.is_some() && it.generation > record.generation)
+            });
+            record.machine.is_none() && record.unit_generation == unit_generation && same && is_current
         });
         let reason = match eviction {
             Some(cause) if !reason.contains(cause) => format!("{reason} ({cause})"),

@@ -5,6 +5,7 @@ use proptest::test_runner::FileFailurePersistence;
 
 use super::*;
 use crate::model::options::resources::{Resource, ResourceAmounts, ResourceOptions};
+use crate::model::options::ties::Ties;
 use crate::schedule::planner::claims::total_claims_per_machine;
 
 const UNITS: [&str; 8] = [
@@ -34,7 +35,7 @@ prop_compose! {
 
 prop_compose! {
     fn some_options()(
-        kind in 0..16, other in 0..UNITS.len(), role in 0..2usize, resources in some_resources(),
+        kind in 0..19, other in 0..UNITS.len(), role in 0..2usize, resources in some_resources(),
     ) -> UnitOptions {
         let role = ["x", "y"][role];
         let options = match kind {
@@ -47,6 +48,11 @@ prop_compose! {
             6 => with_affinity(&[("MaxPerMachine", "1"), ("Spread", "role")]),
             7 => with_affinity(&[("Prefer", "role=x:2"), ("Avoid", "role=y")]),
             8 => UnitOptions { global: other % 2 == 0, ..quadlet() },
+            9 | 10 => {
+                let ties = Ties { requires: vec![unit(UNITS[other])], ..Ties::default() };
+                UnitOptions { ties, ..if kind == 9 { with_role(role) } else { UnitOptions::default() } }
+            }
+            11 => UnitOptions { sticky: Some(true), ..UnitOptions::default() },
             _ => UnitOptions::default(),
         };
         UnitOptions { resources, ..options }
@@ -88,6 +94,7 @@ prop_compose! {
             }
             all.placements.insert(unit(UNITS[n]), entry);
         }
+        all.expand_units();
         all
     }
 }
@@ -237,8 +244,12 @@ proptest! {
                 2 => drop(cluster.units.insert(changed.clone(), launched(UnitOptions { resources: options.resources, ..UnitOptions::default() }))),
                 _ => drop(cluster.units.insert(changed.clone(), record(DesiredUnitState::Inactive, UnitOptions::default()))),
             }
+            let before = cluster.units.clone();
+            cluster.expand_units();
+            let relinked = cluster.units.iter().filter(|(unit, record)| before[*unit] != **record).map(|(unit, _)| unit);
+            let changed: BTreeSet<UnitName> = relinked.cloned().chain([changed]).collect();
             let full_plan = plan(&cluster);
-            let followed = incremental.take().and_then(|mut incremental| Some((incremental.plan_changes(&cluster, [&changed].into_iter())?, incremental)));
+            let followed = incremental.take().and_then(|mut incremental| Some((incremental.plan_changes(&cluster, changed.iter())?, incremental)));
             if let Some((actions, same)) = followed {
                 prop_assert_eq!(&actions, &full_plan);
                 incremental = Some(same);

@@ -12,6 +12,8 @@ use crate::schedule::incremental::IncrementalPlanner;
 use crate::schedule::placement::placement_record;
 use crate::schedule::planner::constraints;
 
+#[path = "plan_groups_test.rs"]
+mod groups;
 #[path = "plan_random_test.rs"]
 mod random;
 #[path = "plan_resources_test.rs"]

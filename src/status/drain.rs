@@ -10,6 +10,7 @@ use super::job_status::job_state;
 use super::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
 use crate::client::Client;
 use crate::ids::{MachineId, UnitName};
+use crate::model::groups::group_members;
 use crate::model::records::unit::{DesiredUnitState, PlacementRecord};
 use crate::schedule::budget::{self, BudgetError};
 
@@ -22,8 +23,10 @@ pub async fn with_blocking_budgets(
     mut statuses: BTreeMap<UnitName, String>,
 ) -> BTreeMap<UnitName, String> {
     let deadline = Instant::now() + BUDGET_READ_TIMEOUT;
+    let cluster = timeout_at(deadline, budget::read_cluster(client)).await;
+    let units = cluster.ok().and_then(Result::ok).unwrap_or_default().units;
     for (unit, status) in statuses.iter_mut().filter(|(_, status)| *status == NOT_PLACED) {
-        let slots = budget::budget_slots_for_stop([unit], "drain");
+        let slots = budget::budget_slots_for_stop(group_members(&units, unit), "drain");
         match timeout_at(deadline, budget::check_slots(client, &slots)).await {
             Ok(Ok(())) => {}
             Ok(Err(BudgetError::Store(_))) | Err(_) => break,
@@ -33,9 +36,14 @@ pub async fn with_blocking_budgets(
     statuses
 }
 
-/// Returns the started, non-global units on `machine`.
+/// Returns the started units on `machine`, except those that are global or stay with their data.
 pub fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitName> {
     let needs_drain = |unit: &UnitName| {
+        if view.placed_on(unit) == Some(machine)
+            && view.units.get(unit).is_some_and(|it| it.options.stays_with_data())
+        {
+            return false;
+        }
         if view.is_finished(unit) || is_job_with_stopped_schedule(view, unit) {
             return is_unit_running_on(view, unit, machine);
         }

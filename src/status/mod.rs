@@ -16,6 +16,7 @@ pub mod logs;
 pub mod machines;
 pub mod members;
 pub mod patch;
+pub mod placement_notes;
 pub mod problems;
 pub mod progress;
 pub mod report;

@@ -11,6 +11,9 @@ use crate::status::ClusterView;
 use crate::status::conditions::wait_after_request;
 use crate::status::job_status::{is_job, job_start_text, job_state};
 
+/// Length of a `MachineOf=` chain that is followed. The limit also ends a cycle.
+const MAX_TARGET_DEPTH: usize = 4;
+
 /// The unit state that a command waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AwaitedUnitState {
@@ -61,6 +64,9 @@ pub fn unit_operation_status(
                 && view.timers_by_service.contains_key(unit) =>
         {
             Reached("stays loaded while its timer is loaded".into())
+        }
+        AwaitedUnitState::Removed(_) if view.is_loaded_handler(unit) => {
+            Reached("stays loaded beside the units whose handler it is".into())
         }
         AwaitedUnitState::Started(generation) => match wait_after_request(view, unit, generation) {
             Some((WaitKind::Transient, text)) => Pending(text),
@@ -253,7 +259,8 @@ fn unit_state_at_generation<'a>(
         return Err(Pending("waiting to be placed".into()));
     };
     let Some(id) = &placement.machine else {
-        let is_processed = placement.unit_generation >= generation;
+        let is_processed =
+            placement.unit_generation >= generation && !awaits_target(view, unit, MAX_TARGET_DEPTH);
         return Err(if is_processed {
             Blocked(placement.reason.clone())
         } else {
@@ -291,6 +298,21 @@ fn unit_state_at_generation<'a>(
         });
     }
     Ok((name, state))
+}
+
+/// Returns whether the scheduler has left `unit` pending before it had handled a unit that `unit` follows by `MachineOf=`.
+fn awaits_target(view: &ClusterView, unit: &UnitName, depth: usize) -> bool {
+    let Some((record, own)) = view.units.get(unit).zip(view.placements.get(unit)) else { return false };
+    let targets = record.options.machine_of.iter().filter_map(|target| view.units.get_key_value(target));
+    targets.filter(|(_, it)| it.desired > DesiredUnitState::Inactive && depth > 0).any(|(target, it)| {
+        match view.placements.get(target) {
+            None => !target.is_template() && !(it.options.global && view.states.contains_key(target)),
+            Some(placement) if placement.machine.is_some() => placement.generation > own.generation,
+            Some(placement) => {
+                placement.unit_generation < it.generation || awaits_target(view, target, depth - 1)
+            }
+        }
+    })
 }
 
 /// Formats the unit's error, if any, as a suffix for a status message.
@@ -394,6 +416,28 @@ mod tests {
             states: serde_json::from_str(&one("a.service", &states)).unwrap(),
             machines: serde_json::from_str(&one("m1", machine)).unwrap(),
             ..ClusterView::default()
+        }
+    }
+
+    #[test]
+    fn a_follower_is_not_blocked_before_the_scheduler_has_seen_its_target() {
+        let pending = r#"{"generation":7,"request":1,"reason":"b.service is not placed","since":""}"#;
+        let record =
+            |options| format!(r#"{{"hash":"h","options":{options},"desired":"launched","generation":1}}"#);
+        let mut view = view(&record(r#"{"machine_of":["b.service"]}"#), pending, "");
+        let is_blocked = |view: &ClusterView| matches!(unit_start_status(view, &unit(), 1), Blocked(_));
+        assert!(is_blocked(&view), "the target does not exist");
+        let target: UnitName = "b.service".parse().unwrap();
+        view.units.insert(target.clone(), serde_json::from_str(&record("{}")).unwrap());
+        assert!(!is_blocked(&view));
+        for (machine, generation, expected) in
+            [(r#""m1""#, 8, false), (r#""m1""#, 7, true), ("null", 8, true)]
+        {
+            let text = format!(
+                r#"{{"machine":{machine},"generation":{generation},"request":1,"reason":"","since":""}}"#
+            );
+            view.placements.insert(target.clone(), serde_json::from_str(&text).unwrap());
+            assert_eq!(is_blocked(&view), expected, "{text}");
         }
     }
 

@@ -182,6 +182,10 @@ fn explain_unit_state(
         }
         .into();
     };
+    let is_only_loaded = view.placed_on(unit) != Some(id) && (unit.is_template() || !record.options.global);
+    if is_only_loaded && !state.active.is_failed() && view.is_loaded_handler(unit) {
+        return "handler for OnFailure= or OnSuccess=".into();
+    }
     if unit.is_template() {
         return "template for socket connections".into();
     }

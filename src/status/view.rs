@@ -15,7 +15,9 @@ use crate::model::records::certificate::ADMISSIONS_DIR;
 use crate::model::records::expectation::EXPECTED_DIR;
 use crate::model::records::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
 use crate::model::records::notify::NOTIFY_DIR;
-use crate::model::records::unit::{PartitionPolicy, PlacementRecord, UnitRecord, UnitState};
+use crate::model::records::unit::{
+    DesiredUnitState, PartitionPolicy, PlacementRecord, UnitRecord, UnitState,
+};
 use crate::model::records::update::UpdateProgress;
 use crate::model::{
     ASSIGNMENTS_DIR, CERTIFICATES_DIR, HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR,
@@ -146,6 +148,14 @@ impl ClusterView {
     /// Returns whether the unit has a record of its own. The replicas of a template do not.
     pub fn is_stored(&self, unit: &UnitName) -> bool {
         self.snapshot.units.row(unit).is_some()
+    }
+
+    /// Returns whether a placed unit names `unit` in `OnFailure=` or `OnSuccess=`.
+    pub fn is_loaded_handler(&self, unit: &UnitName) -> bool {
+        let names_it = |it: &UnitRecord| {
+            it.desired > DesiredUnitState::Inactive && it.options.loaded_handlers.contains(unit)
+        };
+        self.units.values().any(names_it)
     }
 
     /// Returns a machine's display name: `hostname/short-id`.

@@ -51,6 +51,16 @@ pub fn strip_controls_per_line(text: &str) -> String {
     text.split('\n').map(strip_controls).collect::<Vec<_>>().join("\n")
 }
 
+/// Joins the first few `names` with commas, and counts the others.
+pub fn abridged_list<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
+    const MAX_LISTED_NAMES: usize = 8;
+    let listed = names.by_ref().take(MAX_LISTED_NAMES).collect::<Vec<_>>().join(", ");
+    match names.count() {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

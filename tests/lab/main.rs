@@ -12,6 +12,7 @@ macro_rules! step {
 }
 
 mod adopt_apply;
+mod applications;
 mod availability;
 mod budgets;
 mod cloudinit;

@@ -93,6 +93,7 @@ impl World {
             self.rollout().filter(|it| !it.is_at_rest() && it.order.desired != DesiredRolloutState::Paused);
         ensure!(rollout.is_none(), "L3: the patch rollout is at {rollout:?}");
         self.check_nothing_pending()?;
+        self.check_groups()?;
         self.history.timeline.check_complete(now())
     }
 
@@ -129,8 +130,10 @@ impl World {
             let is_pinned = [VICTIM.unit, PREEMPTING.unit].contains(&unit.as_str());
             let is_preempted = unit.as_str() == VICTIM.unit
                 && self.store.text(&model::unit_record_key(&name(PREEMPTING.unit))).is_some();
-            let fits = (0..self.machines.len()).any(|it| self.is_schedulable(it) && (!is_pinned || it == 1));
-            if !fits {
+            let home = self.group_home(unit);
+            let is_allowed = |number| (!is_pinned || number == 1) && home.is_none_or(|home| home == number);
+            let fits = (0..self.machines.len()).any(|it| self.is_schedulable(it) && is_allowed(it));
+            if !fits && (home.is_none() || placed.is_none()) {
                 return Ok(());
             }
             ensure!(
@@ -140,7 +143,7 @@ impl World {
             );
             let is_finished = placement.as_ref().is_some_and(|it| it.finished_generation.is_some());
             ensure!(
-                is_finished || placed.is_none_or(|it| !self.settings(it).drain),
+                is_finished || home.is_some() || placed.is_none_or(|it| !self.settings(it).drain),
                 "L3: {unit} is still placed on a drained machine"
             );
         }

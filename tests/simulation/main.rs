@@ -19,6 +19,8 @@ mod conditions;
 mod contracts;
 mod faults;
 mod fixed_seeds;
+mod group_scenarios;
+mod groups;
 mod liveness;
 mod machine;
 mod network;

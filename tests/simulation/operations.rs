@@ -43,6 +43,8 @@ pub enum UnitOperation {
     BrokenUpdate,
     Resume,
     Rollback,
+    /// `muster unit move` to this machine.
+    Move(usize),
 }
 
 #[derive(Clone, Debug)]
@@ -213,6 +215,10 @@ async fn change_unit(
         Resume => return ops::UpdateChange::resume(client, unit).await?.apply(client).await,
         Rollback => (UnitCommand::Submit, ops::rollback_change(client, unit, None).await?.0.file),
         Restart | RestartInSteps => (UnitCommand::Restart, None),
+        Move(number) => {
+            let change = ops::placement::UnitMove::new(client, unit, &id(number)).await?;
+            return change.apply(client).await.map(drop);
+        }
         RunNow => (UnitCommand::RunNow, None),
         Destroy => (UnitCommand::Destroy, None),
         Scale(count) => (UnitCommand::Scale(count), None),

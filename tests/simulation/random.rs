@@ -224,8 +224,10 @@ impl Generator {
         for number in drained.into_iter().skip(1) {
             run(Operation::Drain(number, false)).await;
         }
-        if !with(|world| world.setup.drains_before_reboot) {
-            // Without a drain, a machine that has two replicas rightly waits for a higher limit.
+        if !with(|world| world.setup.drains_before_reboot)
+            || self.workloads.iter().any(|it| it.file.contains("Sticky="))
+        {
+            // If they do not move, a machine that has two replicas rightly waits for a higher limit.
             with(|world| world.faults.triggers.clear());
             sleep(with(|world| world.faults.end.saturating_sub(now())) + seconds(30)).await;
             for template in budgeted {

@@ -52,6 +52,7 @@ pub struct CopyHistory {
 #[derive(Default)]
 pub struct History {
     pub flag_changes: crate::conditions::FlagChanges,
+    pub homes: crate::groups::HomeHistory,
     pub timeline: crate::timeline::TimelineCheck,
     /// Time and generation of each start.
     pub starts: BTreeMap<UnitName, Vec<(Duration, u64)>>,
@@ -214,6 +215,7 @@ impl World {
     }
 
     fn check_start(&mut self, number: usize, unit: &UnitName, origin: Origin, spec: &Spec) {
+        self.history.homes.check_start(number, unit, spec);
         self.history.starts.entry(unit.clone()).or_default().push((now(), spec.generation));
         let copy = self.history.copy(number, unit);
         let is_first = std::mem::replace(&mut copy.began_at, now()).is_zero();
@@ -335,6 +337,7 @@ impl World {
     pub fn check_write(&mut self, key: &str, before: Option<&str>) {
         self.history.last_write = (now(), key.into());
         self.check_condition_write(key, before);
+        self.note_move_request(key);
         if let Some((machine, unit)) = model::parse_assignment_key(key) {
             let (old, new) = (parse::<AssignmentRecord>(before), self.store.read(key));
             let request = |it: &Option<AssignmentRecord>| {

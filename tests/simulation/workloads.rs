@@ -143,6 +143,37 @@ pub const PREEMPTING: Workload = Workload {
     operations: &[Start, Destroy],
 };
 
+pub const CACHE: Workload = Workload {
+    unit: "cache.service",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3",
+    operations: &[Start, Restart, Update, Move(2)],
+};
+/// Forms a group with [`BASE`] and [`CACHE`].
+pub const FRONT: Workload = Workload {
+    unit: "front.service",
+    file: "[Unit]; Requires=base.service cache.service; After=base.service cache.service; \
+           [Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; [X-Muster]; Heartbeat=yes",
+    operations: &[Start, Stop, Restart, Update, Destroy, Move(0)],
+};
+pub const LEDGER: Workload = Workload {
+    unit: "ledger.service",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; [X-Muster]; Sticky=yes",
+    operations: &[Start, Restart, Update, Move(2)],
+};
+/// Stays with [`LEDGER`].
+pub const CLERK: Workload = Workload {
+    unit: "clerk.service",
+    file: "[Unit]; Requires=ledger.service; After=ledger.service; \
+           [Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3",
+    operations: &[Start, Stop, Restart, Update, Destroy],
+};
+pub const SHARDS: Workload = Workload {
+    unit: "shard@.service",
+    file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; TimeoutStopSec=3; \
+           [X-Muster]; Replicas=3; Sticky=yes; OnPartition=stop; Update=rolling; UpdateHealthy=5s",
+    operations: &[Start, Update, Scale(3), Scale(4)],
+};
+
 /// Units that are submitted together.
 pub const GROUPS: &[&[Workload]] = &[
     &[PLAIN],
@@ -163,6 +194,9 @@ pub const GROUPS: &[&[Workload]] = &[
     &[CHECKED],
     &[CHECKED_GLOBAL],
     &[VICTIM, PREEMPTING],
+    &[BASE, CACHE, FRONT],
+    &[LEDGER, CLERK],
+    &[SHARDS],
 ];
 
 pub const ON: &str = "/muster/flags/on";

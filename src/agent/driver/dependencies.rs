@@ -8,6 +8,7 @@ use crate::agent::handover::PendingMoves;
 use crate::agent::steps::UnitAssignment;
 use crate::ids::UnitName;
 use crate::model::options::UnitOptions;
+use crate::model::options::ties::Ties;
 use crate::model::unitfile;
 use crate::model::unitfile::specifiers::{HostSpecifiers, expand};
 
@@ -22,9 +23,9 @@ pub(super) fn units_with_resolved_dependency(units: &UnitTable) -> Vec<UnitName>
     names.collect()
 }
 
-/// Returns whether the start of a service must be delayed until another unit has started. This applies if the
-/// service names that unit in both `MachineOf=` and `After=`. The agent enforces the order, because systemd applies
-/// `After=` only to jobs that are already queued.
+/// Returns whether the start of a unit must be delayed until the units that it pulls in and its handlers are installed.
+/// A service with ties or `MachineOf=` also waits for the start of those in `After=`, because systemd applies that
+/// option only to jobs that are already queued.
 pub(super) fn must_wait_for_dependency(
     context: &DriverContext,
     units: &UnitTable,
@@ -32,9 +33,15 @@ pub(super) fn must_wait_for_dependency(
     desired: &BTreeMap<UnitName, UnitAssignment>,
 ) -> bool {
     let Ok(text) = std::fs::read_to_string(context.files.unit_path(unit)) else { return false };
-    let (Ok(options), Ok(entries)) = (UnitOptions::parse(unit, &text), unitfile::parse(&text)) else {
-        return false;
-    };
+    let Ok(entries) = unitfile::parse(&text) else { return false };
+    let ties = Ties::parse(unit, &entries);
+    let mut needed = ties.requires.iter().chain(&ties.wants).chain(&ties.handlers);
+    if needed
+        .any(|other| other.template().iter().chain([other]).any(|it| is_load_pending(units, it, desired)))
+    {
+        return true;
+    }
+    let machine_of = UnitOptions::parse(unit, &text).unwrap_or_default().machine_of;
     let is_listed_in = |keys: &[&str], other: &UnitName| {
         let lists = entries.iter().filter(|it| &*it.section == "Unit" && keys.contains(&it.key.as_str()));
         let mut words = lists.flat_map(|entry| entry.value.split_whitespace());
@@ -48,7 +55,20 @@ pub(super) fn must_wait_for_dependency(
             && !is_pulled_in
             && is_start_pending(units, other, desired)
     };
-    unit.suffix() == "service" && options.machine_of.iter().any(must_wait)
+    let is_tied = ties.tied_units().any(|other| desired.contains_key(other));
+    let others = desired.keys().filter(|_| is_tied);
+    unit.suffix() == "service" && machine_of.iter().chain(others).any(must_wait)
+}
+
+/// Returns whether an assigned unit is about to be installed, or about to be stopped for a request that only loads it.
+fn is_load_pending(units: &UnitTable, unit: &UnitName, desired: &BTreeMap<UnitName, UnitAssignment>) -> bool {
+    let Some(UnitAssignment::Assigned { request, .. }) = desired.get(unit) else { return false };
+    let is_loaded =
+        units.is_installed(unit) && (request.launched || units.completed_request(unit) == Some(*request));
+    !is_loaded
+        && units[unit].retry_at.is_none()
+        && !units.may_have_name_conflict(unit)
+        && units.problems.error_message(unit).is_none()
 }
 
 /// Returns whether a unit with `Preempt=yes` must wait for a unit that it may have preempted. The scheduler waits too,

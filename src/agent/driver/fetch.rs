@@ -2,6 +2,7 @@
 //! Quadlet, and pulls the images.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -19,7 +20,9 @@ use crate::agent::units::saved_units::SavedUnit;
 use crate::agent::units::unit_text::fetch_unit_file;
 use crate::ids::UnitName;
 use crate::model::unitfile::image::TaggedImage;
-use crate::model::unitfile::quadlet::{ContainerService, UPDATE_FAILED_MESSAGE_SUFFIX, translate_dependencies};
+use crate::model::unitfile::quadlet::{
+    ContainerService, UPDATE_FAILED_MESSAGE_SUFFIX, translate_dependencies,
+};
 use crate::systemd::quadlet_generator::GeneratorError;
 
 /// Delay before a rejected unit, a denied secret or a failed image pull is retried. The delay is long because image
@@ -65,7 +68,8 @@ pub(super) fn spawn_fetch(
                 unit: &unit,
                 cancel: &cancel,
             };
-            let service = convert(&resolver, rewritten.as_ref().unwrap_or(&text), saved.as_ref(), dns).await?;
+            let service =
+                convert(&resolver, rewritten.as_ref().unwrap_or(&text), saved.as_ref(), dns).await?;
             if let Some(service) = service.as_ref().filter(|_| is_update) {
                 let pulled = containers::pull_images(&systemd, &files, &unit, service, &cancel).await;
                 pulled.map_err(FetchOutcome::PullFailed)?;
@@ -83,7 +87,8 @@ pub(super) fn spawn_fetch(
 async fn convert(
     resolver: &DigestResolver<'_>,
     text: &str,
-    saved: Option<&SavedUnit>, dns: Option<std::net::IpAddr>,
+    saved: Option<&SavedUnit>,
+    dns: Option<Ipv4Addr>,
 ) -> Result<Option<ContainerService>, FetchOutcome> {
     let convert = async |text: &str| {
         containers::convert_quadlet(resolver.unit, text, dns).await.map_err(FetchOutcome::ConversionFailed)

@@ -2,6 +2,7 @@
 
 use crate::client::Client;
 use crate::ids::UnitName;
+use crate::model::options::MAX_REPLICAS;
 use crate::model::records::unit::UnitRecord;
 use crate::model::{self, replicas, unitfile};
 
@@ -37,7 +38,12 @@ async fn read_unit_record(client: &Client, unit: &UnitName) -> Result<UnitRecord
         return parse_record(own_record?);
     };
     let has_replica = |record: &UnitRecord| {
-        let count = replicas::max_count(&template, record).unwrap_or_default();
+        let is_sidecar = replicas::sidecar_target(&template, record).is_some();
+        let count = if is_sidecar {
+            MAX_REPLICAS
+        } else {
+            replicas::max_count(&template, record).unwrap_or_default()
+        };
         // During an update, up to twice the configured number of replicas may run.
         let count = if record.update.is_some() { count.saturating_mul(2) } else { count };
         replicas::instance_names(&template, count).any(|name| name == *unit)

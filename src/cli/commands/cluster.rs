@@ -13,6 +13,8 @@ use crate::config::AgentFragment;
 use crate::enrollment::EnrollmentDir;
 use crate::ids::MachineId;
 use crate::ops::machine::set_machine_leaving;
+use crate::ops::placement::sticky_units_on;
+use crate::schedule::budget::read_cluster;
 use crate::setup::host::{LocalMachine, require_local_address};
 use crate::setup::leave::{self, Departure, LeaveOptions};
 use crate::setup::{MachineSetup, init, join, machine_id, require_root};
@@ -178,6 +180,7 @@ impl Leave {
         let id = &departure.host.id;
         let mut signals = ShutdownSignals::listen()?;
         if departure.should_drain() {
+            departure.ignore_error_if_forced(require_no_sticky_unit(store, id).await)?;
             let request_drain = async || Ok(set_machine_leaving(store, id, true).await?);
             tokio::select! {
                 drained = drain(store, id, self.wait, request_drain) => {
@@ -197,6 +200,14 @@ impl Leave {
         });
         Ok(departure.remove_member().await?)
     }
+}
+
+async fn require_no_sticky_unit(store: &Client, id: &MachineId) -> Result<(), String> {
+    let cluster = read_cluster(store).await.map_err(|error| error.to_string())?;
+    let Some(unit) = sticky_units_on(&cluster, id).first().copied() else { return Ok(()) };
+    Err(format!(
+        "this machine has the data of {unit}; run `muster unit move {unit} --to MACHINE` or destroy the unit first"
+    ))
 }
 
 /// Clears the `leaving` flag in the machine's record, so that units can be placed on the machine again.

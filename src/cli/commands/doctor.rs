@@ -36,6 +36,7 @@ fn render_findings(findings: &[Finding], colours: ColourMode) -> String {
         let (label, colour) = match finding.state {
             FindingStatus::Ok => ("ok", Colour::Green),
             FindingStatus::Wrong => ("FAIL", Colour::Red),
+            FindingStatus::Warning => ("warn", Colour::Yellow),
             FindingStatus::Unknown => ("?", Colour::Yellow),
         };
         let fix = finding

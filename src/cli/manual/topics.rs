@@ -62,6 +62,7 @@ const REFERENCE: &[Topic] = topics! { "":
     "files",
     "apply" as "folders",
     "glossary",
+    "groups",
     "heartbeats",
     "install",
     "jobs",

@@ -8,6 +8,7 @@ use crate::ids::MachineId;
 use crate::model::records::reboot::{RebootGroup, RebootPause};
 use crate::model::{RecordTime, machine_settings_key};
 use crate::ops::MachineChange;
+use crate::ops::placement::drain_warnings;
 use crate::ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
 use crate::ops::reboot::{self, RebootCancellation};
 use crate::reboot::lock::RebootLock;
@@ -45,13 +46,18 @@ pub async fn prepare_settings_change(
         MachineChange::Metadata(_) => format!("change the metadata of {name}"),
     };
     let cluster = load_cluster(context.client).await?;
+    let warnings = match change {
+        MachineChange::Drain(true) => drain_warnings(context.client, &cluster, &id).await?,
+        _ => Vec::new(),
+    };
     let simulate = move || {
         let actions = actions_caused_by_change(&cluster, |cluster| change.simulate(cluster, &id));
         (PlanPreview::new(&cluster, &actions), change, id)
     };
     let (preview, change, id) = context.dashboard.run_blocking(simulate).await?;
     let apply = async move { Ok(change.apply(context.client, &id).await.map(|_| Vec::new())?) };
-    Ok(PreparedChange::new(line, apply).with_preview(preview))
+    let prepared = PreparedChange::new(line, apply).with_preview(preview);
+    Ok(warnings.iter().fold(prepared, |prepared, warning| prepared.with_warning(true, warning)))
 }
 
 /// Parses the name of a reboot group, whose `key` the user must be able to write. An empty name is the default group.

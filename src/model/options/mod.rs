@@ -5,8 +5,10 @@ pub mod conditions;
 pub mod credentials;
 pub mod failure;
 pub mod heartbeat;
+pub mod local_data;
 pub mod partition;
 pub mod resources;
+pub mod ties;
 pub mod update_policy;
 mod values;
 
@@ -26,6 +28,7 @@ use conditions::ConditionOptions;
 use credentials::CredentialOptions;
 use failure::{OnFailure, OnHeartbeatLost};
 use resources::ResourceOptions;
+use ties::Ties;
 use update_policy::UpdatePolicy;
 use values::{parse_metadata_pair, parse_patterns};
 
@@ -100,13 +103,41 @@ pub struct UnitOptions {
     /// The unit's text carries files, such as those of `File=`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_files: bool,
+    /// `Sticky=`: whether the unit stays on the machine on which it first ran.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sticky: Option<bool>,
+    #[serde(skip_serializing_if = "Ties::is_none")]
+    pub ties: Ties,
+    /// Derived from all units, and never stored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<UnitGroup>,
+    /// The cluster units and templates among [`Ties::handlers`], which are loaded wherever this unit is. Derived too.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub loaded_handlers: Vec<UnitName>,
+}
+
+/// Identifies two or more units that are placed and moved together.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitGroup {
+    /// The first of its units.
+    pub name: UnitName,
+    /// One of its units has `Sticky=yes`.
+    #[serde(rename = "sticky")]
+    pub is_sticky: bool,
 }
 
 pub(super) const MUSTER_SECTION: &str = "X-Muster";
 
 /// `[X-Muster]` options that are not about affinity, heartbeats, resources, jobs, updates, conditions or credentials.
-const GENERAL_MUSTER_OPTIONS: [&str; 6] =
-    ["OnPartition", "OnFailure", "FailureLimit", "Budget", ON_HEARTBEAT_LOST_OPTION, REPLICAS_OPTION];
+const GENERAL_MUSTER_OPTIONS: [&str; 7] = [
+    "OnPartition",
+    "OnFailure",
+    "FailureLimit",
+    "Budget",
+    "Sticky",
+    ON_HEARTBEAT_LOST_OPTION,
+    REPLICAS_OPTION,
+];
 
 const REPLICAS_OPTION: &str = "Replicas";
 
@@ -166,6 +197,7 @@ impl UnitOptions {
             return Err(OptionsError::Exclusive { one: "Global", other }.into());
         }
         options.job = JobOptions::parse(unit, &entries)?;
+        options.ties = Ties::parse(unit, &entries);
         options.quadlet = quadlet::is_quadlet(&entries);
         let CredentialOptions { files, secrets, .. } = CredentialOptions::parse(unit, &entries)?;
         (options.has_files, options.secrets) = (!files.is_empty(), secrets);
@@ -209,6 +241,20 @@ impl UnitOptions {
         HEARTBEAT_OPTIONS.into_iter().chain(groups.into_iter().flatten().copied())
     }
 
+    /// Returns every unit whose record can affect what is derived for this one, apart from a timer's service.
+    pub fn linked_units(&self) -> impl Iterator<Item = &UnitName> {
+        self.machine_of.iter().chain(self.ties.tied_units()).chain(&self.ties.handlers)
+    }
+
+    pub fn is_sticky(&self) -> bool {
+        self.sticky == Some(true)
+    }
+
+    /// Returns whether the unit or another one in its group has `Sticky=yes`.
+    pub fn stays_with_data(&self) -> bool {
+        self.is_sticky() || self.group.as_ref().is_some_and(|group| group.is_sticky)
+    }
+
     pub fn failure_limit(&self) -> u32 {
         self.failure_limit.unwrap_or(failure::DEFAULT_FAILURE_LIMIT)
     }
@@ -235,6 +281,7 @@ impl UnitOptions {
         if !self.on_heartbeat_lost.takes_no_action() {
             push_option(ON_HEARTBEAT_LOST_OPTION, &self.on_heartbeat_lost.to_string());
         }
+        self.sticky.iter().for_each(|is_on| push_option("Sticky", if *is_on { "yes" } else { "no" }));
         self.budgets.iter().for_each(|name| push_option("Budget", name));
         if let Some(limit) = self.failure_limit {
             push_option(
@@ -284,15 +331,18 @@ impl UnitOptions {
             if unit.instance().is_none() && [REPLICAS_OPTION, "MaxPerMachine", "Spread"].contains(&option) {
                 return Err(value_error("applies only to templates and their instances"));
             }
-            // Replicas share their template's options, so specifiers cannot differ per replica.
-            if unit.is_template()
-                && ["%i", "%n", "%N"].iter().any(|specifier| entry.value.contains(specifier))
-            {
-                specifier_error = specifier_error.or(Some(value_error(
-                    "%i, %n and %N cannot be used with Replicas=, because all replicas share this value",
-                )));
-            }
-            for value in split_quoted_values(&entry.value) {
+            for mut value in split_quoted_values(&entry.value) {
+                // Each replica resolves `web@.service` to its own instance.
+                if unit.is_template() && option == "MachineOf" {
+                    value = value.replace("@%i.", "@.");
+                }
+                // Replicas share their template's options, so other specifiers cannot differ per replica.
+                if unit.is_template() && ["%i", "%n", "%N"].iter().any(|specifier| value.contains(specifier))
+                {
+                    specifier_error = specifier_error.or(Some(value_error(
+                        "%i, %n and %N cannot be used with Replicas=, because all replicas share this value",
+                    )));
+                }
                 // A template's value with `%i` can be validated only for an instance.
                 if unit.is_template() && value.contains("%i") {
                     continue;
@@ -349,6 +399,8 @@ impl UnitOptions {
                     _ => return Err("expected a positive integer or infinity".into()),
                 };
             }
+            "Sticky" if value.is_empty() => self.sticky = None,
+            "Sticky" => self.sticky = Some(unitfile::parse_bool(value).ok_or("expected yes or no")?),
             "Budget" if !value.is_empty() => {
                 if !is_budget_name(value) {
                     return Err("expected the name of a budget".into());
@@ -378,6 +430,7 @@ impl UnitOptions {
             ("MaxPerMachine", self.affinity.max_per_machine.is_some()),
             ("Spread", !self.affinity.spread_keys.is_empty()),
             ("Prefer", !self.affinity.rules.is_empty()),
+            ("Sticky", self.is_sticky()),
         ];
         let exclusive = [
             ("MachineID", "MachineOf"),
@@ -392,8 +445,14 @@ impl UnitOptions {
             ("Global", "MaxPerMachine"),
             ("Global", "Spread"),
             ("Global", "Prefer"),
+            ("Global", "Sticky"),
             ("Conflicts", "Replaces"),
         ];
+        if self.is_sticky()
+            && (self.on_failure == OnFailure::Move || self.on_heartbeat_lost == OnHeartbeatLost::Move)
+        {
+            return Err(OptionsError::StickyMove);
+        }
         let is_given = |name: &str| given.iter().any(|(option, set)| *option == name && *set);
         for (one, other) in exclusive {
             if is_given(one) && is_given(other) {

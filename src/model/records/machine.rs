@@ -71,9 +71,8 @@ pub struct MachineInfo {
 }
 
 impl MachineInfo {
-    /// Returns whether the agent knows the options of health checks and publishes their results. Conditions came with
-    /// the same release.
-    pub fn reports_health(&self) -> bool {
+    /// Conditions came with version 0.3.
+    pub fn is_at_least_0_3(&self) -> bool {
         self.can_follow_conditions
     }
 
@@ -81,6 +80,11 @@ impl MachineInfo {
     /// images. Secrets came with the same release.
     pub fn supports_all_updates(&self) -> bool {
         self.can_deliver_credentials
+    }
+
+    /// Returns whether the agent knows the options of health checks and publishes their results.
+    pub fn reports_health(&self) -> bool {
+        self.is_at_least_0_3()
     }
 
     /// Identifies the agent's process. The boot id alone would survive a soft-reboot.

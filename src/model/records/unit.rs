@@ -370,6 +370,9 @@ pub struct AssignmentRecord {
     pub version: Option<PlacedVersion>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conditions: Option<Box<ConditionState>>,
+    /// The unit stays with its data during a drain, so a reboot need not wait for it to move.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub sticky: bool,
 }
 
 const MAX_STOP_SECONDS: u64 = 365 * 24 * 60 * 60;

@@ -90,6 +90,8 @@ pub enum UnitFileError {
 pub enum OptionsError {
     #[error("[X-Fleet]: {one}= and {other}= cannot be combined")]
     Exclusive { one: &'static str, other: &'static str },
+    #[error("[X-Muster]: a unit with Sticky=yes cannot move after a failure; use restart instead of move")]
+    StickyMove,
     #[error("[X-Fleet]: {option}= names more than {most} units")]
     TooMany { option: &'static str, most: usize },
     /// `MachineOf=` requires `target` on the same machine, but `Conflicts=` or `Replaces=` forbids it there.

@@ -18,6 +18,7 @@ use crate::ids::UnitName;
 use crate::schedule::budget::{BudgetError, budget_slots_for_stop, read_budgets, reserve_slots};
 use crate::schedule::{self, ClusterState, PlacementAction};
 use crate::status::ClusterView;
+use crate::status::placement_notes::placement_notes;
 use crate::status::secrets::changed_versions;
 use crate::util::concurrent::run_concurrently;
 
@@ -188,7 +189,7 @@ async fn units_equal_after_normalizing(
     Ok(same)
 }
 
-/// Adds a note for each unit that could not be placed or would be preempted in `cluster`, which has the changes.
+/// Adds notes about groups, and about units that could not be placed or would be preempted. `cluster` has the changes.
 fn add_placement_notes(plan: &mut ApplyPlan, cluster: &ClusterState) {
     let actions = schedule::forecast(cluster);
     for step in plan.steps.iter_mut().filter(|step| step.action != ApplyAction::Unchanged) {
@@ -202,6 +203,7 @@ fn add_placement_notes(plan: &mut ApplyPlan, cluster: &ClusterState) {
             _ => None,
         });
         step.notes.extend(note);
+        step.notes.extend(placement_notes(&cluster.units, &step.unit));
         for action in &actions {
             if let PlacementAction::Preempt { unit, preemption, .. } = action
                 && (preemption.by == step.unit || preemption.by.template().as_ref() == Some(&step.unit))

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use crate::ids::{MachineId, UnitName};
-use crate::model::records::unit::{DesiredUnitState, UNMET_CONDITION_PREFIX, UnitRecord};
+use crate::model::records::unit::{DesiredUnitState, PartitionPolicy, UNMET_CONDITION_PREFIX, UnitRecord};
 use crate::model::replicas;
 use crate::model::unitfile::specifiers::HostSpecifiers;
 use crate::model::unitfile::trigger;
@@ -141,8 +141,16 @@ impl ApplyPlan {
         prune: bool,
     ) -> Self {
         let triggers = triggers_by_target(folder);
+        let roles = dependent_roles(folder, view, same_text);
         let step = |(unit, file): (&UnitName, &FolderFile)| {
-            let mut step = plan_step_for_file(unit, file, view, triggers.get(unit), same_text.contains(unit));
+            let mut step = plan_step_for_file(
+                unit,
+                file,
+                view,
+                triggers.get(unit),
+                roles.get(unit),
+                same_text.contains(unit),
+            );
             let previous = stored_record(view, unit).and_then(|record| record.folder.as_deref());
             let previous = previous.filter(|previous| *previous != folder_name);
             step.notes.extend(previous.map(|previous| format!("taken over from folder {previous}")));
@@ -223,16 +231,65 @@ fn triggers_by_target(folder: &UnitFolder) -> BTreeMap<UnitName, UnitName> {
     folder.files.iter().filter_map(pair).collect()
 }
 
+/// The state that the folder asks for, and a note that explains it.
+type UnitRole = (DesiredUnitState, String);
+
+/// Finds the units whose state follows from other units: handlers, which systemd starts, and sidecar templates.
+fn dependent_roles(
+    folder: &UnitFolder,
+    view: &ClusterView,
+    same_text: &BTreeSet<UnitName>,
+) -> BTreeMap<UnitName, UnitRole> {
+    // An unchanged file keeps its record, which an earlier release may have derived.
+    let record_of = |unit: &UnitName| {
+        let (stored, file) = (stored_record(view, unit), folder.files.get(unit).map(|it| &it.parsed.record));
+        stored.filter(|it| file.is_none_or(|file| file.hash == it.hash) || same_text.contains(unit)).or(file)
+    };
+    let mut roles = BTreeMap::new();
+    for (unit, record) in folder.files.keys().filter_map(|unit| Some((unit, record_of(unit)?))) {
+        for handler in &record.options.ties.handlers {
+            let stored =
+                Some(handler.clone()).filter(|it| folder.files.contains_key(it)).or(handler.template());
+            let is_idle = |it: &UnitName| {
+                record_of(it).is_some_and(|it| {
+                    it.options.replicas.is_none()
+                        && !it.options.job.is_scheduled()
+                        && it.on_partition == PartitionPolicy::Keep
+                })
+            };
+            roles.extend(
+                stored
+                    .filter(is_idle)
+                    .map(|it| (it, (DesiredUnitState::Inactive, format!("handler of {unit}")))),
+            );
+        }
+        let target = replicas::sidecar_target(unit, record);
+        if let Some(target) =
+            target.filter(|it| record_of(it).is_some_and(|it| it.options.replicas.is_some()))
+        {
+            roles.insert(
+                unit.clone(),
+                (DesiredUnitState::Launched, format!("one for each replica of {target}")),
+            );
+        }
+    }
+    roles
+}
+
 fn plan_step_for_file(
     unit: &UnitName,
     file: &FolderFile,
     view: &ClusterView,
     trigger: Option<&UnitName>,
+    role: Option<&UnitRole>,
     has_same_text: bool,
 ) -> ApplyStep {
     let (record, stored) = (&file.parsed.record, stored_record(view, unit));
     let count = replicas::count(unit, record);
-    let (desired, role) = desired_state_and_role(unit, trigger, count);
+    let (desired, role) = match role.filter(|_| trigger.is_none()) {
+        Some((desired, note)) => (*desired, Some(note.clone())),
+        None => desired_state_and_role(unit, trigger, count),
+    };
     // A changed `Replicas=` needs no scale step: replacing the file clears the count set by `muster unit scale`.
     let stored_count = stored
         .filter(|stored| stored.options.replicas == record.options.replicas)
@@ -250,7 +307,7 @@ fn plan_step_for_file(
     notes.extend(scale_to.and(stored_count).map(|count| format!("was scaled to {count} by hand")));
     let has_update_policy = record.options.update.is_some();
     let is_launched = stored.is_some_and(|stored| stored.desired == DesiredUnitState::Launched);
-    let had_replicas = stored.is_some_and(|stored| replicas::count(unit, stored).is_some());
+    let had_replicas = stored.is_some_and(|stored| unit.is_template() && stored.options.replicas.is_some());
     match action {
         ApplyAction::Update if had_replicas && count.is_none() => {
             notes.push("no longer has Replicas=, so all replicas are removed".into());

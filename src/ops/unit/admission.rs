@@ -1,12 +1,13 @@
 //! The rules about units that depend on the rest of the cluster. Every front end passes them, and each rule reads only
 //! what the change at hand needs.
 
+use std::collections::BTreeMap;
+
 use super::change::{UnitCommand, UnitEffect};
 use super::records::UnitRecords;
 use super::update::agent_without_all_updates;
 use crate::client::{Client, EarlyExpiryRisk};
-use crate::cluster::MachineLookup;
-use crate::cluster::machine_infos;
+use crate::cluster::{MachineLookup, Snapshot, expand_units, machine_infos};
 use crate::ids::UnitName;
 use crate::model::options::credentials::{credential_warnings, podman_secret_names};
 use crate::model::records::secret;
@@ -16,10 +17,12 @@ use crate::model::unitfile::reserved_units::reserved_name_reason;
 use crate::model::unitfile::{self, image, lint};
 use crate::model::{self, replicas};
 use crate::ops::conditions::check_conditions;
+use crate::ops::placement::{data_warning, require_current_agents};
 use crate::ops::preview::load_cluster;
 use crate::ops::{OpsError, ParsedUnit, read_record, read_stored_unit_file};
 use crate::schedule::{PlacementAction, forecast};
 use crate::status::ClusterView;
+use crate::status::placement_notes::may_leave_data_behind;
 
 pub(in crate::ops) const FORMER_JOB_NOTE: &str = "no longer has Schedule=, so it starts now";
 
@@ -63,6 +66,7 @@ pub(super) async fn admit(
     let submitted: Vec<_> = offered.iter().filter_map(|it| it.new_record()).collect();
     let mut warnings = check_conditions(client, &submitted).await?;
     require_credential_support(client, &offered).await?;
+    warnings.extend(local_data_warnings(client, &offered).await?);
     for effect in offered {
         let passwords = effect.new_file().into_iter().flat_map(|file| password_warnings(&file.text));
         warnings.extend(passwords.map(|warning| format!("{}: {warning}", effect.change.unit)));
@@ -75,6 +79,7 @@ pub(super) async fn admit(
             warnings.extend(found.iter().map(|warning| format!("{}: {warning}", effect.change.unit)));
         }
         require_unscheduled_timer_service(client, effect, effects).await?;
+        require_replicated_sidecar_target(records, effect, effects)?;
         if effect.change.request == UnitCommand::Submit && effect.change.unit.is_template() {
             warnings.extend(outdated_instances_warning(records, effect, &names));
         }
@@ -96,6 +101,9 @@ pub(super) async fn admit_file(
     require_safe_lease_expiry(client, unit, &file.record).await?;
     require_check_option_support(client, unit, &file.text).await?;
     require_update_support(client, unit, &file.record).await?;
+    if file.record.options.is_sticky() {
+        require_current_agents(client, unit, "Sticky=").await?;
+    }
     require_job_support(client, unit, &file.record).await
 }
 
@@ -144,11 +152,50 @@ async fn require_check_option_support(client: &Client, unit: &UnitName, text: &s
             .then_some(it.key)
     });
     let Some(option) = option else { return Ok(()) };
-    let infos = machine_infos(&client.read_tree(model::MACHINES_DIR).await?.files);
-    let Some((_, old)) = infos.all_valid().find(|(_, info)| !info.reports_health()) else { return Ok(()) };
-    let reason =
-        format!("the agent on {} is from a release without {option}=; upgrade Muster there", old.hostname);
-    Err(OpsError::refused(unit, reason))
+    require_current_agents(client, unit, &format!("{option}=")).await
+}
+
+/// Warns about new files that keep data on a machine, unless their unit or its group says what a move should do.
+async fn local_data_warnings(client: &Client, effects: &[&UnitEffect]) -> Result<Vec<String>, OpsError> {
+    let warnings = effects.iter().filter_map(|effect| {
+        let file = effect.new_file().filter(|file| file.record.options.sticky.is_none())?;
+        Some((&effect.change.unit, data_warning(&effect.change.unit, &file.text)?))
+    });
+    let mut warnings: Vec<_> = warnings.collect();
+    if warnings.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut units = match Snapshot::load(client, &[model::UNITS_DIR]).await {
+        Err(error) if error.is_denied() => BTreeMap::new(),
+        snapshot => snapshot?.units.to_map(),
+    };
+    for (unit, record) in effects.iter().filter_map(|effect| effect.new_record()) {
+        units.insert(
+            unit.clone(),
+            UnitRecord { desired: DesiredUnitState::Loaded, update: None, ..record.clone() },
+        );
+    }
+    expand_units(&mut units, &BTreeMap::new(), &BTreeMap::new());
+    warnings.retain(|(unit, _)| may_leave_data_behind(&units, unit));
+    Ok(warnings.into_iter().map(|(_, warning)| warning).collect())
+}
+
+/// Fails if a sidecar template is started, but the template that it follows has no replicas, even after the changes `all`.
+fn require_replicated_sidecar_target(
+    records: &UnitRecords,
+    sidecar: &UnitEffect,
+    all: &[UnitEffect],
+) -> Result<(), OpsError> {
+    let placed = sidecar.new_record().filter(|_| sidecar.change.request.places_unit());
+    let Some(target) = placed.and_then(|(unit, it)| replicas::sidecar_target(unit, it)) else {
+        return Ok(());
+    };
+    let record = match all.iter().find(|it| it.change.unit == *target) {
+        Some(effect) => effect.after.clone(),
+        None => records.get(target)?,
+    };
+    let has_replicas = record.is_some_and(|it| it.options.replicas.is_some());
+    if has_replicas { Ok(()) } else { Err(OpsError::TemplateWithoutReplicas(sidecar.change.unit.clone())) }
 }
 
 /// Fails if the machines have refused one of `units`, because a unit of theirs has that name.

@@ -150,8 +150,11 @@ impl ChangeRequest {
         if let Some(record) = after.as_mut().filter(|_| self.request == UnitCommand::RestartInSteps) {
             request_restart(record, records.file(unit).map_or(0, |it| it.modified_index));
         }
-        let copies_of =
-            |record: &Option<UnitRecord>| replicas::copies(unit, record.as_ref(), |it| records.contains(it));
+        let copies_of = |record: &Option<UnitRecord>| {
+            let target =
+                record.as_ref().and_then(|it| records.get(replicas::sidecar_target(unit, it)?).ok()?);
+            replicas::copies(unit, target.as_ref().or(record.as_ref()), |it| records.contains(it))
+        };
         let (copies, kept) = (copies_of(&before), BTreeSet::from_iter(copies_of(&after)));
         let surplus = copies.iter().filter(|it| *it != unit && !kept.contains(*it)).cloned().collect();
         Ok(UnitEffect { change: self.clone(), before, after, copies, surplus })
@@ -166,10 +169,11 @@ impl ChangeRequest {
         let Self { unit, request, .. } = self;
         let stored_hash = before.map(|it| &it.hash);
         let has_replicas = before.into_iter().chain(file).any(|it| replicas::count(unit, it).is_some());
+        let is_sidecar = file.or(before).is_some_and(|it| replicas::sidecar_target(unit, it).is_some());
         let is_stale = matches!(&self.replaces, Replaces::Seen(seen) if seen.as_ref() != stored_hash)
             && file.is_none_or(|file| Some(&file.hash) != stored_hash);
         Err(match *request {
-            _ if request.places_unit() && unit.is_template() && !has_replicas => {
+            _ if request.places_unit() && unit.is_template() && !has_replicas && !is_sidecar => {
                 OpsError::TemplateWithoutReplicas(unit.clone())
             }
             _ if !records.contains(unit) && file.is_none() => records.missing_record_error(unit),

@@ -4,12 +4,12 @@ use super::change::{UnitCommand, UnitEffect};
 use super::plan::Plan;
 use crate::ids::UnitName;
 use crate::model::records::unit::UnitRecord;
-use crate::model::{replicas, timer_services};
 use crate::ops::ChangeRequest;
 use crate::ops::preview::{PlanPreview, actions_caused_by_change};
 use crate::schedule::{ClusterState, PlacementAction};
 use crate::status::ClusterView;
 use crate::status::job_status::job_state;
+use crate::status::placement_notes::placement_notes;
 
 impl Plan {
     /// Makes the changes in a copy of the cluster state.
@@ -33,8 +33,7 @@ impl Plan {
             }
             cluster.units.extend(record.map(|record| (unit.clone(), record)));
         }
-        replicas::expand_templates(&mut cluster.units);
-        timer_services::colocate_with_timers(&mut cluster.units);
+        cluster.expand_units();
     }
 
     /// Returns the units that would start in place, and the placements that would change.
@@ -45,7 +44,15 @@ impl Plan {
         cluster: &ClusterState,
         notes: &[(UnitName, String)],
     ) -> PlanPreview {
-        let actions = actions_caused_by_change(cluster, |cluster| self.simulate(cluster));
+        let mut notes = notes.to_vec();
+        let actions = actions_caused_by_change(cluster, |cluster| {
+            self.simulate(cluster);
+            for unit in self.effects.iter().map(|it| &it.change.unit) {
+                notes.extend(
+                    placement_notes(&cluster.units, unit).into_iter().map(|note| (unit.clone(), note)),
+                );
+            }
+        });
         let mut lines = Vec::new();
         for effect in self.effects.iter().filter(|it| it.change.request == UnitCommand::Start) {
             let (unit, Some(record)) = (&effect.change.unit, &effect.after) else { continue };

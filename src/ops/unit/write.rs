@@ -1,6 +1,6 @@
 //! Stores the changes of a plan: first the unit files, then the records in batches, and last deletes unused files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::admission::ChangeOrigin;
 use super::change::{ChangeRequest, UnitCommand, UnitEffect, WriteContext};
@@ -10,9 +10,10 @@ use super::records::{UnitRecords, unit_key};
 use super::update::VersionsInUse;
 use crate::client::{Client, ClientError, Swap, WriteOp};
 use crate::clock::wall_time;
+use crate::cluster::expand_units;
 use crate::ids::UnitName;
 use crate::model::RecordTime;
-use crate::model::records::unit::UnitRecord;
+use crate::model::records::unit::{DesiredUnitState, UnitRecord};
 use crate::ops::conditions::dependency_depths;
 use crate::ops::{OpsError, ParsedUnit};
 use crate::util::concurrent::run_concurrently;
@@ -34,9 +35,19 @@ fn swap_for(effect: &UnitEffect) -> Swap {
     }
 }
 
+/// Returns the units and templates that form groups with each other after `effects`.
+fn grouped_units(effects: &[UnitEffect]) -> BTreeSet<UnitName> {
+    let records = effects.iter().filter_map(UnitEffect::new_record).filter(|_| effects.len() > 1);
+    let mut units = records.map(|(unit, record)| (unit.clone(), record.clone())).collect();
+    expand_units(&mut units, &BTreeMap::new(), &BTreeMap::new());
+    let grouped = units.into_iter().filter(|(_, record)| record.options.group.is_some());
+    grouped.flat_map(|(unit, _)| unit.template().into_iter().chain([unit])).collect()
+}
+
 impl UnitWriter<'_> {
     /// systemd starts a socket or timer only if its service is loaded, and refuses a socket whose service is already
-    /// running. Such services are therefore loaded first and started last.
+    /// running. Such services are therefore loaded first and started last. The units of a group are loaded first too, so
+    /// that none starts on a machine that the others cannot use.
     pub async fn write(&self, effects: &[UnitEffect]) -> Result<Vec<(UnitName, Outcome)>, OpsError> {
         let changes = effects.iter().map(|it| &it.change);
         let (submits, others): (Vec<_>, Vec<_>) = changes.partition(|it| it.request == UnitCommand::Submit);
@@ -48,8 +59,14 @@ impl UnitWriter<'_> {
             let unit = &it.change.unit;
             !it.was_started() && stems.contains(unit.stem()) && services.iter().any(|it| it.unit == *unit)
         };
+        let grouped = grouped_units(effects);
+        let is_loaded_first = |it: &&UnitEffect| {
+            let is_new = it.before.as_ref().is_none_or(|before| before.desired == DesiredUnitState::Inactive);
+            is_activated(it)
+                || is_new && it.change.request == UnitCommand::Start && grouped.contains(&it.change.unit)
+        };
         let load = |it: &UnitEffect| ChangeRequest { request: UnitCommand::Load, ..it.change.clone() };
-        let loads: Vec<ChangeRequest> = effects.iter().filter(is_activated).map(load).collect();
+        let loads: Vec<ChangeRequest> = effects.iter().filter(is_loaded_first).map(load).collect();
         for (_, outcome) in self.write_batch(loads.iter().collect()).await {
             outcome?;
         }

@@ -183,7 +183,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let Ok(record) = serde_json::from_str::<AssignmentRecord>(&file.value) else { continue };
             let leaves = record.moved_to.is_some() || record.desired == DesiredUnitState::Inactive;
             if leaves
-                || record.desired == DesiredUnitState::Launched && self.has_active_placement(&unit).await?
+                || record.desired == DesiredUnitState::Launched
+                    && !record.sticky
+                    && self.has_active_placement(&unit).await?
             {
                 remaining.insert(unit);
             }

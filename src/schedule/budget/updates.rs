@@ -52,10 +52,16 @@ pub fn update_budget_slots(
         Some(error) if !slots.is_empty() => Err(error.to_string()),
         _ => working.reserve(slots),
     };
-    for action in actions {
+    for batch in batch_group_moves(cluster, actions) {
+        // A move after a failure is not planned, so the units that follow need no slots either.
+        let is_planned = !batch.iter().any(|action| matches!(action, PlacementAction::Retry { .. }));
+        let slots = batch
+            .iter()
+            .filter(|_| is_planned)
+            .filter_map(|action| required_budget_slot(cluster, action, now));
         // A denied action is planned again after the next change.
-        if let Ok(needed) = reserve(required_budget_slot(cluster, &action, now).as_slice()) {
-            updates.actions.push((action, needed));
+        if let Ok(needed) = reserve(&slots.collect::<Vec<_>>()) {
+            updates.actions.extend(batch.into_iter().map(|action| (action, needed.clone())));
         }
     }
     let running = std::cell::LazyCell::new(|| {
@@ -87,6 +93,27 @@ pub fn update_budget_slots(
         .filter(|(name, budget)| budgets.get(name) != Some(budget) || awaited.contains(name))
         .collect();
     updates
+}
+
+/// Splits `actions` into batches that are allowed or denied as a whole: the moves of one group, or any other action.
+fn batch_group_moves(cluster: &ClusterState, actions: Vec<PlacementAction>) -> Vec<Vec<PlacementAction>> {
+    let (mut batches, mut batch_of_group) = (Vec::<Vec<PlacementAction>>::new(), BTreeMap::new());
+    for action in actions {
+        let group = match &action {
+            PlacementAction::Place { unit, machine, .. } | PlacementAction::Retry { unit, machine, .. } => {
+                cluster
+                    .units
+                    .get(unit)
+                    .and_then(|it| Some((&it.options.group.as_ref()?.name, machine.clone())))
+            }
+            _ => None,
+        };
+        let batch =
+            group.map_or(batches.len(), |group| *batch_of_group.entry(group).or_insert(batches.len()));
+        batches.resize_with(batches.len().max(batch + 1), Vec::new);
+        batches[batch].push(action);
+    }
+    batches
 }
 
 /// Copy of the disruption budgets that the scheduler modifies while it plans, before it writes them to the store.

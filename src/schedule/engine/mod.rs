@@ -6,6 +6,7 @@
 mod budgets;
 mod conditions;
 mod heartbeats;
+mod homes;
 pub(super) mod lease;
 pub(super) mod metrics;
 pub(super) mod stop_evidence;
@@ -38,7 +39,8 @@ use super::first_seen::FirstSeenTracker;
 use super::incremental::IncrementalPlanner;
 use super::patching;
 use super::placement::{add_job_steps, log_placement, placement_record};
-use super::plan::{PlacementAction, plan};
+use super::plan::{PlacementAction, new_placements, plan};
+use super::planner::homes::handled_moves;
 use super::workloads::retry;
 use budgets::BudgetApprovedActions;
 use lease::{LeaseReceiver, wait_for_lease_loss};
@@ -307,6 +309,7 @@ impl<'a> ActiveScheduler<'a> {
         self.add_timers_and_locks(cluster);
         metrics.update_gauges(cluster);
         let mut actions = plan(cluster);
+        let moved = handled_moves(cluster, &new_placements(&actions));
         let (rebalance_move, rebalance_at) =
             if actions.is_empty() { self.next_rebalance_move(cluster).await } else { (None, None) };
         actions.extend(rebalance_move);
@@ -322,7 +325,9 @@ impl<'a> ActiveScheduler<'a> {
         let is_settled = actions.is_empty() && !wants_balance && runs.all_finished();
         let BudgetApprovedActions { actions, steps, recheck_at: slots } =
             self.update_budget_slots(actions, &runs, cluster).await;
-        let placed = self.write_placements(actions, cluster, index).await;
+        let placed = self.write_homes(cluster, &actions).await
+            && self.write_placements(actions, cluster, index).await
+            && self.delete_move_requests(&moved).await;
         let changes = assignments::plan_assignments(cluster);
         let is_settled = is_settled
             && changes.to_write.is_empty()

@@ -6,11 +6,14 @@
 //! - `machine_index` and `patterns` index the inputs, which are constant during a plan.
 //! - `state` holds the tentative placements and the counts derived from them.
 //! - `rules` finds the eligible machines, `ranking` chooses one, and `reasons` explains why there is none.
+//! - `groups` keeps the units of a group on one machine, and `homes` keeps sticky units with their data.
 //! - `room_index` and `room` compare claims with free CPU and memory, and `preemption` frees room.
 
 pub mod claims;
 pub mod constraints;
 pub(super) mod explain;
+mod groups;
+pub mod homes;
 mod machine_index;
 mod machine_set;
 mod patterns;

@@ -75,9 +75,10 @@ impl<'a> Preemptor<'a> {
         }
         // The CPU and memory rule is checked last, so the machines that it excludes meet all other rules.
         let mut full = MachineSet::default();
-        for (rule, machines) in
-            planner.apply_rules(unit, &planner.machines.schedulable, PlacementKind::New).excluded
-        {
+        let candidates = planner
+            .machines_ignoring_room(&planner.group_of(unit))
+            .intersection(&planner.machines.schedulable);
+        for (rule, machines) in planner.apply_rules(unit, &candidates, PlacementKind::New).excluded {
             if matches!(rule, PlacementRule::Room(..)) {
                 full.insert_all(&machines);
             }
@@ -192,8 +193,8 @@ impl<'a> Preemptor<'a> {
     }
 
     /// Returns the units on `machine` that `unit` may preempt, lowest priority first. Within a priority, stopped units
-    /// come first, then the most recently placed. Omits units linked by `MachineOf=`, because the linked units would
-    /// have to stop too.
+    /// come first, then the most recently placed. Omits sticky units, and those whose group or `MachineOf=` followers
+    /// would have to stop too.
     fn preemptible_units_on(&self, planner: &Planner<'a>, unit: usize, machine: usize) -> Vec<usize> {
         let colocated = self.colocated.get_or_init(|| finished::colocated_units(planner.cluster));
         // Replicas of one template never preempt each other, or an update could exceed `MaxUnavailable=`.
@@ -204,6 +205,7 @@ impl<'a> Preemptor<'a> {
                 && other.record.options.resources.requires_free_resources()
                 && other.stays_on_same_machine()
                 && !colocated.contains(other.name)
+                && !other.record.options.is_sticky()
                 && (template.is_none() || replica_template(other) != template)
         };
         let mut candidates: Vec<usize> =

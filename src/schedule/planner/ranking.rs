@@ -34,8 +34,9 @@ impl Planner<'_> {
     /// 3. announces its capacity, if the unit requires room,
     /// 4. spreads the instances best according to `Spread=`,
     /// 5. has room for a claim that is not enforced, or else is not known to be full,
-    /// 6. has the lowest load,
-    /// 7. has the lowest id.
+    /// 6. has the fewest replicas of the unit's template, among the machines that `Prefer=` and `Avoid=` rate alike,
+    /// 7. has the lowest load,
+    /// 8. has the lowest id.
     pub fn best_machine(
         &self,
         unit: usize,
@@ -61,6 +62,9 @@ impl Planner<'_> {
             candidates = prefer(with_room, prefer(candidates.difference(&self.room.known), candidates));
         }
         let least_loaded = |(penalty, mut machines): (i64, MachineSet)| {
+            if let Some(counts) = self.replica_counts(unit) {
+                counts.retain_lowest(&mut machines);
+            }
             Some((self.loads.retain_lowest(&mut machines) as i64 + penalty, machines.first()?))
         };
         let (load, machine) =
@@ -92,6 +96,9 @@ impl Planner<'_> {
                 tied.remove_all(&acceptable);
             }
         }
+        if let Some(counts) = self.replica_counts(unit) {
+            tied.remove_all(counts.machines_with_count_above(counts.get(from)));
+        }
         let penalty = affinity.load_penalty(&self.machines.states[from].metadata);
         for (_, machines) in self.group_by_penalty(unit, tied).range(..=penalty) {
             acceptable.insert_all(machines);
@@ -99,6 +106,16 @@ impl Planner<'_> {
         self.loads.retain_lowest(&mut acceptable);
         self.place_on_machine(unit, self.machines.ids[from]);
         acceptable.first()
+    }
+
+    /// Counts the instances on each machine, if `unit` is a replica.
+    fn replica_counts(&self, unit: usize) -> Option<&PerMachineCounts> {
+        self.units[unit]
+            .record
+            .options
+            .replicas
+            .and(self.instance_counts(unit))
+            .map(|instances| &instances.all)
     }
 
     fn spread_counts(&self, unit: usize, key: &str) -> Option<&PerMachineCounts> {

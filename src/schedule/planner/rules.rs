@@ -106,15 +106,21 @@ impl<'a> Planner<'a> {
         let Some(number) = planned.machines.first() else {
             return self.cluster.may_declare_dead.then(|| format!("machine {} is unreachable", id.short()));
         };
+        if planned.home.is_some_and(|home| home != id) {
+            return Some("it has a new home".into());
+        }
         let machine = self.machines.states[number];
         let outcome = self.apply_rules(unit, &planned.machines, PlacementKind::Existing);
         let unmet = outcome.excluded.first().and_then(|(rule, _)| self.unmet_constraint(unit, *rule, number));
         // Let a starting unit finish before it leaves a draining machine. Otherwise its work could be done twice.
-        let is_starting = || {
-            cluster.starting.contains(&(planned.name.clone(), id.clone()))
-                && !cluster.is_finished(planned.name)
+        let is_starting = |unit: usize| {
+            let name = self.units[unit].name;
+            cluster.starting.contains(&(name.clone(), id.clone())) && !cluster.is_finished(name)
         };
-        let unmet = unmet.or_else(|| constraints::eviction_reason(machine).filter(|_| !is_starting()))?;
+        let may_leave = |_: &UnmetConstraint| {
+            !planned.record.options.stays_with_data() && !self.group_of(unit).into_iter().any(is_starting)
+        };
+        let unmet = unmet.or_else(|| constraints::eviction_reason(machine).filter(may_leave))?;
         Some(explain::eviction_message(machine, &unmet))
     }
 
@@ -187,7 +193,9 @@ impl<'a> Planner<'a> {
         kind: PlacementKind,
     ) -> RuleOutcome<'a> {
         let options = &self.units[unit].record.options;
-        let mut outcome = self.apply_common_rules(unit, machines);
+        let home =
+            self.units[unit].home.map(|id| self.machines.machine_set_from_ids([id]).intersection(machines));
+        let mut outcome = self.apply_common_rules(unit, home.as_ref().unwrap_or(machines));
         match (options.affinity.max_per_machine, self.instance_counts(unit)) {
             (Some(0), _) => outcome.exclude(PlacementRule::MaxPerMachine(0), machines),
             (Some(limit), Some(instances)) => {
@@ -204,6 +212,7 @@ impl<'a> Planner<'a> {
         }
         for name in &options.machine_of {
             match self.find_unit_by_name(name) {
+                Some(target) if target.group.is_some() && target.group == self.units[unit].group => {}
                 // Global units are not in the plan yet, so `evict_if_global_unit_missing` checks this rule later.
                 Some(target) if target.record.options.global && kind == PlacementKind::Existing => break,
                 Some(target) => outcome.keep_only(PlacementRule::MachineOf(name), &target.machines),

@@ -10,7 +10,7 @@ use crate::ids::{MachineId, UnitName};
 use crate::model::options::resources::ResourceAmounts;
 use crate::model::records::unit::{PlacementRecord, UnitRecord};
 use crate::schedule::cluster::ClusterState;
-use crate::schedule::planner::claims;
+use crate::schedule::planner::{claims, homes};
 
 /// Working state of the scheduler while it computes placements. Its methods identify units and machines by their index
 /// in sorted order.
@@ -19,6 +19,8 @@ pub struct Planner<'a> {
     pub machines: MachineIndex<'a>,
     /// The units to schedule, sorted by name. Other fields and methods refer to a unit by its index in this list.
     pub units: Vec<PlannedUnit<'a>>,
+    /// The units of each group.
+    pub groups: Vec<Vec<usize>>,
     /// Number of units on each machine.
     pub loads: PerMachineCounts,
     pub(super) room: FreeResourceIndex,
@@ -40,6 +42,10 @@ pub struct PlannedUnit<'a> {
     pub placed_on: Option<&'a MachineId>,
     /// The online machines on which the unit is placed. Only a global unit can have more than one.
     pub machines: MachineSet,
+    /// Index in `Planner::groups`.
+    pub group: Option<usize>,
+    /// The only machine that a sticky unit may run on.
+    pub home: Option<&'a MachineId>,
     /// Index of the unit's template in `Planner::templates`, or `None` if the unit is not an instance of a template.
     template_index: Option<usize>,
     /// Machines on which the unit is still installed, according to their state reports. The unit occupies `copy_claim`
@@ -91,7 +97,14 @@ impl<'a> Planner<'a> {
     pub fn new(cluster: &'a ClusterState) -> Self {
         let (mut units, mut templates, mut template_numbers) = (Vec::new(), Vec::new(), BTreeMap::new());
         let machines = MachineIndex::new(&cluster.machines);
+        let (mut groups, mut group_numbers) = (Vec::<Vec<usize>>::new(), BTreeMap::new());
         for (name, record) in cluster.units_to_schedule() {
+            let group = record.options.group.as_ref().map(|group| {
+                let number = *group_numbers.entry(&group.name).or_insert(groups.len());
+                groups.resize_with(groups.len().max(number + 1), Vec::new);
+                groups[number].push(units.len());
+                number
+            });
             let template = name.instance().map(|_| {
                 let number = *template_numbers.entry((name.prefix(), name.suffix())).or_insert_with(|| {
                     templates.push(InstanceCounts::default());
@@ -113,6 +126,8 @@ impl<'a> Planner<'a> {
                 copy_claim: stored.map(|stored| stored.claim).unwrap_or_default(),
                 placed_on: None,
                 machines: MachineSet::default(),
+                group,
+                home: record.options.is_sticky().then(|| homes::home_of(cluster, name)).flatten(),
                 template_index: template,
             });
         }
@@ -133,6 +148,7 @@ impl<'a> Planner<'a> {
             conflicts: PatternIndex::new(&names, units.iter().map(|unit| &unit.record.options.conflicts)),
             replaces: PatternIndex::new(&names, units.iter().map(|unit| &unit.record.options.replaces)),
             units,
+            groups,
             templates,
         }
     }

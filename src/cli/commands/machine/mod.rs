@@ -46,7 +46,7 @@ enum MachineSubcommand {
     Uncordon(MachineNamesArgs),
     /// Move all units off a machine and place none there until `undrain`
     ///
-    /// Each unit keeps running until it is healthy elsewhere. Global units and units that fit nowhere else stay. Ctrl-C
+    /// Each unit keeps running until it is healthy elsewhere. Global and sticky units and those that fit nowhere else stay. Ctrl-C
     /// stops waiting; the drain continues.
     Drain {
         /// Host name, machine-id, or a prefix of either

@@ -9,6 +9,8 @@ use crate::cli::commands::unit::{DryRunArgs, drain};
 use crate::client::Client;
 use crate::ops::MachineChange;
 use crate::ops::machine::is_metadata_key;
+use crate::ops::placement::{drain_warnings, sticky_units_on};
+use crate::ops::preview::load_cluster;
 
 pub(super) async fn set_cordon(client: &Client, machines: &[String], cordon: bool) -> Result<(), Failure> {
     for (id, name) in resolve_machines(client, machines).await? {
@@ -36,6 +38,10 @@ pub(super) async fn drain_machine(
     let found = resolve_machines(client, std::slice::from_ref(&machine.to_string())).await?;
     let Some((id, name)) = found.into_iter().next() else { return Ok(()) };
     let change = MachineChange::Drain(true);
+    let cluster = load_cluster(client).await?;
+    for warning in drain_warnings(client, &cluster, &id).await? {
+        errln!("muster: warning: {warning}");
+    }
     if !dry_run.should_apply_change(client, |cluster| change.simulate(cluster, &id)).await? {
         return Ok(());
     }
@@ -57,7 +63,13 @@ pub(super) async fn drain_machine(
         )));
     }
     if drained.remaining.is_empty() {
-        outln!("{name}: drained, {moved} unit(s) moved; run `muster machine undrain` to allow units again");
+        let stays = match sticky_units_on(&cluster, &id).len() {
+            0 => String::new(),
+            count => format!(", {count} stay(s)"),
+        };
+        outln!(
+            "{name}: drained, {moved} unit(s) moved{stays}; run `muster machine undrain` to allow units again"
+        );
         return Ok(());
     }
     let remaining: Vec<String> =

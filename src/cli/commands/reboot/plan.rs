@@ -10,9 +10,10 @@ use crate::cli::terminal::table;
 use crate::cli::{Failure, Format};
 use crate::client::Client;
 use crate::clock::wall_time;
-use crate::ids::MachineId;
+use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
 use crate::model::records::reboot::RebootGroup;
+use crate::ops::placement::data_warnings;
 use crate::reboot::records::RebootRecords;
 use crate::reboot::rollout::{RebootForecast, simulate_drain};
 use crate::schedule::budget;
@@ -88,6 +89,10 @@ pub(super) async fn print_plan(
         "{}",
         table::render(&["MACHINE", "START", "EXPECTED END", "UNITS THAT MOVE"], &rows.collect::<Vec<_>>())
     );
+    let moving: Vec<UnitName> = moves.iter().flatten().filter_map(|(unit, _)| unit.parse().ok()).collect();
+    for warning in data_warnings(&client, &cluster.units, &moving).await? {
+        errln!("muster: warning: {warning}");
+    }
     for (id, reason) in &blocked {
         outln!("{} is blocked: {}", name(id), lookup.replace_ids_with_names(reason));
     }

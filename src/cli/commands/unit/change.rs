@@ -9,6 +9,7 @@ use crate::cli::Failure;
 use crate::cli::arguments::{expand_all_braces, unit_name};
 use crate::client::Client;
 use crate::ids::UnitName;
+use crate::ops::placement::submitted_requirements;
 use crate::ops::{
     self, ChangeOrigin, ChangeRequest, OpsError, Plan, Replaces, UnitCommand, UnitEffect, UnitRecords,
 };
@@ -49,6 +50,9 @@ pub(super) async fn offer_units(
         let found = arguments.iter().map(|it| change_for_argument(client, request, it, &records, replace));
         for (change, argument) in run_concurrently(found.collect()).await.into_iter().zip(&arguments) {
             changes.add(client, argument, change).await;
+        }
+        if request == UnitCommand::Start {
+            changes.add_requirements(client, &records).await?;
         }
         Ok(changes)
     };
@@ -118,6 +122,17 @@ impl Changes {
         };
         let failure = add.await.err();
         self.failures.extend(failure.map(|failure| (argument.into(), failure)));
+    }
+
+    /// Also starts the submitted units that the requested ones need, as systemd would on one machine.
+    async fn add_requirements(&mut self, client: &Client, records: &UnitRecords) -> Result<(), OpsError> {
+        let record = |it: &ChangeRequest| {
+            it.file.as_ref().map(|it| it.record.clone()).or(records.get(&it.unit).ok()?)
+        };
+        let required =
+            submitted_requirements(client, self.requested.iter().filter_map(record).collect()).await?;
+        self.requested.extend(required.into_iter().map(|unit| ChangeRequest::new(unit, UnitCommand::Start)));
+        Ok(())
     }
 
     pub async fn run(

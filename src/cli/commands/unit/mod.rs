@@ -13,6 +13,7 @@ mod logs;
 mod names;
 mod preview;
 mod rebalance;
+mod relocate;
 mod show;
 mod source;
 mod update;
@@ -93,6 +94,7 @@ enum UnitSubcommand {
     Drift(DriftArgs),
     /// Spread units evenly across machines, one move at a time
     Rebalance(RebalanceArgs),
+    Move(relocate::MoveArgs),
     /// Print stored unit files
     Cat(UnitNamesArgs),
     /// Show the cluster state and systemd status of units
@@ -286,6 +288,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
                 let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
                 rebalance::rebalance(&client, &args.caution, wait_args).await
             }
+            UnitSubcommand::Move(args) => relocate::move_unit(&client, &args).await,
             UnitSubcommand::Cat(args) => {
                 let units = expand_all_braces(&args.units)?;
                 adopt::refuse_adopted_units(&client, &units).await?;

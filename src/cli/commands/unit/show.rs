@@ -21,6 +21,7 @@ use crate::model::records::unit::{
 use crate::model::replicas;
 use crate::ops;
 use crate::status::conditions::condition_state;
+use crate::status::placement_notes::describe_group;
 use crate::status::problems::{ProblemKind, unit_problems};
 use crate::status::update_status;
 use crate::status::{ClusterView, job_status};
@@ -189,6 +190,7 @@ fn unit_status_json(view: &ClusterView, unit: &UnitName) -> serde_json::Value {
         "unit": unit,
         "record": view.units.get(unit),
         "schedule": view.placements.get(unit),
+        "home": view.snapshot.homes.valid(unit),
         "states": view.states.get(unit),
         "error": view.parse_errors.get(unit),
         "problems": unit_problems(view, unit, wall_time()),
@@ -217,6 +219,10 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
             for (line, option) in record.options.to_unit_file_lines().into_iter().chain(partition).enumerate()
             {
                 add_line(if line == 0 { "Options:" } else { "" }, option);
+            }
+            describe_group(&view.units, unit).into_iter().for_each(|names| add_line("Group:", names));
+            if let Some(home) = view.snapshot.homes.valid(unit) {
+                add_line("Home:", format!("{}/{}", home.hostname, home.machine.short()));
             }
             match view.placements.get(unit) {
                 _ if record.options.global => add_line("Placed:", "on every eligible machine".into()),

@@ -68,6 +68,7 @@ fn assignment_record(desired: DesiredUnitState, moved_to: Option<&str>) -> Assig
         version: None,
         conditions: None,
         moved_to: moved_to.map(id),
+        sticky: false,
     }
 }
 

@@ -4,6 +4,8 @@
 //! Agents act only on assignments. To remove a unit from a machine, the scheduler therefore keeps an assignment there
 //! until the unit is gone.
 
+mod dependencies;
+
 use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,6 +24,7 @@ use super::conditions::{ConditionStep, awaits_conditions, gate_assignment, is_st
 use super::planner::claims::{self, StartResourceCheck};
 use super::planner::constraints::global_unit_copies;
 use super::workloads::jobs::assignment_for_scheduled_job;
+use dependencies::{handler_assignments, hold_back_dependents};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssignmentChange {
@@ -179,7 +182,8 @@ fn diff_assignments(
         }
         Some(AssignmentChange { machine: id.clone(), unit: unit.clone(), record, stop_evidence: evidence })
     };
-    let to_write = pairs.iter().copied().filter_map(&mut change).collect();
+    let mut to_write = pairs.iter().copied().filter_map(&mut change).collect();
+    hold_back_dependents(cluster, &mut to_write);
     AssignmentChanges { to_write, ..changes }
 }
 
@@ -245,7 +249,8 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
             wanted.extend(global_assignment(cluster, id, unit).map(|it| ((id, unit), it)));
         }
     }
-    wanted.into_iter().collect()
+    // The last assignment of a unit counts, so a handler's own placement takes precedence.
+    handler_assignments(cluster, &wanted).into_iter().chain(wanted).collect()
 }
 
 /// Builds the record that tells a unit's machine to load or start the unit. `triggered` caches the set of units that a
@@ -360,6 +365,7 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
         version: None,
         conditions: None,
         moved_to: None,
+        sticky: record.options.stays_with_data(),
     }
 }
 
@@ -421,6 +427,7 @@ fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRe
             version: None,
             conditions: None,
             moved_to: None,
+            sticky: false,
         },
     }
 }
@@ -493,5 +500,4 @@ fn stale_assignment_action(
 }
 
 #[cfg(test)]
-#[path = "assignments_test.rs"]
 mod tests;

@@ -1,0 +1,182 @@
+//! Moves a unit on request, and warns about data that a move leaves behind.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::preview::load_cluster;
+use super::{OpsError, read_record, read_stored_unit_file};
+use crate::client::{Client, PutOptions};
+use crate::cluster::machine_infos;
+use crate::ids::{MachineId, UnitName};
+use crate::model::groups::group_members;
+use crate::model::homes::{MoveRequest, move_key};
+use crate::model::options::local_data::local_data_setting;
+use crate::model::records::unit::{DesiredUnitState, UnitRecord};
+use crate::model::{self, replicas};
+use crate::schedule::budget::{budget_slots_for_stop, check_slots};
+use crate::schedule::planner::homes::home_of;
+use crate::schedule::{ClusterState, plan};
+use crate::status::placement_notes::may_leave_data_behind;
+use crate::util::concurrent::run_concurrently;
+
+/// Limit on the unit files that one search for local data reads.
+const MAX_EXAMINED_FILES: usize = 2000;
+
+/// A move that the scheduler could make now.
+pub struct UnitMove {
+    unit: UnitName,
+    target: MachineId,
+    /// The units of the group that are not on the target yet.
+    pub units: Vec<UnitName>,
+    pub warnings: Vec<String>,
+}
+
+impl UnitMove {
+    /// Checks the move of `unit` and its group. Writes nothing.
+    pub async fn new(client: &Client, unit: &UnitName, target: &MachineId) -> Result<Self, OpsError> {
+        require_current_agents(client, unit, "`muster unit move`").await?;
+        let cluster = load_cluster(client).await?;
+        let record = cluster.units.get(unit).ok_or_else(|| OpsError::UnknownUnit(unit.clone()))?;
+        let refusal = match replicas::instance_names(unit, 1).next() {
+            Some(first) if unit.is_template() => Some(format!("name one replica, such as {first}")),
+            _ if record.options.global => Some("a global unit runs on every eligible machine".into()),
+            _ if record.desired == DesiredUnitState::Inactive => {
+                Some("run `muster unit load` on it first".into())
+            }
+            _ if !cluster.machines.contains_key(target) => Some("that machine is unreachable".into()),
+            _ => None,
+        };
+        let is_apart =
+            |it: &&UnitName| cluster.placements.get(*it).and_then(|it| it.machine.as_ref()) != Some(target);
+        let units: Vec<UnitName> =
+            group_members(&cluster.units, unit).into_iter().filter(is_apart).cloned().collect();
+        let obstacle = || plan::move_obstacle(&cluster, unit, target).filter(|_| !units.is_empty());
+        if let Some(reason) = refusal.or_else(obstacle) {
+            return Err(OpsError::Refused(format!("cannot move {unit}: {reason}")));
+        }
+        let running = units.iter().filter(|unit| cluster.running.contains_key(*unit));
+        check_slots(client, &budget_slots_for_stop(running, "muster unit move")).await?;
+        let mut warnings = data_warnings(client, &cluster.units, &units).await?;
+        let leaves_home = |it: &&UnitName| {
+            cluster.units[*it].options.is_sticky() && home_of(&cluster, it).is_some_and(|home| home != target)
+        };
+        warnings.extend(
+            units
+                .iter()
+                .filter(leaves_home)
+                .map(|it| format!("{it} gets a new home; its data is not copied")),
+        );
+        Ok(Self { unit: unit.clone(), target: target.clone(), units, warnings })
+    }
+
+    pub fn simulate(&self, cluster: &mut ClusterState) {
+        cluster.moves.insert(self.unit.clone(), self.target.clone());
+    }
+
+    /// Asks the scheduler for the move. Returns the request's key and store index.
+    pub async fn apply(&self, client: &Client) -> Result<(String, u64), OpsError> {
+        let (key, request) = (move_key(&self.unit), MoveRequest { machine: self.target.clone() });
+        let put = PutOptions { value: serde_json::to_string(&request).ok(), ..Default::default() };
+        let index = client.put(&key, &put).await?.node.modified_index;
+        Ok((key, index))
+    }
+}
+
+/// Fails while a registered agent would ignore `feature` as the scheduler.
+pub(super) async fn require_current_agents(
+    client: &Client,
+    unit: &UnitName,
+    feature: &str,
+) -> Result<(), OpsError> {
+    let infos = machine_infos(&client.read_tree(model::MACHINES_DIR).await?.files);
+    let Some((_, old)) = infos.all_valid().find(|(_, info)| !info.is_at_least_0_3()) else { return Ok(()) };
+    let reason =
+        format!("the agent on {} is from a release without {feature}; upgrade Muster there", old.hostname);
+    Err(OpsError::refused(unit, reason))
+}
+
+/// Returns the warning for a unit file that keeps data on its machine.
+pub(super) fn data_warning(unit: &UnitName, text: &str) -> Option<String> {
+    Some(format!(
+        "{unit} has {}, but a move leaves that data behind; set Sticky=yes in [X-Muster], or Sticky=no to accept that",
+        local_data_setting(text)?
+    ))
+}
+
+/// Returns a warning for each of the `moving` units that would leave data behind. Replicas count once.
+pub async fn data_warnings(
+    client: &Client,
+    units: &BTreeMap<UnitName, UnitRecord>,
+    moving: impl IntoIterator<Item = &UnitName>,
+) -> Result<Vec<String>, OpsError> {
+    let mut by_hash = BTreeMap::new();
+    for (unit, record) in moving.into_iter().filter_map(|unit| units.get_key_value(unit)) {
+        if by_hash.len() < MAX_EXAMINED_FILES
+            && !by_hash.contains_key(&record.hash)
+            && may_leave_data_behind(units, unit)
+        {
+            by_hash.insert(&record.hash, unit);
+        }
+    }
+    let reads = by_hash.iter().map(|(hash, unit)| read_stored_unit_file(client, unit, hash)).collect();
+    let mut warnings = BTreeSet::new();
+    for (text, unit) in run_concurrently(reads).await.into_iter().zip(by_hash.values()) {
+        match text {
+            // The unit has just been replaced or destroyed.
+            Err(OpsError::Corrupt(_)) => {}
+            text => warnings.extend(data_warning(unit, &text?)),
+        }
+    }
+    Ok(warnings.into_iter().collect())
+}
+
+/// Returns the units on a machine that a drain leaves there, because of `Sticky=yes`.
+pub fn sticky_units_on<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> Vec<&'a UnitName> {
+    units_on(cluster, id).filter(|unit| cluster.units[*unit].options.stays_with_data()).collect()
+}
+
+/// Names the units that a drain of machine `id` leaves there, and those whose data it leaves there.
+pub async fn drain_warnings(
+    client: &Client,
+    cluster: &ClusterState,
+    id: &MachineId,
+) -> Result<Vec<String>, OpsError> {
+    let moving: Vec<&UnitName> = units_on(cluster, id).collect();
+    let mut warnings = data_warnings(client, &cluster.units, moving).await?;
+    let stays =
+        |unit| format!("{unit} stays with its data; run `muster unit move {unit} --to MACHINE` to move it");
+    warnings.extend(sticky_units_on(cluster, id).into_iter().map(stays));
+    Ok(warnings)
+}
+
+fn units_on<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> impl Iterator<Item = &'a UnitName> {
+    let is_here = move |unit: &&UnitName| {
+        cluster.placements.get(*unit).is_some_and(|it| it.machine.as_ref() == Some(id))
+    };
+    cluster.units_to_schedule().map(|(unit, _)| unit).filter(is_here)
+}
+
+/// Returns the units that systemd would start along with `started`, but that are only submitted.
+pub async fn submitted_requirements(
+    client: &Client,
+    started: Vec<UnitRecord>,
+) -> Result<Vec<UnitName>, OpsError> {
+    let (mut pending, mut seen, mut found) = (started, BTreeSet::new(), Vec::new());
+    while let Some(record) = pending.pop() {
+        let ties = record.options.ties;
+        for unit in ties.requires.into_iter().chain(ties.wants).filter(|unit| seen.insert(unit.clone())) {
+            let stored = match read_record(client, &unit).await {
+                // The user's rights cover only some units.
+                Err(OpsError::Store(error)) if error.is_denied() => None,
+                stored => stored?.map(|it| it.record),
+            };
+            let can_start = |it: &UnitRecord| !unit.is_template() || replicas::count(&unit, it).is_some();
+            if let Some(record) =
+                stored.filter(|it| it.desired == DesiredUnitState::Inactive && can_start(it))
+            {
+                pending.push(record);
+                found.push(unit);
+            }
+        }
+    }
+    Ok(found)
+}

@@ -1,0 +1,212 @@
+//! Tests of groups, sticky units and the spreading of replicas.
+
+use super::*;
+use crate::model::options::resources::ResourceAmounts;
+use crate::schedule::assignments::plan_assignments;
+use crate::schedule::balance::plan_all_moves;
+
+const WEB: &str = "[Unit]; Requires=db.service";
+const STICKY: &str = "[X-Muster]; Sticky=yes";
+
+/// Starts a unit whose file has `; ` for a line break.
+fn start(cluster: &mut ClusterState, name: &str, text: &str) {
+    let options = UnitOptions::parse(&unit(name), &text.replace("; ", "\n")).unwrap();
+    cluster.units.insert(unit(name), launched(options));
+    cluster.expand_units();
+}
+
+/// Schedules as the engine does, and lets the placed units run. Returns where each unit is, or why it waits.
+fn settle(cluster: &mut ClusterState) -> Vec<String> {
+    for _ in 0..10 {
+        let actions = plan(cluster);
+        let placements = new_placements(&actions);
+        let (new_homes, moved) =
+            (homes::plan_homes(cluster, &placements), homes::handled_moves(cluster, &placements));
+        for (unit, home) in new_homes {
+            crate::cluster::set_entry(&mut cluster.homes, &unit, home);
+        }
+        cluster.moves.retain(|unit, _| !moved.contains(unit));
+        let generation = cluster.placements.values().map(|it| it.generation).max().unwrap_or(0) + 1;
+        apply(cluster, &actions, generation);
+        let running = cluster
+            .placements
+            .iter()
+            .filter_map(|(unit, it)| Some((unit.clone(), [it.machine.clone()?].into())));
+        cluster.running = running.collect();
+    }
+    assert_eq!(plan(cluster), []);
+    let line = |(unit, it): (&UnitName, &PlacementRecord)| {
+        format!("{} {}", unit.stem(), it.machine.as_ref().map_or(it.reason.as_str(), MachineId::as_str))
+    };
+    cluster.placements.iter().map(line).collect()
+}
+
+fn state<'a>(cluster: &'a mut ClusterState, name: &str) -> &'a mut MachineState {
+    cluster.machines.get_mut(&machine(name)).unwrap()
+}
+
+fn running_on_m1(db: &str) -> ClusterState {
+    let mut cluster = cluster(&["m1", "m2", "m3"]);
+    start(&mut cluster, "db.service", db);
+    start(&mut cluster, "web.service", WEB);
+    assert_eq!(settle(&mut cluster), ["db m1", "web m1"]);
+    cluster
+}
+
+#[test]
+fn a_group_goes_to_a_machine_that_suits_all_its_units() {
+    let mut cluster = cluster(&["m1", "m2", "m3"]);
+    for (name, memory_bytes) in [("m1", 9), ("m2", 5), ("m3", 6)] {
+        state(&mut cluster, name).allocatable =
+            Some(ResourceAmounts { cpu_millis: 0, memory_bytes: memory_bytes << 30 });
+        state(&mut cluster, name).metadata.extend((name != "m1").then(|| ("role".into(), "web".into())));
+    }
+    start(&mut cluster, "db.service", "[X-Muster]; Memory=3G");
+    start(
+        &mut cluster,
+        "web.service",
+        &format!("{WEB}; [X-Fleet]; MachineMetadata=role=web; [X-Muster]; Memory=3G"),
+    );
+    assert_eq!(settle(&mut cluster), ["db m3", "web m3"]);
+    cluster.machines.remove(&machine("m3"));
+    let reason = "db no machine can run its group (db.service, web.service): m1 lacks role=web; needs Memory=3G, but m2";
+    let lines = settle(&mut cluster);
+    assert!(lines[0].starts_with(reason), "{lines:?}");
+}
+
+#[test]
+fn a_drain_waits_for_every_starting_unit_of_a_group() {
+    let mut cluster = running_on_m1("");
+    state(&mut cluster, "m1").drained = true;
+    cluster.starting.insert((unit("web.service"), machine("m1")));
+    assert_eq!(plan(&cluster), []);
+    cluster.starting.clear();
+    assert_eq!(planned_placements(&plan(&cluster)), [("db.service", "m2"), ("web.service", "m2")]);
+}
+
+#[test]
+fn a_new_unit_moves_its_group_only_if_that_helps() {
+    let mut cluster = running_on_m1("");
+    start(&mut cluster, "cron.service", &format!("{WEB}; [X-Fleet]; MachineMetadata=role=x"));
+    let waits =
+        "cron waits for m1, which has its group (cron.service, db.service, web.service): m1 lacks role=x";
+    assert_eq!(settle(&mut cluster), [waits, "db m1", "web m1"]);
+    cluster.machines.remove(&machine("m1"));
+    assert_eq!(
+        settle(&mut cluster)[1..],
+        ["db m2", "web m2"],
+        "the pending unit does not prevent a failover"
+    );
+    state(&mut cluster, "m3").metadata.insert("role".into(), "x".into());
+    assert_eq!(settle(&mut cluster), ["cron m3", "db m3", "web m3"]);
+}
+
+#[test]
+fn a_new_dependency_moves_the_dependent() {
+    let mut cluster = cluster(&["m1", "m2"]);
+    for name in ["db.service", "web.service"] {
+        start(&mut cluster, name, "");
+        settle(&mut cluster);
+    }
+    assert_eq!(settle(&mut cluster), ["db m1", "web m2"]);
+    start(&mut cluster, "web.service", WEB);
+    assert_eq!(settle(&mut cluster), ["db m1", "web m1"]);
+}
+
+#[test]
+fn a_refused_update_does_not_move_the_rest_of_its_group() {
+    let mut cluster = running_on_m1("");
+    cluster.refused.insert(unit("web.service"), (machine("m1"), "no".into()));
+    assert_eq!(planned_placements(&plan(&cluster)), [("db.service", "m2")], "the group has just arrived");
+    cluster.units.get_mut(&unit("web.service")).unwrap().generation += 1;
+    assert!(
+        matches!(&plan(&cluster)[..], [PlacementAction::Retry { machine, .. }] if machine.as_str() == "m1")
+    );
+}
+
+#[test]
+fn only_a_request_moves_a_sticky_group() {
+    let mut cluster = running_on_m1(STICKY);
+    state(&mut cluster, "m1").drained = true;
+    assert_eq!((plan(&cluster), plan_all_moves(&cluster)), (vec![], vec![]));
+    cluster.machines.remove(&machine("m1"));
+    assert_eq!(settle(&mut cluster)[1], "web waits for m1, which has its data (machine m1 is unreachable)");
+    state(&mut cluster, "m2").cordon = true;
+    assert_eq!(move_obstacle(&cluster, &unit("web.service"), &machine("m2")).unwrap(), "m2 is cordoned");
+    for (target, expected) in [("m2", "m1"), ("m3", "m3")] {
+        cluster.moves.insert(unit("web.service"), machine(target));
+        settle(&mut cluster);
+        assert!(cluster.moves.is_empty());
+        assert_eq!(cluster.homes[&unit("db.service")].machine, machine(expected));
+    }
+    assert_eq!(settle(&mut cluster), ["db m3", "web m3"]);
+}
+
+#[test]
+fn a_home_outlasts_an_unload_but_not_its_unit() {
+    let mut cluster = cluster(&["m1", "m2"]);
+    start(&mut cluster, "db.service", STICKY);
+    settle(&mut cluster);
+    cluster.units.get_mut(&unit("db.service")).unwrap().desired = DesiredUnitState::Inactive;
+    assert!(settle(&mut cluster).is_empty());
+    state(&mut cluster, "m1").cordon = true;
+    start(&mut cluster, "db.service", STICKY);
+    assert_eq!(settle(&mut cluster), ["db waits for m1, which has its data: m1 is cordoned"]);
+    cluster.units.clear();
+    settle(&mut cluster);
+    assert!(cluster.homes.is_empty());
+}
+
+#[test]
+fn a_sticky_unit_is_not_preempted() {
+    let mut cluster = cluster(&["m1"]);
+    cluster.budgets = Some(BTreeMap::new());
+    state(&mut cluster, "m1").allocatable = Some(ResourceAmounts { cpu_millis: 0, memory_bytes: 1 << 30 });
+    for (sticky, is_preempted) in [("yes", false), ("no", true)] {
+        start(&mut cluster, "db.service", &format!("[X-Muster]; Memory=1G; Sticky={sticky}"));
+        cluster.units.remove(&unit("high.service"));
+        settle(&mut cluster);
+        start(&mut cluster, "high.service", "[X-Muster]; Memory=1G; Priority=1; Preempt=yes");
+        assert_eq!(plan(&cluster).iter().any(PlacementAction::is_preemption), is_preempted);
+    }
+}
+
+#[test]
+fn replicas_spread_over_busier_machines_and_keep_their_sidecars() {
+    let mut cluster = cluster(&["m1", "m2", "m3"]);
+    for number in 0..8 {
+        start(
+            &mut cluster,
+            &format!("x{number}.service"),
+            &format!("[X-Fleet]; MachineID=m{}", 1 + number % 2),
+        );
+    }
+    settle(&mut cluster);
+    start(&mut cluster, "web@.service", "[X-Muster]; Replicas=3");
+    start(&mut cluster, "log@.service", "[X-Fleet]; MachineOf=web@%i.service");
+    assert_eq!(
+        settle(&mut cluster)[..6],
+        ["log@1 m3", "log@2 m1", "log@3 m2", "web@1 m3", "web@2 m1", "web@3 m2"]
+    );
+}
+
+#[test]
+fn a_preference_outweighs_the_default_spreading() {
+    let mut cluster = cluster(&["m1", "m2"]);
+    state(&mut cluster, "m2").metadata.insert("disk".into(), "ssd".into());
+    start(&mut cluster, "web@.service", "[X-Muster]; Replicas=2; Prefer=disk=ssd");
+    assert_eq!(settle(&mut cluster), ["web@1 m2", "web@2 m2"]);
+}
+
+#[test]
+fn a_handler_is_loaded_wherever_a_unit_names_it() {
+    let mut cluster = cluster(&["m1", "m2", "m3"]);
+    start(&mut cluster, "mail@.service", "");
+    for name in ["a.service", "b.service"] {
+        start(&mut cluster, name, "[Unit]; OnFailure=mail@%n.service");
+    }
+    settle(&mut cluster);
+    let changes = plan_assignments(&cluster).to_write.into_iter().filter(|it| it.unit.is_template());
+    let loaded: Vec<_> = changes.map(|it| (it.machine, it.record.unwrap().desired)).collect();
+    assert_eq!(loaded, ["m1", "m2"].map(|it| (machine(it), DesiredUnitState::Loaded)));
+}

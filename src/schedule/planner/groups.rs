@@ -1,0 +1,232 @@
+//! Keeps the units of a group on one machine, and explains why that is impossible.
+//!
+//! A unit that is apart from its group joins it. If the unit cannot run there, the whole group moves. If no machine can
+//! run the whole group, the placed units stay.
+
+use super::constraints::{self, UnmetConstraint};
+use super::explain::{self, UnmetConstraintSummary};
+use super::homes::hostname;
+use super::machine_set::MachineSet;
+use super::rules::{PlacementKind, PlacementRule};
+use super::state::Planner;
+use crate::ids::MachineId;
+use crate::model::options::resources::Resource;
+use crate::util::text::abridged_list;
+
+impl<'a> Planner<'a> {
+    /// Returns the units in the group of `unit`, or only `unit` if it is in none.
+    pub fn group_of(&self, unit: usize) -> Vec<usize> {
+        self.units[unit].group.map_or_else(|| vec![unit], |group| self.groups[group].clone())
+    }
+
+    pub fn first_of_group(&self, unit: usize) -> usize {
+        self.units[unit].group.map_or(unit, |group| self.groups[group][0])
+    }
+
+    pub fn is_united(&self, members: &[usize]) -> bool {
+        let first = self.units[members[0]].placed_on;
+        first.is_some() && members.iter().all(|unit| self.units[*unit].placed_on == first)
+    }
+
+    /// Places as many of a group's `members` on one machine as the rules allow.
+    pub fn unite(&mut self, members: &[usize]) {
+        let is_absent =
+            |unit: &usize| self.units[*unit].placed_on.is_some() && self.units[*unit].machines.is_empty();
+        if members.iter().any(is_absent) {
+            return;
+        }
+        let (everywhere, anchor) = (self.machines.schedulable.clone(), self.anchor(members));
+        let had_machine = |unit: &usize| {
+            self.units[*unit]
+                .stored
+                .is_some_and(|it| it.machine.is_some() && it.finished_generation.is_none())
+        };
+        let previous: Vec<usize> = members.iter().copied().filter(had_machine).collect();
+        let Some(anchor) = anchor else {
+            // A unit that had no machine must not keep the others from failing over.
+            if !self.move_together(members, &everywhere) && (1..members.len()).contains(&previous.len()) {
+                self.move_together(&previous, &everywhere);
+            }
+            return;
+        };
+        let strays: Vec<usize> =
+            members.iter().copied().filter(|it| self.units[*it].placed_on != Some(anchor)).collect();
+        let there = self.machines.machine_set_from_ids([anchor]).intersection(&everywhere);
+        // A new unit waits for a machine that accepts no units, rather than moving those that run there.
+        let may_leave = !there.is_empty()
+            || strays.iter().any(|it| previous.contains(it))
+                && !self.units[members[0]].record.options.stays_with_data();
+        if self.move_together(&strays, &there) || may_leave && self.move_together(members, &everywhere) {
+            return;
+        }
+        for unit in strays {
+            if self.units[unit].placed_on.is_none() {
+                self.move_together(&[unit], &there);
+            }
+        }
+    }
+
+    /// Returns the machine on which a group should gather: its home, or else the machine of the unit that is most likely
+    /// to have data. The newest placement breaks ties, so that an interrupted move is completed.
+    fn anchor(&self, members: &[usize]) -> Option<&'a MachineId> {
+        let units = || members.iter().map(|unit| &self.units[*unit]);
+        let placed = units().filter(|unit| unit.placed_on.is_some()).max_by_key(|unit| {
+            let options = &unit.record.options;
+            let is_base = options.machine_of.is_empty() && options.ties.requires.is_empty();
+            (
+                options.is_sticky(),
+                is_base && unit.name.suffix() == "service",
+                unit.stored.map(|it| it.generation),
+            )
+        });
+        units().find_map(|unit| unit.home).or(placed?.placed_on)
+    }
+
+    /// Moves `units` to the best of the `candidates` that can run them all. Changes nothing if there is none.
+    pub fn move_together(&mut self, units: &[usize], candidates: &MachineSet) -> bool {
+        let previous: Vec<_> = units.iter().map(|unit| self.units[*unit].placed_on).collect();
+        units.iter().for_each(|unit| self.remove_unit(*unit));
+        let mut candidates = self.machines_for_each(units, candidates);
+        while let Some(machine) = self.best_machine_for_all(units, &candidates) {
+            match self.try_machine(units, machine) {
+                Ok(()) => return true,
+                // The units conflict with each other, on every machine.
+                Err(PlacementRule::Conflicts | PlacementRule::Replaces) => break,
+                Err(_) => candidates.remove(machine),
+            }
+        }
+        for (unit, id) in units.iter().zip(previous) {
+            id.into_iter().for_each(|id| self.place_on_machine(*unit, id));
+        }
+        false
+    }
+
+    /// Moves `units` at a user's request, even away from their home.
+    pub fn move_on_request(&mut self, units: &[usize], target: &'a MachineId) -> bool {
+        let strays: Vec<usize> =
+            units.iter().copied().filter(|it| self.units[*it].placed_on != Some(target)).collect();
+        let homes: Vec<_> = strays.iter().map(|unit| self.units[*unit].home.take()).collect();
+        let there = self.machines.machine_set_from_ids([target]).intersection(&self.machines.schedulable);
+        let has_moved = !strays.is_empty() && self.move_together(&strays, &there);
+        for (unit, home) in strays.into_iter().zip(homes) {
+            self.units[unit].home = home.map(|home| if has_moved { target } else { home });
+        }
+        has_moved
+    }
+
+    /// Explains why the group of `unit` cannot move to the registered machine `target`, if it cannot.
+    pub fn move_obstacle(&mut self, unit: usize, target: &MachineId) -> Option<String> {
+        let mut strays = self.group_of(unit);
+        strays.retain(|unit| self.units[*unit].placed_on != Some(target));
+        for unit in &strays {
+            self.remove_unit(*unit);
+            self.units[*unit].home = None;
+        }
+        self.obstacle_on(&strays, self.machines.index_of(target)?)
+    }
+
+    /// Returns the `candidates` that could run each of the unplaced `units` alone, and have room for the sum of their claims.
+    fn machines_for_each(&self, units: &[usize], candidates: &MachineSet) -> MachineSet {
+        let narrow = |machines: MachineSet, unit: &usize| {
+            self.apply_rules(*unit, &machines, PlacementKind::New).allowed
+        };
+        let machines = units.iter().fold(candidates.clone(), narrow);
+        let claimants = units.iter().map(|unit| &self.units[*unit]);
+        let claimants: Vec<_> =
+            claimants.filter(|it| it.record.options.resources.requires_free_resources()).collect();
+        let has_room = |machine: &usize| {
+            Resource::ALL.into_iter().all(|it| {
+                let growth = claimants.iter().map(|unit| {
+                    i128::from(unit.claim().get(it).saturating_sub(unit.existing_claim_on(*machine).get(it)))
+                });
+                self.room.free[*machine].is_none_or(|free| growth.sum::<i128>() <= free.get(it).max(0))
+            })
+        };
+        if claimants.len() < 2 { machines } else { machines.iter().filter(has_room).collect() }
+    }
+
+    /// Ranks the machines for the unit that has the most preferences.
+    fn best_machine_for_all(&self, units: &[usize], candidates: &MachineSet) -> Option<usize> {
+        let (mut running, mut failed) = (MachineSet::default(), MachineSet::default());
+        for unit in units {
+            let machines = self.cluster.running.get(self.units[*unit].name).into_iter().flatten();
+            running.insert_all(&self.machines.machine_set_from_ids(machines).intersection(candidates));
+            failed.insert_all(&self.machines_where_unit_failed(*unit));
+        }
+        let lead = units.iter().rev().max_by_key(|unit| {
+            let options = &self.units[**unit].record.options;
+            (!options.affinity.is_none(), options.replicas.is_some(), options.resources.claim.memory_bytes)
+        })?;
+        let candidates = if running.is_empty() { candidates.clone() } else { running };
+        self.best_machine(*lead, candidates, &failed).map(|choice| choice.machine)
+    }
+
+    /// Places all of the unplaced `units` on `machine`, or none. The error is the rule that one of them has broken.
+    fn try_machine(&mut self, units: &[usize], machine: usize) -> Result<(), PlacementRule<'a>> {
+        let single = MachineSet::from_iter([machine]);
+        for (position, unit) in units.iter().enumerate() {
+            if let Some((rule, _)) = self.apply_rules(*unit, &single, PlacementKind::New).excluded.first() {
+                units[..position].iter().for_each(|unit| self.remove_unit(*unit));
+                return Err(*rule);
+            }
+            self.place_on_machine(*unit, self.machines.ids[machine]);
+        }
+        Ok(())
+    }
+
+    /// Returns the machines on which only CPU and memory keep a group from running.
+    pub fn machines_ignoring_room(&self, members: &[usize]) -> MachineSet {
+        let anchor = self.anchor(members).map(|id| self.machines.machine_set_from_ids([id]));
+        let mut machines = anchor.unwrap_or_else(|| self.machines.all.clone());
+        for unit in members.iter().filter(|unit| self.units[**unit].placed_on.is_none()) {
+            for (rule, excluded) in self.apply_rules(*unit, &machines, PlacementKind::New).excluded {
+                if !matches!(rule, PlacementRule::Room(..)) {
+                    machines.remove_all(&excluded);
+                }
+            }
+        }
+        machines
+    }
+
+    /// Returns the first rule that keeps one of the unplaced `units` off `machine`, once those before it are there.
+    fn unmet_constraint_on(&mut self, units: &[usize], machine: usize) -> Option<UnmetConstraint> {
+        let (single, mut unmet) = (MachineSet::from_iter([machine]), None);
+        for unit in units {
+            if let Some((rule, _)) = self.apply_rules(*unit, &single, PlacementKind::New).excluded.first() {
+                unmet = self.unmet_constraint(*unit, *rule, machine);
+                break;
+            }
+            self.place_on_machine(*unit, self.machines.ids[machine]);
+        }
+        units.iter().for_each(|unit| self.remove_unit(*unit));
+        unmet.or_else(|| constraints::unschedulable_reason(self.machines.states[machine]))
+    }
+
+    fn obstacle_on(&mut self, units: &[usize], machine: usize) -> Option<String> {
+        let unmet = self.unmet_constraint_on(units, machine)?;
+        Some(explain::eviction_message(self.machines.states[machine], &unmet))
+    }
+
+    /// Explains why the unplaced `members` of a group wait, or a unit that has a home.
+    pub fn group_wait_reason(&mut self, members: &[usize]) -> String {
+        let unplaced: Vec<usize> =
+            members.iter().copied().filter(|it| self.units[*it].placed_on.is_none()).collect();
+        let names = abridged_list(members.iter().map(|unit| self.units[*unit].name.as_str()));
+        let Some(anchor) = self.anchor(members) else {
+            let unmet = |machine| {
+                Some((self.machines.states[machine], self.unmet_constraint_on(&unplaced, machine)?))
+            };
+            let summary =
+                UnmetConstraintSummary::from_machines((0..self.cluster.machines.len()).filter_map(unmet));
+            return format!("no machine can run its group ({names}): {}", summary.into_reason());
+        };
+        let host = hostname(self.cluster, anchor);
+        let reason = match members.iter().any(|unit| self.units[*unit].home.is_some()) {
+            true => format!("waits for {host}, which has its data"),
+            false => format!("waits for {host}, which has its group ({names})"),
+        };
+        let obstacle =
+            self.machines.index_of(anchor).and_then(|machine| self.obstacle_on(&unplaced, machine));
+        obstacle.into_iter().fold(reason, |reason, obstacle| format!("{reason}: {obstacle}"))
+    }
+}

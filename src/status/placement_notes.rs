@@ -1,0 +1,92 @@
+//! Tells which units run together, and which placements may surprise.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::ClusterView;
+use crate::ids::{MachineId, UnitName};
+use crate::model::groups::group_members;
+use crate::model::records::unit::{DesiredUnitState, UnitRecord};
+use crate::model::replicas;
+use crate::util::text::abridged_list;
+
+type Units = BTreeMap<UnitName, UnitRecord>;
+
+/// Returns the first replica of a template, which stands for all, or else `unit`.
+fn representative(units: &Units, unit: &UnitName) -> Option<UnitName> {
+    replicas::copies(unit, units.get(unit), |_| false).into_iter().next()
+}
+
+/// Lists the group of `unit`, if it is in one.
+pub fn describe_group(units: &Units, unit: &UnitName) -> Option<String> {
+    units.get(unit)?.options.group.as_ref()?;
+    Some(abridged_list(group_members(units, unit).into_iter().map(UnitName::as_str)))
+}
+
+/// Returns the notes of a dry run about a unit or template. `units` has the changes.
+pub fn placement_notes(units: &Units, unit: &UnitName) -> Vec<String> {
+    let Some((unit, record)) = representative(units, unit).and_then(|it| units.get_key_value(&it)) else {
+        return Vec::new();
+    };
+    let own = &record.options;
+    let mut notes = Vec::from_iter(describe_group(units, unit).map(|names| format!("group: {names}")));
+    for network in own.ties.networks.iter().filter(|_| !own.global) {
+        let is_apart = |(other, it): &(&UnitName, &UnitRecord)| {
+            let is_tied = own.group.is_some() && it.options.group == own.group
+                || own.machine_id.is_some() && it.options.machine_id == own.machine_id
+                || own.machine_of.contains(other)
+                || it.options.machine_of.contains(unit);
+            let is_placed =
+                it.desired > DesiredUnitState::Inactive && !other.is_template() && !it.options.global;
+            it.options.ties.networks.contains(network)
+                && is_placed
+                && other.prefix() != unit.prefix()
+                && !is_tied
+        };
+        let others = abridged_list(units.iter().filter(is_apart).map(|(other, _)| other.as_str()));
+        if !others.is_empty() {
+            notes.push(format!(
+                "shares {network} with {others}, but names resolve only on one machine; tie them with Requires="
+            ));
+        }
+    }
+    notes
+}
+
+/// Returns whether a unit can move to another machine although its file does not say whether it has data.
+pub fn may_leave_data_behind(units: &Units, unit: &UnitName) -> bool {
+    let Some((unit, record)) = representative(units, unit).and_then(|it| units.get_key_value(&it)) else {
+        return false;
+    };
+    let is_pinned = |unit: &UnitName| units.get(unit).is_some_and(|it| it.options.machine_id.is_some());
+    let options = &record.options;
+    options.sticky.is_none()
+        && !options.global
+        && !options.stays_with_data()
+        && !group_members(units, unit).into_iter().chain(&options.machine_of).any(is_pinned)
+}
+
+/// Returns the started templates whose replicas all run on one machine by chance, each with that machine.
+pub fn templates_on_one_machine(view: &ClusterView) -> Vec<(&UnitName, &MachineId)> {
+    let is_open = |id: &&MachineId| view.settings.get(*id).is_none_or(|it| !it.cordon && !it.drain);
+    if view.machines.keys().filter(is_open).count() < 2 {
+        return Vec::new();
+    }
+    let templates = view.units.iter().filter(|(unit, record)| {
+        let options = &record.options;
+        let is_free = options.machine_id.is_none()
+            && options.machine_of.is_empty()
+            && options.machine_metadata.is_empty();
+        let is_grouped =
+            || representative(&view.units, unit).and_then(|it| view.units.get(&it)?.options.group.as_ref());
+        record.desired == DesiredUnitState::Launched
+            && replicas::count(unit, record) > Some(1)
+            && is_free
+            && is_grouped().is_none()
+    });
+    let only_machine = templates.filter_map(|(unit, record)| {
+        let replicas = replicas::copies(unit, Some(record), |_| false);
+        let machines: BTreeSet<_> = replicas.iter().map(|replica| view.placed_on(replica)).collect();
+        Some((unit, machines.first().copied().filter(|_| machines.len() == 1)??))
+    });
+    only_machine.collect()
+}

@@ -1,0 +1,115 @@
+//! Scripted runs with groups and sticky units.
+
+use muster::model;
+use muster::model::records::unit::PlacementRecord;
+
+use crate::faults::CallFault::*;
+use crate::faults::Fault::*;
+use crate::operations::Operation::*;
+use crate::operations::UnitOperation;
+use crate::scenarios::{check, launch};
+use crate::script::*;
+use crate::systemd::name;
+use crate::workloads::*;
+use crate::world::{World, seconds, with};
+
+/// Returns the only machine on which all `units` have processes.
+fn only_machine(world: &World, units: &[Workload]) -> Option<usize> {
+    let machines = |unit: &Workload| world.machines_with_processes(&name(unit.unit));
+    let first = machines(&units[0]);
+    (first.len() == 1 && units.iter().all(|unit| machines(unit) == first)).then(|| first[0])
+}
+
+async fn until_moved(units: &[Workload]) {
+    until("the group to move", |world| only_machine(world, units).is_some_and(|it| it != 1)).await;
+}
+
+fn start_count(unit: Workload) -> usize {
+    with(|world| world.history.starts[&name(unit.unit)].len())
+}
+
+#[test]
+fn a_group_is_drained_together_despite_a_lost_placement() {
+    check(async || {
+        launch(&[BASE, CACHE, FRONT]).await;
+        at_next("write /muster/schedule/", LoseRequest);
+        run(Drain(1, true)).await;
+        until_moved(&[BASE, CACHE, FRONT]).await;
+    });
+}
+
+#[test]
+fn a_dependent_waits_until_its_guarded_requirement_has_stopped_on_the_lost_machine() {
+    check(async || {
+        let file =
+            "[Unit]; Requires=guarded.service; After=guarded.service; [Service]; ExecStart=/root/work hold";
+        let front = Workload { file, ..FRONT };
+        launch(&[GUARDED, front]).await;
+        inject(1, PowerCut(seconds(150)));
+        until_moved(&[GUARDED, front]).await;
+        let placement =
+            with(|world| world.store.read::<PlacementRecord>(&model::placement_key(&name(front.unit))));
+        require!(placement.is_some_and(|it| it.failures.is_none()), "a machine has refused the dependent");
+    });
+}
+
+#[test]
+fn a_unit_that_moves_after_a_failure_takes_its_group_along() {
+    check(async || {
+        let file =
+            "[Unit]; Requires=base.service; [Service]; ExecStart=/root/work hold; [X-Muster]; OnFailure=move";
+        let front = Workload { file, ..FRONT };
+        launch(&[BASE, front]).await;
+        inject(1, Crash(name(front.unit)));
+        until_moved(&[BASE, front]).await;
+    });
+}
+
+#[test]
+fn a_sticky_group_sits_out_a_drain_a_reboot_and_the_loss_of_its_machine() {
+    check(async || {
+        launch(&[LEDGER, CLERK]).await;
+        run(Drain(1, true)).await;
+        wait(20).await;
+        require!(start_count(LEDGER) == 1, "the drain has disturbed the unit");
+        run(Drain(1, false)).await;
+        run(Reboot(1)).await;
+        // The default drain timeout is longer.
+        wait(90).await;
+        require!(start_count(LEDGER) == 2, "the reboot waits for a unit that stays");
+        inject(1, PowerCut(seconds(100)));
+        wait(60).await;
+        let placement =
+            with(|world| world.store.read::<PlacementRecord>(&model::placement_key(&name(CLERK.unit))));
+        let reason = placement.map(|it| it.reason).unwrap_or_default();
+        require!(reason.starts_with("waits for m1, which has its data"), "the reason is {reason}");
+    });
+}
+
+#[test]
+fn a_sticky_group_moves_on_request_while_its_home_is_lost() {
+    check(async || {
+        launch(&[LEDGER, CLERK]).await;
+        inject(1, PowerCut(seconds(100)));
+        wait(30).await;
+        at_next("write /muster/schedule/homes", LoseRequest);
+        change(LEDGER, UnitOperation::Move(2)).await;
+        until("the move", |world| only_machine(world, &[LEDGER, CLERK]) == Some(2)).await;
+    });
+}
+
+#[test]
+fn a_sticky_replica_returns_to_its_data_after_scaling() {
+    check(async || {
+        submit(SHARDS).await;
+        change(SHARDS, UnitOperation::Scale(4)).await;
+        wait(15).await;
+        let fourth = name("shard@4.service");
+        let home = with(|world| world.placed_on(&fourth)).expect("a placed replica");
+        change(SHARDS, UnitOperation::Scale(3)).await;
+        submit_on(home, &[QUICK, PLAIN]).await;
+        wait(15).await;
+        change(SHARDS, UnitOperation::Scale(4)).await;
+        until("the replica to return", |world| world.machines_with_processes(&fourth) == [home]).await;
+    });
+}
