@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use super::sections::{append_section, remove_sections, replace_entries};
-use super::{UnitFileEntry, secret_versions};
+use super::{UnitFileEntry, quadlet, secret_versions};
 use crate::model::images::ImageDigest;
 
 const SECTION: &str = "X-Muster-Image";
@@ -36,15 +36,6 @@ fn last<'a>(entries: &'a [UnitFileEntry], section: &str, key: &str) -> Option<&'
     entries.iter().rfind(|it| &*it.section == section && it.key == key).filter(|it| !it.value.is_empty())
 }
 
-/// Returns the container's pull policy in lower case, and the setting that has it.
-fn pull_policy(entries: &[UnitFileEntry]) -> Option<(String, String)> {
-    let arguments = entries.iter().filter(|it| &*it.section == "Container" && it.key == "PodmanArgs");
-    let words: Vec<&str> = arguments.flat_map(|it| it.value.split([' ', '='])).collect();
-    let flag = words.windows(2).rfind(|it| it[0] == "--pull").map(|it| ("--pull", it[1]));
-    let (key, value) = flag.or_else(|| Some(("Pull", &last(entries, "Container", "Pull")?.value)))?;
-    Some((value.trim_matches('"').to_ascii_lowercase(), format!("{key}={value}")))
-}
-
 impl TaggedImage {
     /// Returns `None` unless `text` is a container that names its image by a tag.
     pub fn find(text: &str) -> Option<Self> {
@@ -59,7 +50,8 @@ impl TaggedImage {
         }
         let setting =
             |it: &UnitFileEntry| (it.value.to_ascii_lowercase(), format!("{}={}", it.key, it.value));
-        let policies = [pull_policy(&entries), last(&entries, &file_section, "Policy").map(setting)];
+        let own_policy = quadlet::pull_policy(&entries).map(|it| (it.to_string(), format!("Pull={it}")));
+        let policies = [own_policy, last(&entries, &file_section, "Policy").map(setting)];
         let policy = |names: &[&str]| policies.iter().flatten().find(|it| names.contains(&it.0.as_str()));
         let auto_update = last(&entries, "Container", "AutoUpdate").or_else(|| {
             entries.iter().find(|it| it.key != "Exec" && it.value.contains("io.containers.autoupdate="))
