@@ -327,3 +327,31 @@ fn a_late_write_leaves_no_record_of_a_cancelled_reboot() {
         wait(10).await;
     });
 }
+
+#[test]
+fn a_restart_follows_a_guarded_start_whose_reply_was_lost() {
+    check(async || {
+        at_next("m1 muster-guard.service is Start", Then(Kill(Agent, seconds(5))));
+        submit_on(1, &[GUARDED]).await;
+        until_state(GUARDED.unit, State::Running).await;
+        change(GUARDED, UnitOperation::Restart).await;
+    });
+}
+
+#[test]
+fn a_start_from_an_outdated_assignment_is_no_failure_of_the_unit() {
+    check(async || {
+        launch(&[QUICK]).await;
+        at_next(&format!("m1/Agent read /muster/assignments/m1/{}", QUICK.unit), DelayRequest(seconds(1)));
+        change(QUICK, UnitOperation::Restart).await;
+        until("the agent to confirm its assignment", |world| world.faults.triggers.is_empty()).await;
+        inject(1, LagWatches("/muster/assignments", seconds(5)));
+        change(QUICK, UnitOperation::Stop).await;
+        let key = muster::model::unit_state_key(&crate::machine::id(1), &name(QUICK.unit));
+        for _ in 0..8 {
+            wait(1).await;
+            let state = with(|world| world.store.read::<serde_json::Value>(&key)).expect("a state");
+            require!(state["problem"].is_null(), "the unit has an error: {state}");
+        }
+    });
+}

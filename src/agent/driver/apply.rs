@@ -138,6 +138,9 @@ impl UnitDriver {
                     units.mark_completed(&unit, CompletedRequest { problem, ..request.into() });
                 }
             }
+            Ok(DriverTaskResult::Superseded { unit, number }) => {
+                units.slot(&unit).job.take_if(|job| job.number == number);
+            }
             Ok(DriverTaskResult::Deferred { unit, problem }) => {
                 units.slot(&unit).job = None;
                 units.mark_request_incomplete(&unit);

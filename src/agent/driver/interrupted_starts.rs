@@ -4,11 +4,13 @@ use super::DriverContext;
 use super::unit_table::UnitTable;
 use crate::agent::units::files::ManagedUnit;
 use crate::ids::UnitName;
+use crate::model::ActiveState;
 use crate::util::error_chain::format_error_chain;
 
 /// Marks each pending start as completed if the journal shows that the unit has started. The others are repeated.
 ///
-/// The unit's state cannot tell, because systemd forgets a oneshot service that has succeeded.
+/// The unit's state cannot tell, because systemd forgets a oneshot service that has succeeded. An `OnPartition=stop` unit
+/// must still run instead, because its start check may have refused a start that is in the journal.
 pub(super) async fn resolve_interrupted_starts(context: &DriverContext, units: &mut UnitTable) {
     let interrupted = |(unit, installed): (&UnitName, &ManagedUnit)| {
         let start = context.files.read_pending_start(unit)?;
@@ -17,8 +19,14 @@ pub(super) async fn resolve_interrupted_starts(context: &DriverContext, units: &
         (!is_superseded && units[unit].job.is_none()).then(|| (unit.clone(), start))
     };
     let due = units.iter().filter(|(_, slot)| slot.is_start_interrupted && slot.retry_at.is_none());
-    let pending: Vec<_> =
-        due.filter_map(|(unit, slot)| interrupted((unit, slot.managed.as_ref()?))).collect();
+    let pending = due.filter_map(|(unit, slot)| interrupted((unit, slot.managed.as_ref()?)));
+    let (guarded, pending): (Vec<_>, Vec<_>) = pending.partition(|(unit, _)| units[unit].is_guarded());
+    for (unit, start) in guarded {
+        let status = units[&unit].status.as_ref().filter(|_| !units[&unit].is_status_stale);
+        if status.is_some_and(|status| status.is_alive() && status.active != ActiveState::Deactivating) {
+            units.mark_completed(&unit, start.request.into());
+        }
+    }
     let Some(earliest_us) = pending.iter().map(|(_, start)| start.requested_at_us).min() else { return };
     let start_times = match context.systemd.last_start_times(earliest_us).await {
         Ok(start_times) => start_times,

@@ -10,12 +10,12 @@ use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use super::DriverContext;
 use super::problems::ProblemKind;
 use super::unit_table::{RunningJob, UnitTable};
-use crate::agent::fencing::start_permission;
+use super::{DriverContext, RETRY_DELAY};
+use crate::agent::fencing::start_permission::{StartPermissionError, confirm_assignment};
 use crate::agent::steps::UnitRequest;
 use crate::agent::units::credentials::DeliveryError;
 use crate::agent::units::files::{AgentFiles, CompletedRequest, PendingStart};
@@ -54,6 +54,11 @@ pub(super) enum DriverTaskResult {
         unit: UnitName,
         request: UnitRequest,
         problem: String,
+    },
+    /// The unit's assignment has changed before the start. That is no error of the unit.
+    Superseded {
+        unit: UnitName,
+        number: u64,
     },
     /// The unit cannot be started now and is retried later.
     Deferred {
@@ -135,9 +140,8 @@ impl DriverTasks {
         let preparation =
             request.zip(verb).filter(|_| !is_offline).map(|it| prepare_start(context, &unit, it));
         let has_failed = units[&unit].status.as_ref().is_some_and(|status| status.active.is_failed());
-        // A start in the journal proves nothing if the unit is already starting, or if its start check may refuse it.
+        // A later start proves nothing if the unit is already starting.
         let is_stopped = units[&unit].status.as_ref().is_some_and(|status| !status.is_alive());
-        let pending_start = request.filter(|_| start && is_stopped && !is_guarded);
         let has_queued = Arc::new(AtomicBool::new(false));
         let was_queued = has_queued.clone();
         let on_panic = move |unit| {
@@ -150,8 +154,10 @@ impl DriverTasks {
             DriverTaskResult::Job { unit, number, request, start, ended }
         };
         let task = self.spawn_task(unit.clone(), on_panic, async move {
-            if let Some(Err(problem)) = OptionFuture::from(preparation).await {
-                return DriverTaskResult::Deferred { unit, problem };
+            match OptionFuture::from(preparation).await {
+                Some(Err(problem)) => return DriverTaskResult::Deferred { unit, problem },
+                Some(Ok(false)) => return DriverTaskResult::Superseded { unit, number },
+                Some(Ok(true)) | None => {}
             }
             // A new request resets systemd's start limit (`StartLimitBurst=`).
             if start
@@ -160,7 +166,7 @@ impl DriverTasks {
             {
                 tracing::debug!(error = %format_error_chain(&error), %unit, "cannot reset the failed unit; its start limit still applies");
             }
-            if let Some(request) = pending_start {
+            if let Some(request) = request.filter(|_| start && is_stopped) {
                 record_pending_start(&files, &unit, request);
             }
             let began = Instant::now();
@@ -293,19 +299,25 @@ pub(super) fn handle_job_end(
 }
 
 /// Reads the unit's variables from their keys, and confirms its assignment with the store, because the mirror may be stale
-/// after an outage.
+/// after an outage. If it was, waits a while for the mirror to catch up, and returns false.
 fn prepare_start(
     context: &DriverContext,
     unit: &UnitName,
     (request, job): (UnitRequest, UnitJobType),
-) -> impl Future<Output = Result<(), String>> + use<> {
+) -> impl Future<Output = Result<bool, String>> + use<> {
+    let mut assignments = context.assignments.clone();
     let (client, me) = (context.client.clone(), context.machine_id.clone());
     let (followed_keys, unit) = (context.followed_keys.clone(), unit.clone());
     async move {
         followed_keys.prepare_job(&unit, request, job).await?;
-        start_permission::confirm_assignment(&client, &me, &unit, request.generation)
-            .await
-            .map_err(|error| error.to_string())
+        match confirm_assignment(&client, &me, &unit, request.generation).await {
+            Ok(()) => Ok(true),
+            Err(StartPermissionError::NotAssigned) => {
+                let _ = timeout(RETRY_DELAY, assignments.changed()).await;
+                Ok(false)
+            }
+            Err(error) => Err(error.to_string()),
+        }
     }
 }
 
