@@ -123,7 +123,7 @@ impl Fixture {
         let since = "2026-01-31T12:00:00Z";
         self.put(
             "machines/m1/info",
-            json!({"id": "m1", "hostname": "m1", "boot_id": "b", "can_adopt": true, "can_deliver_credentials": true}),
+            json!({"id": "m1", "hostname": "m1", "boot_id": "b", "can_adopt": true, "can_follow_conditions": true, "can_deliver_credentials": true}),
         )
         .await;
         let adoption = adoption::record_key(&"m1".parse().expect("an ID"), &name("nginx.service"));
