@@ -6,7 +6,7 @@ use super::snapshot::{Changes, Snapshot};
 use super::table::set_entry;
 use crate::ids::UnitName;
 use crate::model::records::unit::{PlacementRecord, UnitRecord};
-use crate::model::records::update::{self, UpdateProgress};
+use crate::model::records::update::{self, ReplicaCounts, UpdateProgress};
 use crate::model::{groups, replicas, timer_services};
 
 /// Adds the replicas of templates to `units`, each in the version that it should run, links timers to their services,
@@ -17,7 +17,8 @@ pub fn expand_units(
     updates: &BTreeMap<UnitName, UpdateProgress>,
 ) -> BTreeMap<UnitName, UnitRecord> {
     replicas::count_sidecars(units, |template, record| {
-        record.update.as_ref().map_or(0, |request| update::surge_count(request, updates.get(template)))
+        let during_update = ReplicaCounts::new(template, record, updates.get(template));
+        during_update.map(ReplicaCounts::total).or(replicas::count(template, record))
     });
     replicas::expand_templates(units);
     update::select_replica_versions(units, placements, updates);

@@ -34,15 +34,15 @@ pub fn sidecar_target<'a>(unit: &UnitName, record: &'a UnitRecord) -> Option<&'a
         .find(|target| target.is_template() && unit.is_template() && options.replicas.is_none())
 }
 
-/// Gives each sidecar template the replica count of its target. `extra` returns a template's temporary replicas.
+/// Gives each sidecar template the replica count of its target. `total` includes a template's temporary replicas.
 pub fn count_sidecars(
     units: &mut BTreeMap<UnitName, UnitRecord>,
-    extra: impl Fn(&UnitName, &UnitRecord) -> u32,
+    total: impl Fn(&UnitName, &UnitRecord) -> Option<u32>,
 ) {
     let counts = units.iter().filter_map(|(unit, record)| {
         let target = sidecar_target(unit, record)?;
         let target_record = units.get(target).filter(|it| it.options.replicas.is_some());
-        Some((unit.clone(), target_record.and_then(|it| Some(count(target, it)? + extra(target, it)))))
+        Some((unit.clone(), target_record.and_then(|it| total(target, it))))
     });
     for (unit, count) in counts.collect::<Vec<_>>() {
         units.entry(unit).and_modify(|record| record.replicas_override = count);

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use super::OpsError;
 use crate::client::{Client, ClientError, PutOptions};
 use crate::clock::wall_time;
-use crate::ids::MachineId;
+use crate::cluster::machine_infos;
+use crate::ids::{MachineId, UnitName};
 use crate::model::records::machine::{MachineInfo, MachineSettings};
 use crate::model::{self, Key, REBALANCE_REQUEST_KEY, RecordTime};
 use crate::schedule::ClusterState;
@@ -49,6 +50,23 @@ impl MachineChange {
         let key = Key::<MachineSettings>::new(model::machine_settings_key(id));
         client.update_record(&key, |settings| Ok(self.next_settings(&settings.unwrap_or_default()))).await
     }
+}
+
+/// Returns the host name of a machine whose agent is older than version 0.3.
+pub(super) async fn outdated_agent(client: &Client) -> Result<Option<String>, ClientError> {
+    let infos = machine_infos(&client.read_tree(model::MACHINES_DIR).await?.files);
+    Ok(infos.all_valid().find(|(_, info)| !info.is_at_least_0_3()).map(|(_, info)| info.hostname.clone()))
+}
+
+/// Fails while a registered agent would ignore `feature`, which came with version 0.3.
+pub(super) async fn require_current_agents(
+    client: &Client,
+    unit: &UnitName,
+    feature: &str,
+) -> Result<(), OpsError> {
+    let Some(hostname) = outdated_agent(client).await? else { return Ok(()) };
+    let reason = format!("the agent on {hostname} is from a release without {feature}; upgrade Muster there");
+    Err(OpsError::refused(unit, reason))
 }
 
 pub fn is_metadata_key(key: &str) -> bool {

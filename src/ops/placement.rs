@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::machine::require_current_agents;
 use super::preview::load_cluster;
 use super::{OpsError, read_record, read_stored_unit_file};
 use crate::client::{Client, PutOptions};
-use crate::cluster::machine_infos;
 use crate::ids::{MachineId, UnitName};
 use crate::model::groups::group_members;
 use crate::model::homes::{MoveRequest, move_key};
 use crate::model::options::local_data::local_data_setting;
 use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::model::{self, replicas};
+use crate::model::replicas;
 use crate::schedule::budget::{budget_slots_for_stop, check_slots};
 use crate::schedule::planner::homes::home_of;
 use crate::schedule::{ClusterState, plan};
@@ -79,19 +79,6 @@ impl UnitMove {
         let index = client.put(&key, &put).await?.node.modified_index;
         Ok((key, index))
     }
-}
-
-/// Fails while a registered agent would ignore `feature` as the scheduler.
-pub(super) async fn require_current_agents(
-    client: &Client,
-    unit: &UnitName,
-    feature: &str,
-) -> Result<(), OpsError> {
-    let infos = machine_infos(&client.read_tree(model::MACHINES_DIR).await?.files);
-    let Some((_, old)) = infos.all_valid().find(|(_, info)| !info.is_at_least_0_3()) else { return Ok(()) };
-    let reason =
-        format!("the agent on {} is from a release without {feature}; upgrade Muster there", old.hostname);
-    Err(OpsError::refused(unit, reason))
 }
 
 /// Returns the warning for a unit file that keeps data on its machine.

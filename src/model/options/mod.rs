@@ -214,6 +214,9 @@ impl UnitOptions {
         let own: Vec<_> =
             muster_entries().filter(|entry| UpdatePolicy::OPTIONS.contains(&&*entry.key)).collect();
         if self.replicas.is_none() {
+            if let Some(entry) = own.first().filter(|_| self.machine_of.iter().any(UnitName::is_template)) {
+                return Err(entry.error("a sidecar template needs Replicas= to be updated in steps".into()));
+            }
             UpdatePolicy::check_without_replicas(&own, entries, self.global)?;
         }
         self.image_pull = unitfile::image::pull_request(entries);

@@ -76,12 +76,6 @@ impl MachineInfo {
         self.can_follow_conditions
     }
 
-    /// Returns whether the agent restarts units in steps, updates single and global units, and records the digests of
-    /// images. Secrets came with the same release.
-    pub fn supports_all_updates(&self) -> bool {
-        self.can_deliver_credentials
-    }
-
     /// Returns whether the agent knows the options of health checks and publishes their results.
     pub fn reports_health(&self) -> bool {
         self.is_at_least_0_3()

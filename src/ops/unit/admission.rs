@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use super::change::{UnitCommand, UnitEffect};
 use super::records::UnitRecords;
-use super::update::agent_without_all_updates;
 use crate::client::{Client, EarlyExpiryRisk};
 use crate::cluster::{MachineLookup, Snapshot, expand_units, machine_infos};
 use crate::ids::UnitName;
@@ -17,7 +16,8 @@ use crate::model::unitfile::reserved_units::reserved_name_reason;
 use crate::model::unitfile::{self, image, lint};
 use crate::model::{self, replicas};
 use crate::ops::conditions::check_conditions;
-use crate::ops::placement::{data_warning, require_current_agents};
+use crate::ops::machine::require_current_agents;
+use crate::ops::placement::data_warning;
 use crate::ops::preview::load_cluster;
 use crate::ops::{OpsError, ParsedUnit, read_record, read_stored_unit_file};
 use crate::schedule::{PlacementAction, forecast};
@@ -100,27 +100,13 @@ pub(super) async fn admit_file(
     }
     require_safe_lease_expiry(client, unit, &file.record).await?;
     require_check_option_support(client, unit, &file.text).await?;
-    require_update_support(client, unit, &file.record).await?;
+    if file.record.options.update.is_some() && file.record.options.replicas.is_none() {
+        require_current_agents(client, unit, "Update= for units that have no Replicas=").await?;
+    }
     if file.record.options.is_sticky() {
         require_current_agents(client, unit, "Sticky=").await?;
     }
     require_job_support(client, unit, &file.record).await
-}
-
-/// Rejects `Update=` on a single or global unit while a registered agent, as the scheduler, would ignore it.
-async fn require_update_support(
-    client: &Client,
-    unit: &UnitName,
-    record: &UnitRecord,
-) -> Result<(), OpsError> {
-    if record.options.update.is_none() || record.options.replicas.is_some() {
-        return Ok(());
-    }
-    let Some(hostname) = agent_without_all_updates(client).await? else { return Ok(()) };
-    let reason = format!(
-        "the agent on {hostname} is from a release whose Update= needs Replicas=; upgrade Muster there"
-    );
-    Err(OpsError::refused(unit, reason))
 }
 
 /// Returns a warning if the change begins an update that relies on `MaxSurge=`, and no extra replica could be placed.

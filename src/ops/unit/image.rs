@@ -2,12 +2,12 @@
 
 use super::files::{ParsedUnit, parse_unit, read_stored_unit_file};
 use super::history::current_revision;
-use super::update::agent_without_all_updates;
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::images::{self, ImageDigests};
 use crate::model::records::unit::UnitRecord;
 use crate::model::unitfile::image::{self, TaggedImage};
+use crate::ops::machine::require_current_agents;
 use crate::ops::{ChangeRequest, OpsError};
 
 /// Returns the change that gives `unit` the image that its tag names now. `file` also replaces the unit's file.
@@ -27,11 +27,7 @@ pub async fn pull_change(
             "--pull needs a container whose Image= names a tag, not a digest or a file",
         ));
     };
-    if let Some(hostname) = agent_without_all_updates(client).await? {
-        let reason =
-            format!("the agent on {hostname} is from a release without --pull; upgrade Muster there");
-        return Err(OpsError::refused(unit, reason));
-    }
+    require_current_agents(client, unit, "--pull").await?;
     let text = image::with_pull_request(&text, &tagged.new_pull_request(current_revision(record) + 1));
     Ok(ChangeRequest::replacement(unit.clone(), parse_unit(unit, text)?, &record.hash))
 }

@@ -2,7 +2,6 @@
 
 use super::change::{ChangeRequest, UnitCommand};
 use super::records::UnitRecords;
-use super::update::agent_without_all_updates;
 use crate::client::Client;
 use crate::ids::UnitName;
 use crate::model::options::update_policy::UpdateStrategy;
@@ -10,6 +9,7 @@ use crate::model::records::budget::Budget;
 use crate::model::records::unit::{DesiredUnitState, UnitRecord};
 use crate::model::replicas;
 use crate::ops::OpsError;
+use crate::ops::machine::outdated_agent;
 use crate::schedule::budget::read_budgets;
 
 /// Turns the restart of a started unit with several copies into one in steps, if the unit has `Update=rolling`,
@@ -31,7 +31,7 @@ pub(super) async fn choose_restarts_in_steps(
         if !restarts_in_steps(&record, &copies, &budgets) {
             continue;
         }
-        match agent_without_all_updates(client).await? {
+        match outdated_agent(client).await? {
             None => change.request = UnitCommand::RestartInSteps,
             Some(hostname) => warnings.push(format!(
                 "{}: the agent on {hostname} is from a release that cannot restart in steps, so all copies restart at once",

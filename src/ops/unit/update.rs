@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use super::files::delete_unused_unit_files;
 use super::records::{edit_record, require_record};
 use crate::client::Client;
-use crate::cluster::{Snapshot, machine_infos};
+use crate::cluster::Snapshot;
 use crate::ids::UnitName;
 use crate::model::options::UnitOptions;
 use crate::model::records::unit::{DesiredUnitState, UnitJobType, UnitRecord, UnitVersion, UpdateRequest};
 use crate::model::records::update::{UpdateProgress, stable_version};
-use crate::model::{ASSIGNMENTS_DIR, MACHINES_DIR, PLACEMENTS_DIR};
+use crate::model::{ASSIGNMENTS_DIR, PLACEMENTS_DIR};
 use crate::ops::{OpsError, read_record};
 use crate::status::ClusterView;
 use crate::status::update_status::{UpdateState, UpdateStatus};
@@ -145,14 +145,6 @@ pub async fn retire_replaced_versions(client: &Client, template: &UnitName, id: 
     let Some(request) = request.filter(|it| it.id == id && !it.previous.is_empty()) else { return Ok(()) };
     modify_update_request(client, template, id, |request| request.previous.clear()).await?;
     delete_unused_unit_files(client, request.previous.into_iter().map(|version| version.hash).collect()).await
-}
-
-/// Returns the host name of a machine whose agent is too old for restarts in steps, for `Update=` without `Replicas=`, and
-/// for the digests of images.
-pub(super) async fn agent_without_all_updates(client: &Client) -> Result<Option<String>, OpsError> {
-    let infos = machine_infos(&client.read_tree(MACHINES_DIR).await?.files);
-    let old = infos.all_valid().find(|(_, info)| !info.supports_all_updates());
-    Ok(old.map(|(_, info)| info.hostname.clone()))
 }
 
 pub async fn read_update_status(

@@ -213,11 +213,11 @@ impl<'a> Planner<'a> {
             members.iter().copied().filter(|it| self.units[*it].placed_on.is_none()).collect();
         let names = abridged_list(members.iter().map(|unit| self.units[*unit].name.as_str()));
         let Some(anchor) = self.anchor(members) else {
+            let machines = 0..self.cluster.machines.len();
             let unmet = |machine| {
                 Some((self.machines.states[machine], self.unmet_constraint_on(&unplaced, machine)?))
             };
-            let summary =
-                UnmetConstraintSummary::from_machines((0..self.cluster.machines.len()).filter_map(unmet));
+            let summary = UnmetConstraintSummary::from_machines(machines.filter_map(unmet));
             return format!("no machine can run its group ({names}): {}", summary.into_reason());
         };
         let host = hostname(self.cluster, anchor);

@@ -1,6 +1,6 @@
 //! The state of each replica during an update, and for how long it has been in that state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::copy::{CopyId, StoredCopy};
