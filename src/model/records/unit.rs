@@ -209,8 +209,7 @@ impl UpdateRequest {
     }
 }
 
-/// An earlier version of a unit, kept for a rolling update. Its fields are copied from the [`UnitRecord`] of that
-/// time.
+/// An earlier version of a unit, kept for a rolling update. Its fields are copied from the [`UnitRecord`] of that time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitVersion {
     pub id: u64,
@@ -221,8 +220,7 @@ pub struct UnitVersion {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "stop_within")]
     pub stop_seconds: Option<u64>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "scale")]
+    #[serde(default, rename = "scale", skip_serializing_if = "Option::is_none")]
     pub replicas_override: Option<u32>,
 }
 
