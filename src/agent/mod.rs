@@ -83,7 +83,7 @@ pub fn run(
     stop: CancellationToken,
 ) -> LocalBoxFuture<'_, Result<(), AgentError>> {
     // Every test program that awaits an unboxed future would compile the whole agent again.
-    Box::pin(run_services(settings, client, systemd, info, metrics, stop))
+    Box::pin(run_services(settings, client, systemd, info, metrics, stop.child_token()))
 }
 
 async fn run_services(
@@ -92,7 +92,7 @@ async fn run_services(
     systemd: Systemd,
     info: MachineInfo,
     metrics: Arc<AgentMetrics>,
-    stop: CancellationToken,
+    shutdown: CancellationToken,
 ) -> Result<(), AgentError> {
     let (epoch, ttl) = (Instant::now(), settings.presence_ttl);
     let reachability = Arc::new(Mutex::new(StoreReachability::new(ttl, epoch.elapsed())));
@@ -127,7 +127,6 @@ async fn run_services(
     let (me, store_status) = (info.id.clone(), Arc::clone(&reachability));
     let presence = MachinePresence::new(&client, info, settings, &reachability, epoch, published, registered);
     report_ready();
-    let shutdown = stop.child_token();
     let engine = settings.may_run_scheduler.then(|| Scheduler {
         client,
         machine_id: me,

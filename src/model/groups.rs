@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use super::options::{UnitGroup, UnitOptions};
+use super::options::UnitOptions;
+use super::options::ties::UnitGroup;
 use super::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
 use crate::ids::UnitName;
 

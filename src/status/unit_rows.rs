@@ -13,7 +13,8 @@ use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::ActiveState;
 use crate::model::records::adoption::AdoptedUnit;
-use crate::model::records::unit::{DesiredUnitState, UnitRecord, UnitState, describe_exit};
+use crate::model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
+use crate::model::records::unit_event::describe_exit;
 use crate::model::replicas;
 
 /// One row of `muster unit ls`: a unit on one machine, or an unplaced unit.

@@ -36,8 +36,9 @@ impl HomeHistory {
 
 impl World {
     pub fn note_move_request(&mut self, key: &str) {
-        let request = parse_move_key(key).zip(self.store.read::<MoveRequest>(key));
-        self.history.homes.requested.extend(request.map(|(unit, it)| (unit, number_of(&it.machine))));
+        let Some(unit) = parse_move_key(key) else { return };
+        let request = self.store.read::<MoveRequest>(key);
+        self.history.homes.requested.extend(request.map(|it| (unit, number_of(&it.machine))));
     }
 
     /// Returns the recorded home of `unit`, or of the sticky unit in its group.

@@ -19,7 +19,6 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{SecretName, UnitName};
 
 use super::nearest::most_similar_word;
-use super::pattern::NamePattern;
 use super::records::job::JobOptions;
 use super::unitfile::quadlet;
 use super::unitfile::{self, OptionsError, UnitFileEntry, UnitFileError};
@@ -28,9 +27,10 @@ use conditions::ConditionOptions;
 use credentials::CredentialOptions;
 use failure::{OnFailure, OnHeartbeatLost};
 use resources::ResourceOptions;
-use ties::Ties;
+use ties::{Ties, UnitGroup};
 use update_policy::UpdatePolicy;
-use values::{parse_metadata_pair, parse_patterns};
+pub use values::UnitPatterns;
+use values::{matches, parse_metadata_pair, parse_patterns, split_quoted_values};
 
 /// A unit's placement constraints and recovery policies. The default allows any machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,16 +114,6 @@ pub struct UnitOptions {
     /// The cluster units and templates among [`Ties::handlers`], which are loaded wherever this unit is. Derived too.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub loaded_handlers: Vec<UnitName>,
-}
-
-/// Identifies two or more units that are placed and moved together.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnitGroup {
-    /// The first of its units.
-    pub name: UnitName,
-    /// One of its units has `Sticky=yes`.
-    #[serde(rename = "sticky")]
-    pub is_sticky: bool,
 }
 
 pub(super) const MUSTER_SECTION: &str = "X-Muster";
@@ -483,36 +473,6 @@ impl UnitOptions {
     }
 }
 
-/// Compiled glob patterns for unit names.
-#[derive(Clone, Debug, Default)]
-pub struct UnitPatterns(Vec<NamePattern>);
-
-impl UnitPatterns {
-    /// Compiles the glob patterns in `texts` and skips invalid ones. Patterns from unit files are always valid, because
-    /// [`UnitOptions::parse`] checks them.
-    pub fn new(texts: &[String]) -> Self {
-        Self(texts.iter().filter_map(|text| text.parse().ok()).collect())
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub fn matches(&self, unit: &UnitName) -> bool {
-        self.0.iter().any(|pattern| pattern.matches(unit.as_str()))
-    }
-}
-
-/// Splits a line such as `"a=1" "b=2"` into values. A line that does not start and end with a double quote is one value.
-fn split_quoted_values(line: &str) -> Vec<String> {
-    let inner = line.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
-    match inner {
-        // The pieces alternate between values and separators.
-        Some(inner) => inner.split('"').step_by(2).map(str::to_string).collect(),
-        None => vec![line.to_string()],
-    }
-}
-
 /// Replaces `%n`, `%N`, `%p` and `%i` in `value`, in that order. As in fleet, `%%` does not escape a percent sign.
 pub(super) fn expand_specifiers(unit: &UnitName, value: &str) -> String {
     value
@@ -520,11 +480,6 @@ pub(super) fn expand_specifiers(unit: &UnitName, value: &str) -> String {
         .replace("%N", unit.stem())
         .replace("%p", unit.prefix())
         .replace("%i", unit.instance().unwrap_or_default())
-}
-
-/// Returns whether `unit` matches `pattern`. An invalid pattern matches nothing.
-fn matches(pattern: &str, unit: &UnitName) -> bool {
-    pattern.parse::<NamePattern>().is_ok_and(|compiled| compiled.matches(unit.as_str()))
 }
 
 #[cfg(test)]

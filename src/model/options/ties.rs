@@ -29,6 +29,16 @@ pub struct Ties {
     pub networks: Vec<String>,
 }
 
+/// Identifies two or more units that are placed and moved together.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitGroup {
+    /// The first of its units.
+    pub name: UnitName,
+    /// One of its units has `Sticky=yes`.
+    #[serde(rename = "sticky")]
+    pub is_sticky: bool,
+}
+
 impl Ties {
     /// Skips what is no unit name, as systemd does, and the names that no cluster unit can have.
     pub fn parse(unit: &UnitName, entries: &[UnitFileEntry]) -> Self {

@@ -1,8 +1,43 @@
 //! Unit patterns and metadata in placement options, in the spellings that people use for them.
 
-use crate::ids::UNIT_SUFFIXES;
+use crate::ids::{UNIT_SUFFIXES, UnitName};
 use crate::model::pattern::NamePattern;
 use crate::model::unitfile::quadlet;
+
+/// Compiled glob patterns for unit names.
+#[derive(Clone, Debug, Default)]
+pub struct UnitPatterns(Vec<NamePattern>);
+
+impl UnitPatterns {
+    /// Compiles the glob patterns in `texts` and skips invalid ones. Patterns from unit files are always valid, because
+    /// [`UnitOptions::parse`](super::UnitOptions::parse) checks them.
+    pub fn new(texts: &[String]) -> Self {
+        Self(texts.iter().filter_map(|text| text.parse().ok()).collect())
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn matches(&self, unit: &UnitName) -> bool {
+        self.0.iter().any(|pattern| pattern.matches(unit.as_str()))
+    }
+}
+
+/// Splits a line such as `"a=1" "b=2"` into values. A line that does not start and end with a double quote is one value.
+pub(super) fn split_quoted_values(line: &str) -> Vec<String> {
+    let inner = line.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    match inner {
+        // The pieces alternate between values and separators.
+        Some(inner) => inner.split('"').step_by(2).map(str::to_string).collect(),
+        None => vec![line.to_string()],
+    }
+}
+
+/// Returns whether `unit` matches `pattern`. An invalid pattern matches nothing.
+pub(super) fn matches(pattern: &str, unit: &UnitName) -> bool {
+    pattern.parse::<NamePattern>().is_ok_and(|compiled| compiled.matches(unit.as_str()))
+}
 
 pub(super) fn parse_metadata_pair(text: &str) -> Result<(String, String), String> {
     match text.split_once('=').map(|(key, value)| (unquote(key), unquote(value))) {

@@ -485,18 +485,6 @@ impl UnitState {
     }
 }
 
-/// Describes how a service's main process failed, such as `killed by signal 9`. The arguments are systemd's `Result`
-/// and `ExecMainStatus`. Returns `None` unless the process exited with a non-zero status or was killed.
-pub fn describe_exit(result: &str, status: i64) -> Option<String> {
-    match result {
-        _ if status == 0 => None,
-        "exit-code" => Some(format!("exit status {status}")),
-        "signal" => Some(format!("killed by signal {status}")),
-        "core-dump" => Some(format!("killed by signal {status}, core dumped")),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

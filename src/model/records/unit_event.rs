@@ -6,7 +6,7 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::unit::{UnitState, describe_exit};
+use super::unit::UnitState;
 use crate::model::journal::rfc3339;
 
 /// Start of the [`UnitEventBatch`] in a stored state. It cannot occur in a JSON string, where quotes are escaped.
@@ -65,6 +65,18 @@ pub fn next_state_record(
     }
     let batch = UnitEventBatch { events: events.into(), sent: (!events.is_empty()).then_some(now) };
     Some(format!("{fields},{}", serde_json::to_string(&batch).ok()?.strip_prefix('{')?))
+}
+
+/// Describes how a service's main process failed, such as `killed by signal 9`. The arguments are systemd's `Result`
+/// and `ExecMainStatus`. Returns `None` unless the process exited with a non-zero status or was killed.
+pub fn describe_exit(result: &str, status: i64) -> Option<String> {
+    match result {
+        _ if status == 0 => None,
+        "exit-code" => Some(format!("exit status {status}")),
+        "signal" => Some(format!("killed by signal {status}")),
+        "core-dump" => Some(format!("killed by signal {status}, core dumped")),
+        _ => None,
+    }
 }
 
 /// Describes a failure from systemd's `Result` and `ExecMainStatus`. The text is never empty.

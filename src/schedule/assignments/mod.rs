@@ -5,13 +5,13 @@
 //! until the unit is gone.
 
 mod dependencies;
+mod stop_evidence;
 
 use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::ids::{MachineId, UnitName};
-use crate::model::options::partition;
 use crate::model::records::conditions::ConditionState;
 use crate::model::records::unit::{
     AssignmentRecord, DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord,
@@ -25,6 +25,8 @@ use super::planner::claims::{self, StartResourceCheck};
 use super::planner::constraints::global_unit_copies;
 use super::workloads::jobs::assignment_for_scheduled_job;
 use dependencies::{handler_assignments, hold_back_dependents};
+pub use stop_evidence::StopEvidence;
+use stop_evidence::{StopStatus, stop_status};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssignmentChange {
@@ -35,16 +37,6 @@ pub struct AssignmentChange {
     /// Evidence that the unit has stopped on the machines that ran it before. A linearizable read must confirm each item
     /// before this change is written.
     pub stop_evidence: Vec<StopEvidence>,
-}
-
-/// Evidence that a machine no longer runs a unit that it was instructed to stop.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StopEvidence {
-    /// The machine is online and reports no state for the unit. A machine always reports a state before it starts an
-    /// `OnPartition=stop` unit, so the unit cannot be running there.
-    NoUnitState(MachineId),
-    /// The machine's lease key has been missing for longer than the unit takes to stop.
-    NoLeaseGuard(MachineId),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -185,41 +177,6 @@ fn diff_assignments(
     let mut to_write = pairs.iter().copied().filter_map(&mut change).collect();
     hold_back_dependents(cluster, &mut to_write);
     AssignmentChanges { to_write, ..changes }
-}
-
-/// Whether a machine has stopped an `OnPartition=stop` unit.
-enum StopStatus {
-    Stopped,
-    /// The unit appears to have stopped, but a linearizable read of the store must first confirm the given evidence.
-    StoppedIf(StopEvidence),
-    /// The unit may still be running, for at most the given time. `None` means that no time limit is known, so the
-    /// scheduler must wait.
-    MayRunFor(Option<Duration>),
-}
-
-fn stop_status(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> StopStatus {
-    let assigned = cluster.assignments.get(id).and_then(|units| units.get(unit));
-    let is_reported = cluster.reported_by.get(unit).is_some_and(|machines| machines.contains(id));
-    let Some(assigned) = assigned else {
-        return if is_reported { StopStatus::MayRunFor(None) } else { StopStatus::Stopped };
-    };
-    let is_gone = cluster.machines.get(id).is_some_and(|machine| !machine.agent_stopped) && !is_reported;
-    // Until its assignment says to stop, the machine may start the unit again.
-    let is_revoked = assigned.as_ref().is_some_and(|assigned| assigned.desired == DesiredUnitState::Inactive);
-    if is_gone && is_revoked {
-        return StopStatus::StoppedIf(StopEvidence::NoUnitState(id.clone()));
-    }
-    let limit = assigned.as_ref().and_then(|assigned| {
-        Some(Duration::from_secs(assigned.max_stop_seconds()?) + partition::STOP_GRACE_PERIOD)
-    });
-    match (limit, cluster.lease_missing_for.get(&(id.clone(), unit.clone()))) {
-        (Some(limit), Some(since)) if since >= &limit && is_revoked => {
-            StopStatus::StoppedIf(StopEvidence::NoLeaseGuard(id.clone()))
-        }
-        (Some(limit), Some(since)) => StopStatus::MayRunFor(Some(limit.saturating_sub(*since))),
-        // The machine still holds its lease, or the unit keeps running without a lease.
-        _ => StopStatus::MayRunFor(None),
-    }
 }
 
 /// Returns the assignments that follow from the placements and global units.

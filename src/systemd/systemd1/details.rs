@@ -2,7 +2,7 @@
 
 use super::{DbusServiceManager, unit_names};
 use crate::ids::UnitName;
-use crate::model::records::unit::describe_exit;
+use crate::model::records::unit_event::describe_exit;
 use crate::systemd::bus::{BusObject, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE};
 use crate::systemd::{BusError, Invocation, UnitStatus};
 use crate::util::text::to_hex;

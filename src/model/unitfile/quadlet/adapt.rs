@@ -1,7 +1,7 @@
 //! Rewrites settings before podman's generator reads them. The generator sees the files of one unit only, runs in the
 //! agent's sandbox, and differs between podman's versions.
 
-use std::net::Ipv4Addr;
+use core::net::Ipv4Addr;
 
 use super::bundle::{QuadletFiles, is_relative_volume_source};
 use super::{CONTAINER_SUFFIX, last_value, pod_of, run_option};
