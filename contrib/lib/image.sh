@@ -128,6 +128,8 @@ image_build_podman() {
     rm "$root/etc/systemd/system-generators/podman-system-generator"
     # Tests start a server when they need one. Podman's own services would only prolong the boot.
     rm -f "$root"/etc/systemd/system/*.wants/{docker-registry,haproxy,netavark,nginx,podman,valkey}*
+    # The host's dpkg installs Muster's package, and fails on an override that names a user whom the host lacks.
+    sed -i /valkey/d "$root/var/lib/dpkg/statoverride"
     # aardvark-dns does not start without this file, even an empty one.
     : >"$root/etc/resolv.conf"
     # The host may have the "pids" controller in cgroup version 1, where podman does not find it.
