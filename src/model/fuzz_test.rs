@@ -36,9 +36,9 @@ pub fn unit_file(bytes: &[u8]) {
     attached_file(bytes);
     quadlet_file(&unit, text);
     drop_ins::directory_names(name);
-    if let Some(image) = unitfile::image::TaggedImage::find(text) {
+    if let Some(image) = super::unitfile::image::TaggedImage::find(text) {
         let digest = format!("sha256:{}", "0".repeat(64)).try_into().expect("a digest");
-        unitfile::image::pinned_digest(&image.pin(text, &digest));
+        super::unitfile::image::pinned_digest(&image.pin(text, &digest));
     }
     let _ = super::options::heartbeat::parse_options(&unit, text);
     if let Ok(options) = UnitOptions::parse(&unit, text) {
