@@ -82,8 +82,6 @@ payload_install() {
     # shellcheck disable=SC2016 # expanded by the inner shell
     unshare --mount --propagation private bash -euc '
         mount -t overlay overlay -o "lowerdir=$1,upperdir=$2,workdir=$3/work" "$3/root"
-        # dpkg looks up the owners of overridden files outside its root.
-        for file in passwd group; do mount --bind -o ro "$1/etc/$file" "/etc/$file"; done
         dpkg --root="$3/root" --force-unsafe-io --install "$4"
     ' install "$2" "$3" "$lab_dir/install" "$1" >"$lab_dir/install.log" 2>&1 ||
         { cat "$lab_dir/install.log" >&2; die "cannot install the package"; }

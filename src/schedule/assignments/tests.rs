@@ -157,6 +157,7 @@ fn stopping_a_unit_also_stops_stray_copies() {
         version: None,
         conditions: None,
         moved_to: None,
+        sticky: false,
     };
     let both = [
         ("m1".into(), Some(inactive)),
