@@ -79,7 +79,7 @@ impl<'a> Planner<'a> {
                 unit.stored.map(|it| it.generation),
             )
         });
-        units().find_map(|unit| unit.home).or(placed?.placed_on)
+        units().find_map(|unit| unit.home).or_else(|| placed?.placed_on)
     }
 
     /// Moves `units` to the best of the `candidates` that can run them all. Changes nothing if there is none.
