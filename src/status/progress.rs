@@ -306,7 +306,7 @@ fn awaits_target(view: &ClusterView, unit: &UnitName, depth: usize) -> bool {
     let targets = record.options.machine_of.iter().filter_map(|target| view.units.get_key_value(target));
     targets.filter(|(_, it)| it.desired > DesiredUnitState::Inactive && depth > 0).any(|(target, it)| {
         match view.placements.get(target) {
-            None => !target.is_template() && !(it.options.global && view.states.contains_key(target)),
+            None => !(target.is_template() || it.options.global && view.states.contains_key(target)),
             Some(placement) if placement.machine.is_some() => placement.generation > own.generation,
             Some(placement) => {
                 placement.unit_generation < it.generation || awaits_target(view, target, depth - 1)

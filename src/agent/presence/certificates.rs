@@ -62,7 +62,7 @@ pub async fn renew_until_stopped(client: Client, hostname: String, stop: Cancell
     while stop.run_until_cancelled(renewer.renew_and_wait()).await.is_some() {}
 }
 
-async fn watch_ca_record(client: &Client) -> Result<KeyWatch, ClientError> {
+pub async fn watch_ca_record(client: &Client) -> Result<KeyWatch, ClientError> {
     let mut ca_watch = client.watch(CA_RECORD_KEY, false, None);
     ca_watch.start().await.map(|()| ca_watch)
 }

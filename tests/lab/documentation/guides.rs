@@ -14,7 +14,7 @@ use crate::common::receiver::Receiver;
 use crate::patching::Repository;
 
 /// Time after which a command counts as hung, or a query's result as final.
-const STEP_TIMEOUT: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const SERVICE_GUIDES: [&str; 9] = [

@@ -53,10 +53,11 @@ pub fn attach_files(
                 continue;
             }
         };
-        if !attached.contains_key(&path) {
+        let stored = attached.entry(path.clone()).or_insert_with(|| {
             attached_files::append(&mut text, &path, &content);
-            attached.insert(path, content);
-        } else if attached[&path] != content {
+            content.clone()
+        });
+        if *stored != content {
             return Err(refuse(format!("{path} differs from its copy in the unit file; remove one of them")));
         }
         if text.len() > MAX_TEXT_BYTES {

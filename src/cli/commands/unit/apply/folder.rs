@@ -83,6 +83,13 @@ pub(super) fn read_folder(root: &Path, is_recursive: bool) -> Result<UnitFolder,
     // A file that a unit names is data, even if its name resembles a misspelled unit type.
     failures.retain(|(name, _)| !used.contains(name) || classify_entry(name, false).is_ok());
     combine_failures(failures.into_iter().map(|(_, failure)| failure).collect())?;
+    let is_used_drop_in = |name: &str| {
+        name.ends_with(".conf")
+            && name
+                .rsplit_once('/')
+                .is_some_and(|(parent, _)| parent.ends_with(".d") && used.contains(parent))
+    };
+    folder.skipped.retain(|name| !is_used_drop_in(name));
     folder.skipped.retain(|name| {
         !used.iter().any(|path| Path::new(path).starts_with(name)) || has_units(&root.join(name), &used, root)
     });
