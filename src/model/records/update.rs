@@ -243,7 +243,7 @@ fn with_origin(mut record: UnitRecord, origin: VersionOrigin) -> UnitRecord {
     record
 }
 
-/// What a global unit should run on one machine.
+/// The version and generation of a global unit for one machine.
 pub struct GlobalCopy<'a> {
     pub record: &'a UnitRecord,
     /// Exceeds that of the stored assignment if the copy must restart, because agents act once on each generation.

@@ -22,7 +22,7 @@ pub enum UnitCommand {
     Start,
     Stop,
     Restart,
-    /// What a [`Plan`](super::plan::Plan) makes of `Restart` for a unit whose copies must not all stop at once.
+    /// A restart that does not stop all copies at once. A [`Plan`](super::plan::Plan) derives it from `Restart`.
     RestartInSteps,
     Reload,
     Unload,

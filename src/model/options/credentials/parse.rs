@@ -20,7 +20,7 @@ const MAX_TEXT_BYTES: usize = 2 * MAX_CREDENTIAL_BYTES;
 /// Limit for the credentials, variables, mounts and environment files of a unit together.
 const MAX_USES: usize = MAX_CREDENTIAL_BYTES / PAGE_BYTES;
 
-/// What a path in the unit's folder holds.
+/// The content of a path in the unit's folder.
 pub enum LocalPath {
     Missing,
     File(Vec<u8>),
