@@ -4,6 +4,7 @@ use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 
 use super::*;
+use crate::model::groups::group_members;
 use crate::model::options::resources::{Resource, ResourceAmounts, ResourceOptions};
 use crate::model::options::ties::Ties;
 use crate::schedule::planner::claims::total_claims_per_machine;
@@ -217,14 +218,16 @@ proptest! {
     #[test]
     fn adding_a_machine_and_a_unit_moves_nothing(cluster in some_cluster()) {
         let before = settled(cluster);
-        // Adding a machine and a unit moves no placed unit.
+        let machine_of = |unit: &UnitName| before.placements.get(unit).and_then(|entry| entry.machine.as_ref());
         let mut after = before.clone();
         after.machines.insert(machine("m9"), MachineState { hostname: "m9".into(), ..MachineState::default() });
         after.units.insert(unit("more.service"), launched(UnitOptions::default()));
         for action in plan(&after) {
             if let PlacementAction::Place { unit, .. } = &action {
-                let had = before.placements.get(unit).and_then(|entry| entry.machine.as_ref());
-                prop_assert!(had.is_none(), "{unit} was moved from {had:?}: {action:?}");
+                let had = machine_of(unit);
+                // A group that no machine could run as a whole may unite on the new one.
+                let was_apart = group_members(&before.units, unit).into_iter().any(|it| machine_of(it) != had);
+                prop_assert!(had.is_none() || was_apart, "{unit} was moved from {had:?}: {action:?}");
             }
         }
     }

@@ -28,11 +28,16 @@ impl<'a> Planner<'a> {
         first.is_some() && members.iter().all(|unit| self.units[*unit].placed_on == first)
     }
 
+    fn has_absent_member(&self, members: &[usize]) -> bool {
+        members
+            .iter()
+            .map(|unit| &self.units[*unit])
+            .any(|it| it.placed_on.is_some() && it.machines.is_empty())
+    }
+
     /// Places as many of a group's `members` on one machine as the rules allow.
     pub fn unite(&mut self, members: &[usize]) {
-        let is_absent =
-            |unit: &usize| self.units[*unit].placed_on.is_some() && self.units[*unit].machines.is_empty();
-        if members.iter().any(is_absent) {
+        if self.has_absent_member(members) {
             return;
         }
         let (everywhere, anchor) = (self.machines.schedulable.clone(), self.anchor(members));
@@ -131,16 +136,10 @@ impl<'a> Planner<'a> {
             self.apply_rules(*unit, &machines, PlacementKind::New).allowed
         };
         let machines = units.iter().fold(candidates.clone(), narrow);
-        let claimants = units.iter().map(|unit| &self.units[*unit]);
-        let claimants: Vec<_> =
-            claimants.filter(|it| it.record.options.resources.requires_free_resources()).collect();
+        let needs_room = |unit: &usize| self.units[*unit].record.options.resources.requires_free_resources();
+        let claimants: Vec<usize> = units.iter().copied().filter(needs_room).collect();
         let has_room = |machine: &usize| {
-            Resource::ALL.into_iter().all(|it| {
-                let growth = claimants.iter().map(|unit| {
-                    i128::from(unit.claim().get(it).saturating_sub(unit.existing_claim_on(*machine).get(it)))
-                });
-                self.room.free[*machine].is_none_or(|free| growth.sum::<i128>() <= free.get(it).max(0))
-            })
+            Resource::ALL.into_iter().all(|it| self.resource_shortfall(&claimants, *machine, it) == 0)
         };
         if claimants.len() < 2 { machines } else { machines.iter().filter(has_room).collect() }
     }
@@ -174,18 +173,41 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// Returns the machines on which only CPU and memory keep a group from running.
-    pub fn machines_ignoring_room(&self, members: &[usize]) -> MachineSet {
-        let anchor = self.anchor(members).map(|id| self.machines.machine_set_from_ids([id]));
-        let mut machines = anchor.unwrap_or_else(|| self.machines.all.clone());
-        for unit in members.iter().filter(|unit| self.units[**unit].placed_on.is_none()) {
-            for (rule, excluded) in self.apply_rules(*unit, &machines, PlacementKind::New).excluded {
-                if !matches!(rule, PlacementRule::Room(..)) {
-                    machines.remove_all(&excluded);
-                }
-            }
+    /// Returns the units that have no machine in the group of `unit`.
+    pub fn unplaced_in_group(&self, unit: usize) -> Vec<usize> {
+        self.group_of(unit).into_iter().filter(|it| self.units[*it].placed_on.is_none()).collect()
+    }
+
+    /// Returns the machines on which only CPU and memory can keep the unplaced units in the group of `unit` from running.
+    pub fn machines_ignoring_room(&mut self, unit: usize) -> MachineSet {
+        let (members, waiting) = (self.group_of(unit), self.unplaced_in_group(unit));
+        if self.has_absent_member(&members) {
+            return MachineSet::default();
         }
-        machines
+        let anchor = self.anchor(&members).map(|id| self.machines.machine_set_from_ids([id]));
+        let machines = anchor.as_ref().unwrap_or(&self.machines.all).intersection(&self.machines.schedulable);
+        let machines =
+            waiting.iter().fold(machines, |machines, it| self.allowed_ignoring_room(*it, &machines));
+        let is_shared = |machine: &usize| {
+            let single = MachineSet::from_iter([*machine]);
+            let is_shared = waiting.iter().all(|unit| {
+                let is_allowed = !self.allowed_ignoring_room(*unit, &single).is_empty();
+                self.place_on_machine(*unit, self.machines.ids[*machine]);
+                is_allowed
+            });
+            waiting.iter().for_each(|unit| self.remove_unit(*unit));
+            is_shared
+        };
+        if waiting.len() < 2 { machines } else { machines.iter().filter(is_shared).collect() }
+    }
+
+    fn allowed_ignoring_room(&self, unit: usize, machines: &MachineSet) -> MachineSet {
+        let mut outcome = self.apply_rules(unit, machines, PlacementKind::New);
+        // The CPU and memory rule is checked last, so the machines that it excludes meet all other rules.
+        for (_, full) in outcome.excluded.iter().filter(|(rule, _)| matches!(rule, PlacementRule::Room(..))) {
+            outcome.allowed.insert_all(full);
+        }
+        outcome.allowed
     }
 
     /// Returns the first rule that keeps one of the unplaced `units` off `machine`, once those before it are there.
@@ -209,8 +231,7 @@ impl<'a> Planner<'a> {
 
     /// Explains why the unplaced `members` of a group wait, or a unit that has a home.
     pub fn group_wait_reason(&mut self, members: &[usize]) -> String {
-        let unplaced: Vec<usize> =
-            members.iter().copied().filter(|it| self.units[*it].placed_on.is_none()).collect();
+        let unplaced = self.unplaced_in_group(members[0]);
         let names = abridged_list(members.iter().map(|unit| self.units[*unit].name.as_str()));
         let Some(anchor) = self.anchor(members) else {
             let machines = 0..self.cluster.machines.len();

@@ -9,7 +9,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::machine_set::MachineSet;
-use super::rules::{PlacementKind, PlacementRule};
 use super::state::{PlannedUnit, Planner};
 use crate::ids::UnitName;
 use crate::model::options::resources::{Resource, ResourceAmounts};
@@ -40,6 +39,7 @@ pub struct Preemptor<'a> {
 /// Cache key for a failed search for preemption victims. It holds all inputs that affect the result.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct VictimSearchCacheKey {
+    group: Option<usize>,
     claim: ResourceAmounts,
     priority: i32,
     full_machines: MachineSet,
@@ -73,18 +73,11 @@ impl<'a> Preemptor<'a> {
         if !may_preempt {
             return None;
         }
-        // The CPU and memory rule is checked last, so the machines that it excludes meet all other rules.
-        let mut full = MachineSet::default();
-        let candidates = planner
-            .machines_ignoring_room(&planner.group_of(unit))
-            .intersection(&planner.machines.schedulable);
-        for (rule, machines) in planner.apply_rules(unit, &candidates, PlacementKind::New).excluded {
-            if matches!(rule, PlacementRule::Room(..)) {
-                full.insert_all(&machines);
-            }
-        }
+        let full = planner.machines_ignoring_room(unit);
         full.first()?;
+        let planned = &planner.units[unit];
         let key = VictimSearchCacheKey {
+            group: planned.group,
             claim: options.claim,
             priority: options.priority,
             full_machines: full,
@@ -146,7 +139,7 @@ impl<'a> Preemptor<'a> {
         })
     }
 
-    /// Returns a minimal set of units to preempt on `machine` so that `unit` fits there.
+    /// Returns a minimal set of units to preempt on `machine` so that `unit` fits there with its group.
     ///
     /// Returns `Err(None)` if the preemptible units cannot free enough CPU and memory. Returns `Err(Some(name))` if
     /// they could, but the disruption budget `name` forbids stopping them.
@@ -158,14 +151,16 @@ impl<'a> Preemptor<'a> {
     ) -> Result<Vec<usize>, Option<&'a str>> {
         #[cfg(test)]
         super::rules::RULE_EVALUATIONS.set(super::rules::RULE_EVALUATIONS.get() + 1);
-        let shortfalls = Resource::ALL.map(|resource| planner.resource_shortfall(unit, machine, resource));
+        let waiting = planner.unplaced_in_group(unit);
+        let shortfalls =
+            Resource::ALL.map(|resource| planner.resource_shortfall(&waiting, machine, resource));
         let is_lacking = |victims: &[usize], resource: Resource| {
             let freed = victims.iter().map(|victim| i128::from(planner.units[*victim].claim().get(resource)));
             freed.sum::<i128>() < shortfalls[resource as usize]
         };
         let is_enough = |victims: &[usize]| !Resource::ALL.into_iter().any(|it| is_lacking(victims, it));
         let candidates = self.preemptible_units_on(planner, unit, machine);
-        if !is_enough(&candidates) {
+        if is_enough(&[]) || !is_enough(&candidates) {
             return Err(None);
         }
         let (mut victims, mut blocking_budget) = (Vec::new(), None);
@@ -233,9 +228,9 @@ impl<'a> Preemptor<'a> {
     }
 }
 
-/// Returns the unit's template if the unit is a replica and that template has had an update requested.
+/// Returns the unit's template if the unit is an instance and that template has had an update requested.
 fn replica_template(unit: &PlannedUnit<'_>) -> Option<UnitName> {
-    unit.name.template().filter(|_| unit.record.update.is_some() && unit.record.options.replicas.is_some())
+    unit.record.update.as_ref().and_then(|_| unit.name.template())
 }
 
 fn budget_allowances(cluster: &ClusterState) -> Vec<BudgetAllowance<'_>> {

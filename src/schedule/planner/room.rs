@@ -7,14 +7,15 @@ use crate::schedule::planner::claims;
 use crate::schedule::planner::constraints::UnmetConstraint;
 
 impl Planner<'_> {
-    /// Returns how much of `resource` `machine` lacks to run the unplaced `unit`, or 0 if the unit fits. Any amount
-    /// that the unit already occupies on that machine counts as available to it.
-    pub(super) fn resource_shortfall(&self, unit: usize, machine: usize, resource: Resource) -> i128 {
-        let planned = &self.units[unit];
-        let growth =
-            planned.claim().get(resource).saturating_sub(planned.existing_claim_on(machine).get(resource));
+    /// Returns how much of `resource` `machine` lacks to run the unplaced `units`, or 0 if they fit. Any amount
+    /// that a unit already occupies on that machine counts as available to it.
+    pub(super) fn resource_shortfall(&self, units: &[usize], machine: usize, resource: Resource) -> i128 {
+        let growths = units.iter().map(|unit| &self.units[*unit]).map(|unit| {
+            unit.claim().get(resource).saturating_sub(unit.existing_claim_on(machine).get(resource))
+        });
+        let growth: i128 = growths.map(i128::from).sum();
         let free = self.room.free[machine].filter(|_| growth > 0);
-        free.map_or(0, |free| (i128::from(growth) - free.get(resource)).max(0))
+        free.map_or(0, |free| (growth - free.get(resource)).max(0))
     }
 
     /// Returns the machines that are known to have too little of a resource for an unplaced unit.
@@ -22,7 +23,7 @@ impl Planner<'_> {
         let planned = &self.units[unit];
         let mut lacking = self.room.machines_with_free_below(resource, planned.claim().get(resource));
         for machine in
-            planned.copies.iter().filter(|machine| self.resource_shortfall(unit, *machine, resource) == 0)
+            planned.copies.iter().filter(|machine| self.resource_shortfall(&[unit], *machine, resource) == 0)
         {
             lacking.remove(machine);
         }
