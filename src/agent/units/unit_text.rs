@@ -15,14 +15,14 @@ pub(in crate::agent) async fn fetch_unit_file(
     unit: &UnitName,
     hash: &str,
 ) -> Result<String, String> {
-    let (text, record) =
-        tokio::join!(read_value(client, model::unit_file_key(hash)), read_unit_record(client, unit));
-    let (text, record) = (text?, record?);
+    let key = model::unit_file_key(hash);
+    let (text, record) = tokio::join!(read_value(client, &key), read_unit_record(client, unit));
+    let (text, record) = (text?.ok_or_else(|| missing(&key))?, record?);
     if !record.file_hashes_in_use().any(|allowed| allowed == hash) {
         return Err(format!("the unit file has changed: its hash is now {}, not {hash}", record.hash));
     }
     if unitfile::hash(&text) != hash {
-        return Err(format!("the unit file at {} does not match its hash", model::unit_file_key(hash)));
+        return Err(format!("the unit file at {key} does not match its hash"));
     }
     Ok(text)
 }
@@ -33,10 +33,11 @@ async fn read_unit_record(client: &Client, unit: &UnitName) -> Result<UnitRecord
         serde_json::from_str::<UnitRecord>(&text)
             .map_err(|error| format!("cannot parse the unit record: {error}"))
     };
-    let own_record = read_value(client, model::unit_record_key(unit)).await;
-    let Some(template) = unit.template().filter(|_| own_record.is_err()) else {
-        return parse_record(own_record?);
-    };
+    let key = model::unit_record_key(unit);
+    if let Some(text) = read_value(client, &key).await? {
+        return parse_record(text);
+    }
+    let template = unit.template().ok_or_else(|| missing(&key))?;
     let has_replica = |record: &UnitRecord| {
         let is_sidecar = replicas::sidecar_target(&template, record).is_some();
         let count = if is_sidecar {
@@ -48,13 +49,15 @@ async fn read_unit_record(client: &Client, unit: &UnitName) -> Result<UnitRecord
         let count = if record.update.is_some() { count.saturating_mul(2) } else { count };
         replicas::instance_names(&template, count).any(|name| name == *unit)
     };
-    match read_value(client, model::unit_record_key(&template)).await.and_then(parse_record) {
-        Ok(record) if has_replica(&record) => Ok(record),
-        _ => parse_record(own_record?),
-    }
+    let text = read_value(client, &model::unit_record_key(&template)).await?;
+    text.map(parse_record).transpose()?.filter(has_replica).ok_or_else(|| missing(&key))
 }
 
-async fn read_value(client: &Client, key: String) -> Result<String, String> {
-    let file = client.read_value(&key).await.map_err(|error| format!("cannot read {key}: {error}"))?;
-    file.map(|file| file.value).ok_or_else(|| format!("{key} is not in the store"))
+async fn read_value(client: &Client, key: &str) -> Result<Option<String>, String> {
+    let file = client.read_value(key).await.map_err(|error| format!("cannot read {key}: {error}"))?;
+    Ok(file.map(|file| file.value))
+}
+
+fn missing(key: &str) -> String {
+    format!("{key} is not in the store")
 }
