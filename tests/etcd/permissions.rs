@@ -210,7 +210,7 @@ impl Round {
         Self { tasks, ..round }
     }
 
-    /// Writes a unit, a leftover scheduler lease for m1, a rebalance request, budgets and runs.
+    /// Writes a unit, a leftover scheduler lease for m1, requests to rebalance and to move, budgets and runs.
     async fn create_work(&self, root: &Client) {
         let put = |value: String| PutOptions { value: Some(value), ..Default::default() };
         let text = format!("[Service]\nExecStart=/bin/sleep {}\n", self.unit);
@@ -240,6 +240,8 @@ impl Round {
             .await
             .expect("a lease");
         root.put(REBALANCE_REQUEST_KEY, &put("{}".into())).await.expect("a request");
+        let request = put(r#"{"machine":"m9"}"#.into());
+        root.put(&model::homes::move_key(&self.unit), &request).await.expect("a move");
         let expected = r#"{"every_seconds":600,"grace_seconds":0,"min":1,"since":"2026-01-31T12:00:00Z"}"#;
         root.put("/muster/expected/web", &put(expected.into())).await.expect("an expectation");
         // A stale reboot slot, which the scheduler releases.
@@ -272,6 +274,7 @@ impl Round {
             && exists(RUN.abandoned_execution_key(&id("m9"))).await
             && exists(BLOCKED_RUN.blocked_reason_key()).await
             && !exists(REBALANCE_REQUEST_KEY.into()).await
+            && !exists(model::homes::move_key(&self.unit)).await
     }
 
     /// Aborts the daemons and deletes the round's records.

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::UnitName;
 use crate::model::unitfile::UnitFileEntry;
+use crate::model::unitfile::quadlet::service_name;
 use crate::model::unitfile::reserved_units::reserved_name_reason;
 use crate::model::unitfile::specifiers::{HostSpecifiers, expand};
 
@@ -84,14 +85,7 @@ impl Ties {
 /// Translates the name of a Quadlet file to that of its service.
 fn dependency_name(unit: &UnitName, word: &str) -> Option<UnitName> {
     let word = expand(word, unit, &HostSpecifiers::new()).ok()?;
-    let name = match word.rsplit_once('.')? {
-        (stem, "container") => format!("{stem}.service"),
-        (stem, "pod") => match stem.split_once('@') {
-            Some((prefix, instance)) => format!("{prefix}-pod@{instance}.service"),
-            None => format!("{stem}-pod.service"),
-        },
-        _ => word,
-    };
+    let name = service_name(&word).unwrap_or(word);
     name.parse().ok().filter(|name| name != unit && reserved_name_reason(name).is_none())
 }
 

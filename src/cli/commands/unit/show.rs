@@ -214,10 +214,9 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
         Some(record) => {
             add_line("Desired:", format!("{} (request {})", record.desired, record.generation));
             add_line("Hash:", record.hash.chars().take(7).collect());
-            let partition =
-                (record.on_partition == PartitionPolicy::Stop).then(|| "OnPartition=stop".to_string());
-            for (line, option) in record.options.to_unit_file_lines().into_iter().chain(partition).enumerate()
-            {
+            let mut options = record.options.to_unit_file_lines();
+            options.extend((record.on_partition == PartitionPolicy::Stop).then(|| "OnPartition=stop".into()));
+            for (line, option) in options.into_iter().enumerate() {
                 add_line(if line == 0 { "Options:" } else { "" }, option);
             }
             describe_group(&view.units, unit).into_iter().for_each(|names| add_line("Group:", names));
