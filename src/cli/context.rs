@@ -81,7 +81,7 @@ pub struct GlobalArgs {
 
 /// Values of `--output`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum OutputFlag {
+pub(super) enum OutputFlag {
     #[default]
     Simple,
     #[value(alias = "wide")]

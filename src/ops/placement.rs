@@ -36,8 +36,14 @@ impl UnitMove {
         require_current_agents(client, unit, "`muster unit move`").await?;
         let cluster = load_cluster(client).await?;
         let record = cluster.units.get(unit).ok_or_else(|| OpsError::UnknownUnit(unit.clone()))?;
-        let refusal = match replicas::instance_names(unit, 1).next() {
-            Some(first) if unit.is_template() => Some(format!("name one replica, such as {first}")),
+        let is_instance = |it: &&UnitName| it.template().as_ref() == Some(unit);
+        let is_placed = |it: &&UnitName| cluster.units.get(*it).is_some_and(|it| !it.options.global);
+        let leader =
+            record.options.machine_of.iter().find(is_placed).filter(|_| record.options.group.is_none());
+        let refusal = match (cluster.units.keys().find(is_instance), leader) {
+            (Some(first), _) => Some(format!("name one instance, such as {first}")),
+            _ if unit.is_template() => Some("this template has no instance to move".into()),
+            (_, Some(leader)) => Some(format!("it follows {leader} (MachineOf=); move that unit")),
             _ if record.options.global => Some("a global unit runs on every eligible machine".into()),
             _ if record.desired == DesiredUnitState::Inactive => {
                 Some("run `muster unit load` on it first".into())
@@ -129,8 +135,10 @@ pub async fn drain_warnings(
 ) -> Result<Vec<String>, OpsError> {
     let moving: Vec<&UnitName> = units_on(cluster, id).collect();
     let mut warnings = data_warnings(client, &cluster.units, moving).await?;
-    let stays =
-        |unit| format!("{unit} stays with its data; run `muster unit move {unit} --to MACHINE` to move it");
+    let stays = |unit: &UnitName| {
+        let data = if cluster.units[unit].options.is_sticky() { "its data" } else { "its group's data" };
+        format!("{unit} stays with {data}; run `muster unit move {unit} --to MACHINE` to move it")
+    };
     warnings.extend(sticky_units_on(cluster, id).into_iter().map(stays));
     Ok(warnings)
 }

@@ -4,19 +4,20 @@ use std::borrow::Cow;
 
 use super::cluster::ClusterState;
 use super::placement::placement_record;
-use super::plan::{PlacementAction, plan};
+use super::plan::{PlacementAction, new_placements, plan};
 
 /// Maximum number of scheduling rounds that a forecast simulates.
 const MAX_ROUNDS: usize = 64;
 
-/// Predicts the scheduler's actions by running [`plan`]. If the plan preempts units, also simulates the following
-/// rounds, because the preempting units are placed only then.
+/// Predicts the scheduler's actions by running [`plan`]. Also simulates the following rounds if they place units:
+/// those that have preempted others, and those that follow a moved unit.
 pub fn forecast(cluster: &ClusterState) -> Vec<PlacementAction> {
     let (mut cluster, mut all) = (Cow::Borrowed(cluster), Vec::new());
     for _ in 0..MAX_ROUNDS {
         let actions = plan(&cluster);
         all.extend(actions.iter().cloned());
-        if !actions.iter().any(PlacementAction::is_preemption) {
+        if !actions.iter().any(PlacementAction::is_preemption) && !leaves_follower_behind(&cluster, &actions)
+        {
             break;
         }
         let cluster = cluster.to_mut();
@@ -28,4 +29,13 @@ pub fn forecast(cluster: &ClusterState) -> Vec<PlacementAction> {
         }
     }
     all
+}
+
+fn leaves_follower_behind(cluster: &ClusterState, actions: &[PlacementAction]) -> bool {
+    let moved = new_placements(actions);
+    cluster.units_to_schedule().any(|(unit, record)| {
+        record.options.machine_of.iter().any(|target| moved.contains_key(target))
+            && !moved.contains_key(unit)
+            && cluster.placements.get(unit).is_some_and(|it| it.machine.is_some())
+    })
 }

@@ -172,6 +172,35 @@ fn a_sticky_unit_is_not_preempted() {
 }
 
 #[test]
+fn a_group_preempts_only_if_all_its_units_can_run_afterwards() {
+    let web = format!("{WEB}; [X-Muster]; Memory=1G; Priority=1; Preempt=yes");
+    for (db, victims) in [("Memory=1G", 2), ("Memory=2G", 0), ("Memory=1G; [X-Fleet]; Conflicts=web*", 0)] {
+        let mut cluster = cluster(&["m1"]);
+        cluster.budgets = Some(BTreeMap::new());
+        state(&mut cluster, "m1").allocatable =
+            Some(ResourceAmounts { cpu_millis: 0, memory_bytes: 2 << 30 });
+        start(&mut cluster, "low1.service", "[X-Muster]; Memory=1G");
+        start(&mut cluster, "low2.service", "[X-Muster]; Memory=1G");
+        settle(&mut cluster);
+        start(&mut cluster, "db.service", &format!("[X-Muster]; {db}"));
+        start(&mut cluster, "web.service", &web);
+        assert_eq!(plan(&cluster).iter().filter(|it| it.is_preemption()).count(), victims, "{db}");
+        assert_eq!(settle(&mut cluster).contains(&"web m1".into()), victims > 0, "{db}");
+    }
+}
+
+#[test]
+fn the_forecast_of_a_move_includes_followers() {
+    let mut cluster = cluster(&["m1", "m2"]);
+    start(&mut cluster, "db.service", "");
+    start(&mut cluster, "log.service", "[X-Fleet]; MachineOf=db.service");
+    assert_eq!(settle(&mut cluster), ["db m1", "log m1"]);
+    cluster.moves.insert(unit("db.service"), machine("m2"));
+    let actions = crate::schedule::forecast(&cluster);
+    assert_eq!(planned_placements(&actions), [("db.service", "m2"), ("log.service", "m2")]);
+}
+
+#[test]
 fn replicas_spread_over_busier_machines_and_keep_their_sidecars() {
     let mut cluster = cluster(&["m1", "m2", "m3"]);
     for number in 0..8 {

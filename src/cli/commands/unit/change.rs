@@ -152,7 +152,7 @@ impl Changes {
             .map_err(abort)?;
         failures.extend(plan.refusals.drain(..).map(|(unit, error)| (unit.to_string(), error.into())));
         print_warnings(client, &plan).await.map_err(abort)?;
-        if *dry_run != DryRunArgs::default() {
+        if dry_run.needs_plan() {
             combine_failures(label_failures_by_unit(std::mem::take(&mut failures)))?;
             let view = ClusterView::load(client).await?;
             let notes = plan.condition_notes(client).await?;

@@ -1,6 +1,7 @@
 //! `--dry-run` and `--if-plan`.
 
 use crate::cli::Failure;
+use crate::cli::context::OutputFlag;
 use crate::client::Client;
 use crate::ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
 use crate::schedule::{ClusterState, PlacementAction};
@@ -18,9 +19,16 @@ pub(in crate::cli) struct DryRunArgs {
     /// Proceed only if the plan still has this number, as printed by --dry-run
     #[arg(long, value_name = "NUMBER")]
     pub if_plan: Option<String>,
+
+    #[arg(from_global)]
+    output: OutputFlag,
 }
 
 impl DryRunArgs {
+    pub fn needs_plan(&self) -> bool {
+        self.dry_run || self.if_plan.is_some()
+    }
+
     /// Computes the placements that `change` would cause. With `--dry-run`, prints them; with `--if-plan`, compares them
     /// with the expected plan. Returns whether the caller should make the change.
     ///
@@ -58,7 +66,7 @@ impl DryRunArgs {
         client: &Client,
         preview: impl FnOnce(&ClusterState) -> PlanPreview,
     ) -> Result<bool, Failure> {
-        if !self.dry_run && self.if_plan.is_none() {
+        if !self.needs_plan() {
             return Ok(true);
         }
         let preview = preview(&load_cluster(client).await?);
@@ -66,14 +74,20 @@ impl DryRunArgs {
         if !self.dry_run {
             return self.require_plan(&plan_id).map(|()| true);
         }
-        if preview.lines.is_empty() {
+        let has_changes = !preview.lines.is_empty();
+        if self.output == OutputFlag::Json {
+            let document =
+                serde_json::json!({"plan": plan_id, "changes": has_changes, "lines": preview.lines});
+            jsonln!(serde_json::to_string_pretty(&document)?);
+        } else if has_changes {
+            outln!("{}", preview.lines.join("\n"));
+            outln!("plan {plan_id}: use --if-plan {plan_id} to apply exactly these changes");
+        } else {
             outln!("nothing would change");
+        }
+        if !has_changes {
             return Ok(false);
         }
-        for line in &preview.lines {
-            outln!("{line}");
-        }
-        outln!("plan {plan_id}: use --if-plan {plan_id} to apply exactly these changes");
         Err(Failure::with_code(if preview.has_unplaceable_unit { 1 } else { CHANGES_FOUND_EXIT_STATUS }, ""))
     }
 }

@@ -46,7 +46,7 @@ pub(super) async fn move_unit(client: &Client, args: &MoveArgs) -> Result<(), Fa
     let (unit, machines) = (unit_name(&args.unit)?, MachineLookup::load(client, []).await?);
     let target = machines.find(&args.to)?;
     let (name, change) = (machines.display_name(&target), UnitMove::new(client, &unit, &target).await?);
-    if change.units.is_empty() {
+    if change.units.is_empty() && !args.caution.needs_plan() {
         outln!("{unit}: already on {name}");
         return Ok(());
     }
