@@ -56,6 +56,8 @@ pub struct RaftNode {
     pub housekeeping_timer: HousekeepingTimer,
     /// The latest term in which this node began a leadership transfer; 0 if none.
     pub(super) leader_transfer_term: AtomicU64,
+    /// The term whose leader has just been seen to crash; 0 if none.
+    pub(super) crashed_leader_term: AtomicU64,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -144,6 +146,7 @@ impl RaftNode {
             tasks,
             housekeeping_timer: timer,
             leader_transfer_term: AtomicU64::new(0),
+            crashed_leader_term: AtomicU64::new(0),
         }))
     }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use super::leader::ticker::Ticker;
-use super::leader::{election, ping};
+use super::leader::{crash, election, ping};
 use super::membership::{reconcile, record_bootstrap, rejection_monitor};
 use super::node::RaftNode;
 use super::settings::RaftSettings;
@@ -34,6 +34,7 @@ impl RaftNode {
             "the heartbeat timer",
             election::run_heartbeat_timer(node.clone(), settings.heartbeat_interval, heartbeat_ticker),
         );
+        node.spawn_supervised("leader crash detection", crash::run(node.clone()));
         node.spawn_supervised("the member ping task", ping::run(node.clone()));
         node.spawn_supervised("membership reconciliation", reconcile::run(node.clone()));
         node.spawn_supervised("removal detection", rejection_monitor::run(node.clone()));

@@ -1,5 +1,5 @@
 //! One network namespace per node, connected by a router namespace in which the clients run. Traffic between nodes can
-//! be dropped, delayed or throttled, in one or both directions, without any socket error.
+//! be dropped, delayed or throttled, in one or both directions, without any socket error. Connections can be reset.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -108,13 +108,24 @@ impl Network {
 
     /// Replaces all packet loss rules with `losses`.
     pub fn drop_packets(&self, losses: &[Loss]) {
-        let mut rules = String::from("table ip torture\ndelete table ip torture\ntable ip torture {\n");
+        self.replace_rules("losses", losses, "drop");
+    }
+
+    /// Replaces all rules that answer packets to `port` with a reset, as a firewall or a failing proxy does. That
+    /// ends or refuses a connection that the sender has opened.
+    pub fn reset_connections(&self, resets: &[Loss], port: u16) {
+        self.replace_rules("resets", resets, &format!("tcp dport {port} reject with tcp reset"));
+    }
+
+    fn replace_rules(&self, table: &str, losses: &[Loss], action: &str) {
+        let mut rules = format!("table ip {table}\ndelete table ip {table}\ntable ip {table} {{\n");
         rules += "chain pass {\ntype filter hook forward priority 0;\niifname \"delay\" accept\n";
         for Loss { from, to, percent } in losses {
             let (from, to) = (self.address(*from), self.address(*to));
             let probability =
                 if *percent >= 100 { String::new() } else { format!("numgen random mod 100 < {percent} ") };
-            writeln!(rules, "ip saddr {from} ip daddr {to} {probability}drop").expect("write to a String");
+            writeln!(rules, "ip saddr {from} ip daddr {to} {probability}{action}")
+                .expect("write to a String");
         }
         rules += "}\n}\n";
         let mut nft = Command::new("nsenter")

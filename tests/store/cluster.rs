@@ -107,6 +107,28 @@ fn stopped_or_killed_leader_is_replaced_without_data_loss() {
 }
 
 #[test]
+fn a_killed_leader_is_replaced_without_waiting_for_the_election_timeout() {
+    let mut cluster = Cluster::start(3, &[]);
+    // With this timeout, only the detection of the crash can start an election before the test gives up.
+    for node in &mut cluster.nodes {
+        node.terminate();
+        node.add_arguments(&["--election-timeout", "50000"]);
+        node.start();
+    }
+    let leader = cluster.leader();
+    let followers = [1, 2].map(|offset| (leader + offset) % 3);
+    for follower in followers {
+        assert!(cluster.nodes[follower].request("PUT", "/v2/keys/k", Some("value=1")).status < 300);
+    }
+    cluster.nodes[leader].kill();
+    let (follower, old) = (&cluster.nodes[followers[0]], cluster.nodes[leader].name());
+    wait_for("another leader", Duration::from_secs(40), || {
+        follower.leader_name().is_some_and(|it| it != old)
+    });
+    assert_eq!(follower.request("PUT", "/v2/keys/k", Some("value=2")).status, 200);
+}
+
+#[test]
 fn lagging_node_catches_up_by_snapshot() {
     let mut cluster = Cluster::start(3, &["--snapshot-count", "100"]);
     let offline = (cluster.leader() + 1) % 3;

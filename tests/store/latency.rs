@@ -162,6 +162,29 @@ mod privileged {
     }
 
     #[test]
+    fn a_leader_whose_port_refuses_its_followers_is_not_deposed() {
+        let Some(network) = Network::enter_new(3) else { return };
+        let cluster = Cluster::start_on(&network, &["--election-timeout", "3000"]);
+        let place = cluster.leader();
+        let (leader, followers) = (&cluster.nodes[place], [(place + 1) % 3, (place + 2) % 3]);
+        let term =
+            || leader.request("PUT", "/v2/keys/k", Some("value=1")).header("x-raft-term").map(String::from);
+        let before = term();
+        let port = leader.peer_url().rsplit(':').next().unwrap().parse().unwrap();
+        network.reset_connections(&followers.map(|from| Loss { from, to: place, percent: 100 }), port);
+        let followers = followers.map(|it| &cluster.nodes[it]);
+        for follower in followers {
+            wait_for("a refusal", TIMEOUT, || follower.log().contains("member became unreachable"));
+        }
+        network.reset_connections(&[], port);
+        for follower in followers {
+            write_and_read(follower, leader, follower.name());
+            assert!(!follower.log().contains("the leader's process has ended"), "{}", follower.log());
+        }
+        assert!(before.is_some() && term() == before, "{}", leader.log());
+    }
+
+    #[test]
     fn round_trip_above_election_timeout_is_reported() {
         let Some(mut network) = Network::enter_new(2) else { return };
         network.delay(&[1], Duration::from_millis(150));

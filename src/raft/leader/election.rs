@@ -9,6 +9,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 
+use super::crash::has_leader_crashed;
 use super::ticker::Ticker;
 use crate::raft::node::RaftNode;
 use crate::raft::types::TypeConfig;
@@ -89,16 +90,17 @@ pub async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration, mut ti
     }
 }
 
-/// Handles a vote or Pre-Vote request. A follower that has recently heard from its leader refuses, unless the election
-/// is part of a leadership transfer.
+/// Handles a vote or Pre-Vote request. A follower that has recently heard from its leader refuses, unless that leader
+/// has crashed or the election is part of a leadership transfer.
 pub async fn handle_vote_request(
     node: &RaftNode,
     kind: VoteRequestKind,
     request: VoteRequest<TypeConfig>,
 ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
     let vote = node.vote();
-    let has_live_leader =
-        vote.committed && node.statistics().leader_contact_age() < node.timeouts().leader_lease_duration();
+    let has_live_leader = vote.committed
+        && node.statistics().leader_contact_age() < node.timeouts().leader_lease_duration()
+        && !has_leader_crashed(node, &vote);
     if has_live_leader && !request.leadership_transfer {
         return Ok(VoteResponse::new(vote, None, false));
     }
@@ -110,7 +112,7 @@ pub async fn handle_vote_request(
 }
 
 /// Starts a Pre-Vote. Openraft ignores the call on a leader and on a learner.
-async fn campaign(node: &RaftNode) -> Result<(), Fatal<TypeConfig>> {
+pub(super) async fn campaign(node: &RaftNode) -> Result<(), Fatal<TypeConfig>> {
     end_openraft_lease(node).await?;
     node.raft().trigger().elect(true).await
 }

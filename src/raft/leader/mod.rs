@@ -3,8 +3,9 @@
 //! Openraft's timers are disabled, because its timeouts are fixed at startup and depend on each other. For example, it
 //! drops a heartbeat reply that takes longer than one heartbeat interval. Instead, [`election`] runs the timers, with
 //! [`timeouts`] that grow with the round-trip time that [`ping`] measures. Safety never depends on a timeout: a quorum
-//! confirms every read ([`read_index`]).
+//! confirms every read ([`read_index`]). So [`crash`] can cut the wait short.
 
+pub mod crash;
 pub mod election;
 mod leadership;
 pub mod ping;

@@ -5,6 +5,9 @@ use std::time::Duration;
 /// Number of failed elections after which the random part of the election timeout stops doubling.
 const MAX_BACKOFF_DOUBLINGS: u32 = 5;
 
+/// Number of times that a follower campaigns early after its leader has crashed.
+const CAMPAIGNS_AFTER_CRASH: u32 = 3;
+
 /// Computes the timeouts between members from the configured election timeout and the measured round-trip time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTimeouts {
@@ -38,6 +41,24 @@ impl RaftTimeouts {
         self.election_timeout * 2 / 5
             + self.round_trip * 3
             + range.min(self.add_latency_allowance(self.election_timeout * 2)).mul_f64(jitter)
+    }
+
+    /// Returns when a follower campaigns, counted from the moment that it notices the leader's crash. The `survivors` take
+    /// turns by `rank`, so that they do not split the vote. Turns double in length, in case disks are slow.
+    pub fn campaign_delays_after_crash(
+        self,
+        rank: usize,
+        survivors: usize,
+    ) -> impl Iterator<Item = Duration> {
+        let [rank, survivors] = [rank, survivors].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+        let turn = self.election_timeout / 50 + self.round_trip * 3;
+        // The first follower waits a little, so that the others notice the crash too.
+        let start = self.election_timeout / 200;
+        let delays = (0..CAMPAIGNS_AFTER_CRASH).map(move |round| {
+            let length = 1 << round;
+            start + turn * survivors * (length - 1) + turn * rank * length
+        });
+        delays.filter(move |delay| *delay < self.leader_loss_timeout(0.0))
     }
 
     /// Returns how long the leader may go without an acknowledgement from a quorum before it pauses the clock that
@@ -87,6 +108,18 @@ mod tests {
         for timeouts in [0, 1, 120, 400, 2000].map(with_round_trip) {
             assert!(timeouts.leader_lease_duration() < timeouts.leader_loss_timeout(0.0), "{timeouts:?}");
         }
+    }
+
+    #[test]
+    fn after_a_crash_followers_take_turns_until_the_election_timeout() {
+        let delays = |round_trip_ms, rank| -> Vec<u128> {
+            with_round_trip(round_trip_ms)
+                .campaign_delays_after_crash(rank, 2)
+                .map(|it| it.as_millis())
+                .collect()
+        };
+        assert_eq!([delays(0, 0), delays(0, 1)], [[5, 45, 125], [25, 85, 205]]);
+        assert_eq!([delays(400, 0), delays(400, 1)], [[5], [1225]]);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::bytes::Bytes;
 use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::dial::{CONNECT_TIMEOUT, Dialer, PeerAddress};
@@ -84,7 +85,7 @@ struct PeerConnectionState {
 #[derive(Debug, Default)]
 struct PendingRequests {
     last_request_number: u64,
-    closed: bool,
+    closed: CancellationToken,
     requests: HashMap<u64, oneshot::Sender<PeerResponse>>,
 }
 
@@ -313,7 +314,7 @@ async fn write_frames(
 /// Fails all pending requests by dropping their senders.
 fn fail_pending_requests(pending: &Mutex<PendingRequests>) {
     let mut pending = pending.lock().expect("open requests lock poisoned");
-    pending.closed = true;
+    pending.closed.cancel();
     pending.requests.clear();
 }
 
@@ -388,7 +389,12 @@ impl PeerConnection {
     }
 
     fn is_closed(&self) -> bool {
-        self.0.pending.lock().expect("open requests lock poisoned").closed
+        self.0.pending.lock().expect("open requests lock poisoned").closed.is_cancelled()
+    }
+
+    pub async fn wait_until_closed(&self) {
+        let closed = self.0.pending.lock().expect("open requests lock poisoned").closed.clone();
+        closed.cancelled().await;
     }
 
     /// Sends extra pings while a request awaits its reply, so that TCP detects a lost packet sooner. `last_sent` is the
@@ -422,12 +428,12 @@ impl PeerConnection {
         let (sender, receiver) = oneshot::channel();
         let number = {
             let mut pending = self.0.pending.lock().expect("open requests lock poisoned");
-            if pending.closed {
+            if pending.closed.is_cancelled() {
                 return Err(io::Error::new(io::ErrorKind::NotConnected, "the connection is closed"));
             }
             if pending.requests.len() >= MAX_UNANSWERED_REQUESTS {
                 // Close the connection, so that the next request opens a new one.
-                pending.closed = true;
+                pending.closed.cancel();
                 pending.requests.clear();
                 return Err(io::Error::other(format!(
                     "connection closed after {MAX_UNANSWERED_REQUESTS} requests without a response"

@@ -77,6 +77,11 @@ impl PeerServerState {
         Ok(PeerPermit { counts: self.counts.clone(), holder: PermitOwner::Anonymous(from) })
     }
 
+    /// Returns whether `member` has a connection to this node.
+    pub fn is_connected(&self, member: u64) -> bool {
+        self.counts.lock().expect("peer connection counts lock poisoned").members.contains_key(&member)
+    }
+
     /// Decides whether to log a refused connection, with a rate limit for each address and reason. Returns `None` to
     /// suppress the message. Otherwise returns how many messages were suppressed before it.
     pub fn should_log_refusal(&self, from: IpAddr, reason: &dyn std::fmt::Display) -> Option<u64> {

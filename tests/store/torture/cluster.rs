@@ -23,6 +23,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of the driver's own requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
+pub const PEER_PORT: u16 = 2380;
+
 /// Exit status of a node that was removed from its cluster.
 const EXIT_REMOVED: i32 = 3;
 
@@ -95,7 +97,7 @@ impl Cluster {
     }
 
     pub fn peer_url(&self, node: usize) -> String {
-        format!("http://{}:2380", self.network.address(node))
+        format!("http://{}:{PEER_PORT}", self.network.address(node))
     }
 
     pub fn data_dir(&self, node: usize) -> PathBuf {
@@ -274,6 +276,7 @@ impl Cluster {
     /// A node exited unexpectedly.
     pub fn heal(&mut self) -> Result<(), String> {
         self.network.drop_packets(&[]);
+        self.network.reset_connections(&[], PEER_PORT);
         for node in 0..self.count() {
             self.network.limit_bandwidth(node, None);
             if self.nodes[node].paused {

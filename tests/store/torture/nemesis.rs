@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, PEER_PORT};
 use super::data_faults;
 use super::seeded_rng::SeededRng;
 use crate::common::network::Loss;
@@ -34,6 +34,10 @@ pub enum Fault {
     OneWayLeader,
     /// Partitions the network so that each node reaches a different majority.
     Ring,
+    /// The leader's peer port refuses one node or all, while the leader's own connections work.
+    RefuseLeader,
+    /// Connections between all nodes are reset at random, as by a failing proxy.
+    Resets,
     /// Packets are lost.
     Lossy,
     /// Limits one node's bandwidth.
@@ -56,7 +60,7 @@ pub enum Fault {
     TwoEmpty,
 }
 
-const ALL_FAULTS: [Fault; 21] = [
+const ALL_FAULTS: [Fault; 23] = [
     Fault::Kill,
     Fault::KillLeader,
     Fault::KillAll,
@@ -68,6 +72,8 @@ const ALL_FAULTS: [Fault; 21] = [
     Fault::OneWay,
     Fault::OneWayLeader,
     Fault::Ring,
+    Fault::RefuseLeader,
+    Fault::Resets,
     Fault::Lossy,
     Fault::Slow,
     Fault::Distant,
@@ -151,6 +157,7 @@ impl Nemesis {
             | Fault::EndLeader
             | Fault::PauseLeader
             | Fault::CutOffLeader
+            | Fault::RefuseLeader
             | Fault::OneWayLeader => leader(),
             _ => any,
         };
@@ -168,12 +175,15 @@ impl Nemesis {
                 self.add_losses(cluster, one_way_partition(cluster, node, from));
             }
             Fault::Ring => self.add_losses(cluster, ring_partition(cluster.count(), node)),
+            Fault::RefuseLeader => {
+                let mut refused = one_way_partition(cluster, node, false);
+                refused.truncate(1 + self.rng.below(refused.len()));
+                cluster.network.reset_connections(&refused, PEER_PORT);
+            }
+            Fault::Resets => cluster.network.reset_connections(&self.random_losses(cluster), PEER_PORT),
             Fault::Lossy => {
-                let percent = 5 + u32::try_from(self.rng.below(30)).expect("a small number");
-                let losses: Vec<Loss> =
-                    (0..cluster.count()).flat_map(|node| one_way_partition(cluster, node, true)).collect();
-                let thin = |loss: Loss| Loss { percent, ..loss };
-                self.add_losses(cluster, losses.into_iter().map(thin).collect());
+                let losses = self.random_losses(cluster);
+                self.add_losses(cluster, losses);
             }
             Fault::Slow => cluster.network.limit_bandwidth(node, Some(200)),
             Fault::Distant => {
@@ -193,6 +203,13 @@ impl Nemesis {
             Fault::TwoEmpty => data_faults::wipe_two(cluster, node),
         }
         format!("{fault:?} n{node}")
+    }
+
+    /// Returns rules for 5 to 35 % of the packets between any two nodes.
+    fn random_losses(&mut self, cluster: &Cluster) -> Vec<Loss> {
+        let percent = 5 + u32::try_from(self.rng.below(30)).expect("a small number");
+        let losses = (0..cluster.count()).flat_map(|node| one_way_partition(cluster, node, true));
+        losses.map(|loss| Loss { percent, ..loss }).collect()
     }
 
     /// Adds packet loss rules to the active ones.
