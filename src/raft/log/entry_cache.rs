@@ -8,8 +8,9 @@ use openraft::entry::RaftPayload;
 
 use crate::raft::types::RaftEntry;
 
-/// Size limit of the in-memory cache from which recent entries are replicated.
-const MAX_CACHE_BYTES: usize = 32 << 20;
+/// Size limit of the in-memory cache from which recent entries are replicated. It covers the entries in flight
+/// to a member; one that lags further is served from the log's files.
+const MAX_CACHE_BYTES: usize = 8 << 20;
 
 /// Maximum number of log entries in the in-memory cache. Without this limit, small entries would accumulate up to the
 /// byte limit when snapshots are rare.

@@ -256,9 +256,7 @@ impl JournalRecorder {
 
     /// Takes all queued work for the writer thread. Blocks until the work is due or `timeout` has passed. Returns
     /// `None` if the node stopped before loading its keyspace.
-    ///
-    /// `buffer` must be empty. It is reused as the new queue, which saves allocations in Raft's task.
-    pub fn take(&self, timeout: Option<Duration>, buffer: Vec<QueuedEntry>) -> Option<WriterInput> {
+    pub fn take(&self, timeout: Option<Duration>) -> Option<WriterInput> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut queue = self.queue();
         while !queue.input.is_closed {
@@ -281,7 +279,7 @@ impl JournalRecorder {
             .map_or((baseline.last_change, baseline.time), |it| (it.index, it.time));
         let baseline = KeyspaceBaseline { index, last_change: last.0, time: last.1 };
         (queue.bytes, queue.due) = (0, None);
-        let next = WriterInput { baseline, entries: buffer, index, request, is_closed, ..Default::default() };
+        let next = WriterInput { baseline, index, request, is_closed, ..Default::default() };
         let input = std::mem::replace(&mut queue.input, next);
         queue.is_loaded.then_some(input)
     }

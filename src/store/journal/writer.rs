@@ -1,6 +1,5 @@
 //! The thread that writes the journal, and that replaces it if it is damaged.
 
-use std::hint::black_box;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -23,9 +22,6 @@ use crate::raft::lower_thread_priority;
 /// Nice value of the journal's writer thread, so that client requests get the CPU first. With a much higher value,
 /// other processes could starve the writer, and the journal would lose changes.
 const WRITER_NICENESS: i32 = 3;
-
-/// Number of queued entries that are loaded into the CPU cache together.
-const ENTRIES_PER_PREFETCH: usize = 64;
 
 /// Delay before the journal is tried again after a temporary error or repeated corruption.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -84,16 +80,14 @@ impl JournalWriter {
 
     pub fn run(mut self) {
         lower_thread_priority(WRITER_NICENESS);
-        let (mut timeout, mut buffer) = (None, Vec::new());
-        while let Some(input) = self.recorder.take(timeout, buffer) {
+        let mut timeout = None;
+        while let Some(input) = self.recorder.take(timeout) {
             let view = self.process(&input);
             let is_written = view.is_ok();
             // Publish before flushing, so that readers do not wait for the disk.
             self.state.send_replace(JournalState { served_request: input.request, view });
             let (entry_count, is_closed) = (input.entries.len(), input.is_closed);
-            buffer = input.entries;
-            buffer.clear();
-            buffer.shrink_to(2 * entry_count);
+            drop(input);
             if is_written
                 && let Err(error) = self.catch_panic(|writer| writer.flush(entry_count > 0, is_closed))
             {
@@ -212,8 +206,7 @@ impl JournalWriter {
             let gap = JournalChange::Gap { after_index, reason: self.gap_reason.clone() };
             push_non_key_entry(&mut segment, JournalPosition::at(baseline.index), time, b"", &gap)?;
         }
-        let mut entries =
-            input.entries.chunks(ENTRIES_PER_PREFETCH).inspect(|run| prefetch(run)).flatten().peekable();
+        let mut entries = input.entries.iter().peekable();
         while entries.peek().is_some() || !segment.is_empty() {
             while !segment.is_full()
                 && let Some(entry) = entries.next()
@@ -246,18 +239,6 @@ impl JournalWriter {
             complete_after,
             last_erasure: self.last_erasure,
         })
-    }
-}
-
-/// Loads the events of `entries` into the CPU cache before they are encoded. This is faster, because the CPU can
-/// overlap the cache misses of a short loop, but not those of the long encoding loop.
-fn prefetch(entries: &[QueuedEntry]) {
-    for entry in entries {
-        let QueuedEntryBody::Change { event, .. } = &entry.body else { continue };
-        let (node, value) = (&event.node.node, event.node.node.value());
-        let previous = event.prev.as_ref().map(|prev| (prev.node.modified, prev.node.is_dir()));
-        let bytes = [node.key.as_bytes().last(), value.first(), value.last()].map(|byte| byte.copied());
-        black_box((event.index, node.modified, previous, bytes));
     }
 }
 
