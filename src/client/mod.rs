@@ -54,6 +54,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use reqwest::redirect;
+use tokio::sync::Semaphore;
 use url::Url;
 
 use crate::config::{ClientApi, ClientSettings, Credentials};
@@ -86,6 +87,8 @@ const WATCH_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const WATCH_TCP_USER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of redirects to follow. Servers older than etcd 2.0 redirect requests to their leader.
 const MAX_REDIRECTS: usize = 3;
+/// Number of concurrent reads of [`Client::with_few_connections`].
+const SHARED_CONNECTIONS: usize = 2;
 
 /// Store client. Cheap to clone; clones share connections and endpoint state.
 #[derive(Clone, Debug)]
@@ -110,6 +113,8 @@ pub struct Client {
     poll_renewal_interval: Duration,
     /// Whether [`Self::read_tree`] accepts a member's own copy.
     allows_stale_trees: bool,
+    /// Turns for concurrent reads, if [`Self::with_few_connections`] has limited them.
+    read_turns: Option<Arc<Semaphore>>,
     /// Back end for the v3 API; `None` if the client uses the v2 API.
     v3_backend: Option<Arc<V3Backend>>,
 }
@@ -179,6 +184,7 @@ impl Client {
             denial_log_throttle: Arc::default(),
             batch_unsupported: Arc::default(),
             allows_stale_trees: false,
+            read_turns: None,
             timeout: settings.request_timeout,
             attempt_timeout: settings.request_timeout,
             poll_renewal_interval: watch::POLL_RENEWAL_INTERVAL,
@@ -223,6 +229,11 @@ impl Client {
     /// Returns a clone whose [`Self::read_tree`] works without a quorum. Its results are for display only.
     pub fn with_stale_reads(&self) -> Self {
         Self { allows_stale_trees: true, ..self.clone() }
+    }
+
+    /// Returns a clone whose concurrent v2 reads take turns on a few connections. A TLS handshake costs more than a read.
+    pub fn with_few_connections(&self) -> Self {
+        Self { read_turns: Some(Arc::new(Semaphore::new(SHARED_CONNECTIONS))), ..self.clone() }
     }
 
     /// Returns a clone that uses only `endpoint`.

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::SemaphorePermit;
+use tokio::time::{Instant, sleep_until, timeout};
 use url::Url;
 
 use crate::client::Client;
@@ -27,6 +28,7 @@ impl Client {
         request: &EndpointRequest,
     ) -> Result<(HttpReply, Url), ClientError> {
         self.require_v2()?;
+        let _turn = self.wait_for_turn().await;
         let deadline = Instant::now() + self.timeout;
         let mut waiting = self.endpoints.failover_order().into_iter();
         let patience =
@@ -67,6 +69,11 @@ impl Client {
                 None => return Err(ClientError::Unavailable { attempts }),
             }
         }
+    }
+
+    /// Goes ahead without a turn if the other reads are slow, as they are without a quorum or on a distant network.
+    async fn wait_for_turn(&self) -> Option<SemaphorePermit<'_>> {
+        timeout(HEDGED_REQUEST_DELAY, self.read_turns.as_ref()?.acquire()).await.ok()?.ok()
     }
 
     /// Sends a write that must be applied at most once. Returns the reply and the endpoint that sent it.

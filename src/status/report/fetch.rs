@@ -24,6 +24,7 @@ use crate::status::problems::{MemberHealth, StoreHealth};
 
 /// Fetches the status report. If one part cannot be read, the report contains the error in its place.
 pub async fn fetch_report(client: &Client, group: &RebootGroup) -> StatusReport {
+    let client = &client.with_few_connections();
     let cluster = async { Ok(MachinesAndUnits::new(ClusterView::load_all(client).await?)) };
     let heartbeats = async { list_heartbeats(client, None).await.map(|listing| listing.heartbeats) };
     let reboots = async {
