@@ -126,6 +126,19 @@ pub fn failover_gap(cluster: &mut Cluster, signal: Signal) -> Vec<f64> {
     vec![longest]
 }
 
+/// Returns the resident memory of the largest node, in MiB.
+#[expect(clippy::cast_precision_loss)]
+fn largest_memory(cluster: &Cluster) -> f64 {
+    (0..3).map(|index| cluster.resident_bytes(index)).max().unwrap_or_default() as f64 / (1 << 20) as f64
+}
+
+/// Returns the memory of a new cluster, and after 300,000 PUTs to 6,400 keys.
+pub fn memory(cluster: &mut Cluster) -> Vec<f64> {
+    let (port, idle) = (cluster.port(cluster.leader()), largest_memory(cluster));
+    expect_no_failures(load::run(port, 64, Until::Count(300_000), |n| put(&key(n % 6400), VALUE)));
+    vec![idle, largest_memory(cluster)]
+}
+
 /// Loads `keys` keys and returns memory use in MiB, start-up time in milliseconds and the slowdown of writes during a
 /// snapshot.
 pub fn large_store(cluster: &mut Cluster, keys: usize) -> Vec<f64> {
@@ -135,9 +148,7 @@ pub fn large_store(cluster: &mut Cluster, keys: usize) -> Vec<f64> {
     let path = |n: usize| format!("/v2/keys/large/{}/{n}", n / 1000);
     expect_no_failures(load::run(port, 256, Until::Count(keys), |n| put(&path(n), &value)));
     expect_no_failures(load::run(port, 64, Until::Time(SNAPSHOT_ROUND), |n| put(&key(n), VALUE)));
-    let memory = (0..3).map(|index| cluster.resident_bytes(index)).max().unwrap_or_default();
-    #[expect(clippy::cast_precision_loss)]
-    let memory = memory as f64 / (1 << 20) as f64;
+    let memory = largest_memory(cluster);
     let index = (leader + 1) % 3;
     cluster.stop_node(index, Signal::SIGTERM);
     let started = Instant::now();

@@ -3,12 +3,11 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::Value;
 use tempfile::TempDir;
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -24,6 +23,14 @@ use crate::load::Endpoint;
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Whether the first `etcd` in `PATH` can serve the v2 API, which 3.6 has dropped.
+pub static ETCD_HAS_V2: LazyLock<bool> = LazyLock::new(|| etcd_output("--help").contains("--enable-v2 "));
+
+pub fn etcd_output(flag: &str) -> String {
+    let output = Command::new("etcd").arg(flag).output().expect("etcd is installed");
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerKind {
@@ -105,7 +112,7 @@ impl Cluster {
         };
         match kind {
             ServerKind::Muster => command.arg("store"),
-            ServerKind::Etcd => command.arg("--enable-v2"),
+            ServerKind::Etcd => command.args(ETCD_HAS_V2.then_some("--enable-v2")),
         };
         let log = File::options().create(true).append(true).open(&node.log).expect("a log file");
         let out = log.try_clone().expect("a log file");
@@ -123,9 +130,17 @@ impl Cluster {
         }
     }
 
-    fn wait_until_healthy(&self) {
+    fn wait_until_healthy(&mut self) {
         let deadline = Instant::now() + START_TIMEOUT;
         while !(0..3).all(|index| self.is_healthy(index)) {
+            for node in &mut self.nodes {
+                if let Some(status) =
+                    node.child.as_mut().and_then(|child| child.try_wait().expect("a process"))
+                {
+                    let log = std::fs::read_to_string(&node.log).unwrap_or_default();
+                    panic!("{:?} has ended with {status}:\n{log}", self.kind);
+                }
+            }
             assert!(
                 Instant::now() < deadline,
                 "{:?} does not serve: see {}",
@@ -167,9 +182,10 @@ impl Cluster {
         loop {
             let running = (0..3).filter(|index| self.nodes[*index].child.is_some());
             for index in running {
-                let page = self.get_body(index, "/v2/stats/self").unwrap_or_default();
-                let page: Value = serde_json::from_str(&page).unwrap_or_default();
-                if page["state"] == "StateLeader" {
+                if self
+                    .get_body(index, "/metrics")
+                    .is_some_and(|page| page.contains("\netcd_server_is_leader 1"))
+                {
                     return index;
                 }
             }

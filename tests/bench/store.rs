@@ -19,7 +19,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 
-use servers::{Cluster, ServerKind};
+use servers::{Cluster, ETCD_HAS_V2, ServerKind};
 use table::{Row, Target};
 
 const SNAPSHOT_ROW: &str = "PUT p99 slowdown during a snapshot";
@@ -39,6 +39,7 @@ struct Group {
     /// Whether each run needs a fresh cluster, because the benchmark changes it permanently.
     own_cluster: bool,
     tls: bool,
+    needs_etcd_v2: bool,
     /// Replaces `measure` for etcd.
     etcd: Option<fn(&mut Cluster) -> Vec<f64>>,
 }
@@ -74,7 +75,15 @@ fn row(name: &'static str, unit: &'static str, target: Target) -> Row {
 }
 
 fn group(name: &'static str, rows: Vec<Row>, measure: impl Fn(&mut Cluster) -> Vec<f64> + 'static) -> Group {
-    Group { name, rows, measure: Box::new(measure), own_cluster: false, tls: false, etcd: None }
+    Group {
+        name,
+        rows,
+        measure: Box::new(measure),
+        own_cluster: false,
+        tls: false,
+        needs_etcd_v2: true,
+        etcd: None,
+    }
 }
 
 fn groups(keys: usize) -> Vec<Group> {
@@ -135,7 +144,7 @@ fn groups(keys: usize) -> Vec<Group> {
         group("term", vec![row("write outage after leader SIGTERM", "ms", AtMost(0.25))], |cluster| {
             measurements::failover_gap(cluster, Signal::SIGTERM)
         }),
-        group("kill", vec![row("write outage after leader SIGKILL", "ms", AtMost(1.0))], |cluster| {
+        group("kill", vec![row("write outage after leader SIGKILL", "ms", AtMost(0.1))], |cluster| {
             measurements::failover_gap(cluster, Signal::SIGKILL)
         }),
         Group {
@@ -156,6 +165,17 @@ fn groups(keys: usize) -> Vec<Group> {
                 "handshakes",
                 vec![row("PUT p99 slowdown, 200 handshakes/s", "x", OwnAtMost(2.0))],
                 mutual_tls::handshakes,
+            )
+        },
+        Group {
+            own_cluster: true,
+            ..group(
+                "memory",
+                vec![
+                    row("memory, idle", "MiB", AtMost(1.5)),
+                    row("memory after 300,000 PUTs", "MiB", AtMost(1.2)),
+                ],
+                measurements::memory,
             )
         },
         Group {
@@ -189,7 +209,7 @@ fn groups(keys: usize) -> Vec<Group> {
 fn grpc_groups(keys: usize) -> Vec<Group> {
     use Target::{AtLeast, AtMost};
     let memory = vec![row("v3 memory with 1,000,000 keys", "MiB", AtMost(0.7))];
-    vec![
+    let groups = [
         group("v3put", vec![row("v3 put, 64 connections", "1/s", AtLeast(2.0))], grpc::puts),
         group("v3range", vec![row("v3 range, linearizable", "1/s", AtLeast(3.0))], grpc::ranges),
         group("v3fan", vec![row("v3 fan-out, 10,000 watchers, 100 streams", "ms", AtMost(0.5))], |cluster| {
@@ -199,14 +219,15 @@ fn grpc_groups(keys: usize) -> Vec<Group> {
             grpc::fanout(cluster, 1)
         }),
         Group { own_cluster: true, ..group("v3large", memory, move |cluster| grpc::memory(cluster, keys)) },
-    ]
+    ];
+    groups.map(|group| Group { needs_etcd_v2: false, ..group }).into()
 }
 
 fn observer_groups() -> Vec<Group> {
     let journal = vec![row(JOURNAL_ROW, "x", Target::OwnAtLeast(0.98))];
     let pages = vec![row(DASHBOARD_ROW, "x", Target::OwnAtLeast(0.95))];
     [group("journal", journal, observers::journal), group("pages", pages, observers::dashboards)]
-        .map(|group| Group { etcd: Some(|_| vec![f64::NAN]), ..group })
+        .map(|group| Group { etcd: Some(|_| vec![f64::NAN]), needs_etcd_v2: false, ..group })
         .into()
 }
 
@@ -222,9 +243,17 @@ fn main() {
     let wanted =
         |group: &Group| options.only.is_empty() || options.only.iter().any(|name| name == group.name);
     let all = [groups(options.keys), grpc_groups(options.keys), observer_groups()];
-    let groups: Vec<Group> = all.into_iter().flatten().filter(wanted).collect();
+    let mut groups: Vec<Group> = all.into_iter().flatten().filter(wanted).collect();
+    let version = servers::etcd_output("--version");
+    println!("{}", version.lines().next().unwrap_or_default());
+    if !*ETCD_HAS_V2 {
+        let with_v2: Vec<&str> = groups.extract_if(.., |it| it.needs_etcd_v2).map(|it| it.name).collect();
+        if !with_v2.is_empty() {
+            eprintln!("bench: this etcd has no v2 API; leaving out {}", with_v2.join(", "));
+        }
+    }
     if groups.is_empty() {
-        eprintln!("bench: --only matches no benchmark");
+        eprintln!("bench: --only matches no benchmark that can run");
         std::process::exit(64);
     }
     let mut results = Vec::new();
@@ -259,7 +288,7 @@ fn main() {
 /// Runs the benchmarks alternately on one Muster cluster and one etcd cluster.
 fn measure_alternating(groups: &[&Group], tls: bool, pairs: usize, results: &mut Vec<table::RowResult>) {
     let mut shared = [ServerKind::Muster, ServerKind::Etcd].map(|kind| Cluster::start_with(kind, tls));
-    shared.iter().for_each(measurements::fill);
+    shared.iter().filter(|it| it.kind == ServerKind::Muster || *ETCD_HAS_V2).for_each(measurements::fill);
     for group in groups {
         let mut runs = [Vec::new(), Vec::new()];
         for pair in 0..pairs {
