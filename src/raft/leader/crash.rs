@@ -11,7 +11,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::election::campaign;
+use super::election::{campaign, has_leader_crashed};
 use crate::raft::node::RaftNode;
 use crate::raft::peer::channel::PeerChannel;
 use crate::raft::peer::network::TrafficClass;
@@ -49,12 +49,6 @@ pub async fn run(node: Arc<RaftNode>) {
         }
         node.crashed_leader_term.store(0, Ordering::Release);
     }
-}
-
-/// Returns whether the leader that `vote` names has crashed, and has not come back.
-pub fn has_leader_crashed(node: &RaftNode, vote: &RaftVote) -> bool {
-    node.crashed_leader_term.load(Ordering::Acquire) == vote.leader_id.term
-        && !node.connections.is_connected(vote.leader_id.voted_for)
 }
 
 /// Campaigns whenever the leader crashes. Returns only if Raft stops.

@@ -3,16 +3,16 @@
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 
-use super::crash::has_leader_crashed;
 use super::ticker::Ticker;
 use crate::raft::node::RaftNode;
-use crate::raft::types::TypeConfig;
+use crate::raft::types::{RaftVote, TypeConfig};
 
 /// Longest time between two updates of the cluster clock on the leader.
 const MAX_CLOCK_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
@@ -109,6 +109,12 @@ pub async fn handle_vote_request(
         VoteRequestKind::PreVote => node.raft().pre_vote(request).await,
         VoteRequestKind::Vote => node.raft().vote(request).await,
     }
+}
+
+/// Returns whether the leader that `vote` names has crashed, and has not come back.
+pub(super) fn has_leader_crashed(node: &RaftNode, vote: &RaftVote) -> bool {
+    node.crashed_leader_term.load(Ordering::Acquire) == vote.leader_id.term
+        && !node.connections.is_connected(vote.leader_id.voted_for)
 }
 
 /// Starts a Pre-Vote. Openraft ignores the call on a leader and on a learner.

@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::clock::wall_time;
 use crate::ids::{MachineId, UnitName};
 use crate::model::RecordTime;
-use crate::model::records::reboot::RebootGroup;
+use crate::model::records::reboot::{RebootGroup, RebootdInfo};
 use crate::ops::placement::data_warnings;
 use crate::reboot::records::RebootRecords;
 use crate::reboot::rollout::{RebootForecast, simulate_drain};
@@ -97,11 +97,15 @@ pub(super) async fn print_plan(
         outln!("{} is blocked: {}", name(id), lookup.replace_ids_with_names(reason));
     }
     for id in absent.iter().filter(|id| !blocked.contains_key(*id)) {
-        if rebootd_infos.get(id).is_some_and(|(info, _)| !info.has_agent) {
-            outln!("{} has no agent; the forecast assumes that the machine is up", name(id));
-        } else {
-            outln!("{} is unreachable; the forecast assumes that it returns from its reboot", name(id));
-        }
+        outln!("{} {}", name(id), describe_absence(rebootd_infos.get(id).map(|(info, _)| info)));
     }
     Ok(())
+}
+
+/// Says why a machine has no registered agent, and what the forecast assumes about it.
+fn describe_absence(rebootd: Option<&RebootdInfo>) -> &'static str {
+    match rebootd {
+        Some(info) if !info.has_agent => "has no agent; the forecast assumes that the machine is up",
+        _ => "is unreachable; the forecast assumes that it returns from its reboot",
+    }
 }
