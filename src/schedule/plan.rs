@@ -368,10 +368,12 @@ impl<'a> Planner<'a> {
         }
         reason.push_str(&if self.units[number].home.is_some() {
             format!("{} has its data", homes::hostname(self.cluster, id))
-        } else if is_new_machine {
-            format!("least loaded ({load})")
-        } else {
+        } else if !is_new_machine {
             "already running on the machine".into()
+        } else if let Some(target) = self.units[number].record.options.machine_of.first() {
+            format!("beside {target}")
+        } else {
+            format!("least loaded ({load})")
         });
         Some(PlacementAction::Place { unit: unit.clone(), machine: id.clone(), reason })
     }

@@ -262,7 +262,10 @@ fn colocated_units_are_placed_in_one_round() {
     cluster.units.insert(unit("a.service"), launched(with));
     assert_eq!(pending_reasons(&plan(&cluster)), ["a.service: z.service is not placed on any machine"]);
     cluster.units.insert(unit("z.service"), launched(UnitOptions::default()));
-    assert_eq!(planned_placements(&plan(&cluster)), [("z.service", "m1"), ("a.service", "m1")]);
+    let actions = plan(&cluster);
+    assert_eq!(planned_placements(&actions), [("z.service", "m1"), ("a.service", "m1")]);
+    let PlacementAction::Place { reason, .. } = &actions[1] else { panic!("{actions:?}") };
+    assert_eq!(reason, "beside z.service");
 }
 
 #[test]
