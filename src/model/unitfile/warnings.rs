@@ -25,6 +25,8 @@ pub fn setting_warnings(unit: &UnitName, text: &str) -> Vec<String> {
             (Some(_), "NetworkDeleteOnStop") if is_off => {}
             (Some(file), key) if quadlet::is_ignored_companion_setting(entry) => warnings
                 .push(format!("{file}: {key}= is ignored, because the file has no service of its own")),
+            (None, "ServiceName") if entry.value.trim_matches('"') != unit.stem() => warnings
+                .push(format!("ServiceName= is ignored: the unit is {unit}; use that name in dependencies")),
             (None, "StartWithPod") if is_off => warnings.push(
                 "StartWithPod=false does not keep `muster apply` from starting the container; give it a timer or \
                  Schedule=, or keep it outside the folder"
@@ -62,6 +64,13 @@ fn rootless_sign(entry: &UnitFileEntry) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pod_with_another_service_name_is_accepted_with_a_warning() {
+        let (unit, text) = ("app-pod.service".parse().unwrap(), "[Pod]\nServiceName=app");
+        assert_eq!(quadlet::check(&unit, text), Ok(()));
+        assert!(setting_warnings(&unit, text)[0].contains("the unit is app-pod.service"));
+    }
 
     #[test]
     fn surprising_settings_get_one_warning_each() {

@@ -152,7 +152,8 @@ fn unsupported_setting_error(
         _ => false,
     };
     match entry.key.as_str() {
-        "ServiceName" if value.trim_matches('"') != unit.stem() => {
+        // A pod only gets a warning, because no file name gives its service a name without `-pod`.
+        "ServiceName" if &*entry.section != "Pod" && value.trim_matches('"') != unit.stem() => {
             Some("the service is always named after the file; remove this line, or rename the file")
         }
         "Volume"

@@ -200,7 +200,9 @@ fn classify_entry(name: &str, is_directory: bool) -> Result<FolderEntryKind, Str
     let types = || UNIT_SUFFIXES.iter().map(|suffix| &suffix[1..]).chain(QUADLET_UNIT_TYPES);
     let is_unit_file =
         |name: &str| name.rsplit_once('.').is_some_and(|(_, it)| types().any(|kind| kind == it));
-    if name.starts_with(['.', '#']) || name.ends_with('~') {
+    // Rootless podman keeps its files below `.config`.
+    let is_hidden = name.starts_with(['.', '#']) && !(is_directory && name == ".config");
+    if is_hidden || name.ends_with('~') {
         return Ok(FolderEntryKind::Ignored);
     }
     let Some((stem, suffix)) = name.rsplit_once('.') else { return Ok(FolderEntryKind::Skipped) };
@@ -236,6 +238,7 @@ mod tests {
         for name in others.split_whitespace() {
             assert_eq!(classify_entry(name, false), Ok(FolderEntryKind::Skipped), "{name}");
         }
+        assert_eq!(classify_entry(".config", true), Ok(FolderEntryKind::Skipped));
         assert_eq!(classify_entry("old.service", true), Ok(FolderEntryKind::Skipped));
         assert_eq!(classify_entry("web.service.d", true), Ok(FolderEntryKind::DropIns));
         for name in ["web.servce", "web.SERVICE"] {
