@@ -12,7 +12,7 @@ use crate::model::homes::{MoveRequest, move_key};
 use crate::model::options::local_data::local_data_setting;
 use crate::model::records::unit::{DesiredUnitState, UnitRecord};
 use crate::model::replicas;
-use crate::schedule::budget::{budget_slots_for_stop, check_slots};
+use crate::schedule::budget::{BudgetError, budget_slots_for_stop, check_slots};
 use crate::schedule::planner::homes::home_of;
 use crate::schedule::{ClusterState, plan};
 use crate::status::placement_notes::may_leave_data_behind;
@@ -60,7 +60,11 @@ impl UnitMove {
             return Err(OpsError::Refused(format!("cannot move {unit}: {reason}")));
         }
         let running = units.iter().filter(|unit| cluster.running.contains_key(*unit));
-        check_slots(client, &budget_slots_for_stop(running, "muster unit move")).await?;
+        match check_slots(client, &budget_slots_for_stop(running, "muster unit move")).await {
+            // Nothing overrides this, because the scheduler makes the move.
+            Err(excess @ BudgetError::Exhausted { .. }) => return Err(OpsError::Refused(excess.to_string())),
+            result => result?,
+        }
         let mut warnings = data_warnings(client, &cluster.units, &units).await?;
         let leaves_home = |it: &&UnitName| {
             cluster.units[*it].options.is_sticky() && home_of(&cluster, it).is_some_and(|home| home != target)
@@ -127,6 +131,12 @@ pub fn sticky_units_on<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> Vec<
     units_on(cluster, id).filter(|unit| cluster.units[*unit].options.stays_with_data()).collect()
 }
 
+/// Returns the `Sticky=yes` units whose data is on a machine, including those that are unloaded or scaled away.
+pub fn units_at_home<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> BTreeSet<&'a UnitName> {
+    let recorded = cluster.homes.iter().filter(|(_, home)| home.machine == *id).map(|(unit, _)| unit);
+    recorded.chain(units_on(cluster, id).filter(|unit| cluster.units[*unit].options.is_sticky())).collect()
+}
+
 /// Names the units that a drain of machine `id` leaves there, and those whose data it leaves there.
 pub async fn drain_warnings(
     client: &Client,
@@ -137,7 +147,7 @@ pub async fn drain_warnings(
     let mut warnings = data_warnings(client, &cluster.units, moving).await?;
     let stays = |unit: &UnitName| {
         let data = if cluster.units[unit].options.is_sticky() { "its data" } else { "its group's data" };
-        format!("{unit} stays with {data}; run `muster unit move {unit} --to MACHINE` to move it")
+        format!("{unit} stays with {data}; `muster unit move {unit} --to MACHINE` moves it without that data")
     };
     warnings.extend(sticky_units_on(cluster, id).into_iter().map(stays));
     Ok(warnings)
@@ -174,4 +184,20 @@ pub async fn submitted_requirements(
         }
     }
     Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::homes::Home;
+
+    #[test]
+    fn a_replica_that_was_scaled_away_still_has_its_data_at_home() {
+        let (replica, mut cluster) =
+            ("shard@2.service".parse::<UnitName>().unwrap(), ClusterState::default());
+        let [home, other] = ["m1", "m2"].map(|it| it.parse::<MachineId>().unwrap());
+        cluster.homes.insert(replica.clone(), Home { machine: home.clone(), hostname: "m1".into() });
+        assert_eq!(units_at_home(&cluster, &home), BTreeSet::from([&replica]));
+        assert!(units_at_home(&cluster, &other).is_empty());
+    }
 }

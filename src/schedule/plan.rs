@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::ids::{MachineId, UnitName};
 use crate::model::options::failure::FailureHistory;
 use crate::model::options::resources::ResourceAmounts;
-use crate::model::records::unit::Preemption;
+use crate::model::records::unit::{DesiredUnitState, Preemption};
 
 use super::cluster::ClusterState;
 use super::conditions::ConditionStep;
@@ -194,6 +194,7 @@ impl<'a> Planner<'a> {
         let avoided =
             self.machines.machine_set_from_ids(tried.flat_map(BTreeMap::keys).chain(refusing).chain([from]));
         let has_moved = retry.prefers_move
+            && !self.requires_unloaded_unit(number)
             && (!retry.refused || self.may_move_group_after_refusal(number, &members))
             && self.move_together(&members, &self.machines.schedulable.difference(&avoided));
         let id = self.units[number].placed_on.filter(|_| has_moved || retry.may_restart_in_place)?;
@@ -214,6 +215,14 @@ impl<'a> Planner<'a> {
             followers,
             PlacementAction::Retry { unit: unit.clone(), machine: id.clone(), reason, failures },
         ))
+    }
+
+    /// Returns whether `unit` requires a cluster unit that no machine has, so that it would fail everywhere.
+    fn requires_unloaded_unit(&self, unit: usize) -> bool {
+        let required = self.units[unit].record.options.ties.requires.iter();
+        required
+            .filter_map(|it| self.cluster.units.get(it))
+            .any(|it| it.desired == DesiredUnitState::Inactive)
     }
 
     /// A refusal moves a group that has just arrived. It does not disturb units that ran before the refused one was added or

@@ -125,6 +125,30 @@ fn a_refused_update_does_not_move_the_rest_of_its_group() {
 }
 
 #[test]
+fn a_unit_stays_while_what_it_requires_is_unloaded() {
+    let mut cluster = running_on_m1(STICKY);
+    cluster.units.get_mut(&unit("db.service")).unwrap().desired = DesiredUnitState::Inactive;
+    cluster.expand_units();
+    assert_eq!(settle(&mut cluster), ["web m1"]);
+    cluster.refused.insert(unit("web.service"), (machine("m1"), "Unit db.service not found".into()));
+    assert!(
+        matches!(&plan(&cluster)[..], [PlacementAction::Retry { machine, .. }] if machine.as_str() == "m1")
+    );
+}
+
+#[test]
+fn the_old_copy_of_a_sticky_unit_does_not_wait_for_the_new_one() {
+    for (db, old_state) in [(STICKY, DesiredUnitState::Inactive), ("", DesiredUnitState::Launched)] {
+        let mut cluster = running_on_m1(db);
+        cluster.moves.insert(unit("db.service"), machine("m2"));
+        settle(&mut cluster);
+        cluster.reported_by.insert(unit("db.service"), [machine("m1")].into());
+        let old = plan_assignments(&cluster).to_write.into_iter().find(|it| it.machine == machine("m1"));
+        assert_eq!(old.unwrap().record.unwrap().desired, old_state, "{db}");
+    }
+}
+
+#[test]
 fn only_a_request_moves_a_sticky_group() {
     let mut cluster = running_on_m1(STICKY);
     state(&mut cluster, "m1").drained = true;
@@ -152,6 +176,8 @@ fn a_home_outlasts_an_unload_but_not_its_unit() {
     state(&mut cluster, "m1").cordon = true;
     start(&mut cluster, "db.service", STICKY);
     assert_eq!(settle(&mut cluster), ["db waits for m1, which has its data: m1 is cordoned"]);
+    state(&mut cluster, "m1").drained = true;
+    assert!(settle(&mut cluster)[0].ends_with("m1 is drained; run `muster machine undrain m1`"));
     cluster.units.clear();
     settle(&mut cluster);
     assert!(cluster.homes.is_empty());

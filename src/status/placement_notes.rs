@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::ClusterView;
 use crate::ids::{MachineId, UnitName};
 use crate::model::groups::group_members;
+use crate::model::homes::Home;
 use crate::model::records::unit::{DesiredUnitState, UnitRecord};
 use crate::model::replicas;
 use crate::util::text::abridged_list;
 
 type Units = BTreeMap<UnitName, UnitRecord>;
+type Homes = BTreeMap<UnitName, Home>;
 
 /// Returns the first replica of a template, which stands for all, or else `unit`.
 fn representative(units: &Units, unit: &UnitName) -> Option<UnitName> {
@@ -22,13 +24,26 @@ pub fn describe_group(units: &Units, unit: &UnitName) -> Option<String> {
     Some(abridged_list(group_members(units, unit).into_iter().map(UnitName::as_str)))
 }
 
+/// Names two sticky units in the group of `unit` that have different homes, if there are any.
+fn describe_split_group(units: &Units, homes: &Homes, unit: &UnitName) -> Option<String> {
+    let sticky = group_members(units, unit).into_iter().filter(|it| units[*it].options.is_sticky());
+    let mut at_home = sticky.filter_map(|it| homes.get_key_value(it));
+    let (one, home) = at_home.next()?;
+    let (other, away) = at_home.find(|(_, it)| it.machine != home.machine)?;
+    Some(format!(
+        "{one} has its data on {} and {other} on {}, so the group cannot run; first run `muster unit move`",
+        home.hostname, away.hostname
+    ))
+}
+
 /// Returns the notes of a dry run about a unit or template. `units` has the changes.
-pub fn placement_notes(units: &Units, unit: &UnitName) -> Vec<String> {
+pub fn placement_notes(units: &Units, homes: &Homes, unit: &UnitName) -> Vec<String> {
     let Some((unit, record)) = representative(units, unit).and_then(|it| units.get_key_value(&it)) else {
         return Vec::new();
     };
     let own = &record.options;
     let mut notes = Vec::from_iter(describe_group(units, unit).map(|names| format!("group: {names}")));
+    notes.extend(describe_split_group(units, homes, unit));
     for network in own.ties.networks.iter().filter(|_| !own.global) {
         let is_apart = |(other, it): &(&UnitName, &UnitRecord)| {
             let is_tied = own.group.is_some() && it.options.group == own.group
@@ -89,4 +104,29 @@ pub fn templates_on_one_machine(view: &ClusterView) -> Vec<(&UnitName, &MachineI
         Some((unit, machines.first().copied().filter(|_| machines.len() == 1)??))
     });
     only_machine.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::groups::link_units;
+    use crate::model::options::UnitOptions;
+
+    #[test]
+    fn a_tie_between_units_with_different_homes_is_noted() {
+        let [a, b] = ["a.service", "b.service"].map(|it| it.parse::<UnitName>().unwrap());
+        let record = |unit: &UnitName, ties: &str| {
+            let options =
+                UnitOptions::parse(unit, &format!("[Unit]\n{ties}\n[X-Muster]\nSticky=yes")).unwrap();
+            let record = r#"{"hash":"h","options":{},"desired":"launched","generation":1}"#;
+            (unit.clone(), UnitRecord { options, ..serde_json::from_str(record).unwrap() })
+        };
+        let mut units = Units::from([record(&a, "Requires=b.service"), record(&b, "")]);
+        link_units(&mut units);
+        let home = |name: &str| Home { machine: name.parse().unwrap(), hostname: name.into() };
+        let notes =
+            |other| placement_notes(&units, &[(a.clone(), home("m1")), (b.clone(), home(other))].into(), &a);
+        assert_eq!(notes("m1"), ["group: a.service, b.service"]);
+        assert!(notes("m2")[1].starts_with("a.service has its data on m1 and b.service on m2"));
+    }
 }

@@ -11,14 +11,15 @@ use crate::cli::{Context, Failure, Format, block_on};
 use crate::client::Client;
 use crate::config::AgentFragment;
 use crate::enrollment::EnrollmentDir;
-use crate::ids::MachineId;
+use crate::ids::{MachineId, UnitName};
 use crate::ops::machine::set_machine_leaving;
-use crate::ops::placement::sticky_units_on;
+use crate::ops::placement::units_at_home;
 use crate::schedule::budget::read_cluster;
 use crate::setup::host::{LocalMachine, require_local_address};
 use crate::setup::leave::{self, Departure, LeaveOptions};
 use crate::setup::{MachineSetup, init, join, machine_id, require_root};
 use crate::trust::token::{ParsedJoinToken, TokenError};
+use crate::util::text::abridged_list;
 
 /// Argument that makes the command read the token from standard input.
 const TOKEN_FROM_STDIN_ARG: &str = "-";
@@ -204,9 +205,13 @@ impl Leave {
 
 async fn require_no_sticky_unit(store: &Client, id: &MachineId) -> Result<(), String> {
     let cluster = read_cluster(store).await.map_err(|error| error.to_string())?;
-    let Some(unit) = sticky_units_on(&cluster, id).first().copied() else { return Ok(()) };
+    let units = abridged_list(units_at_home(&cluster, id).into_iter().map(UnitName::as_str));
+    if units.is_empty() {
+        return Ok(());
+    }
     Err(format!(
-        "this machine has the data of {unit}; run `muster unit move {unit} --to MACHINE` or destroy the unit first"
+        "this machine has the data of {units}; first copy it and run `muster unit move` (see `muster help groups`), or \
+         destroy them"
     ))
 }
 

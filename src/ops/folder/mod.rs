@@ -203,7 +203,7 @@ fn add_placement_notes(plan: &mut ApplyPlan, cluster: &ClusterState) {
             _ => None,
         });
         step.notes.extend(note);
-        step.notes.extend(placement_notes(&cluster.units, &step.unit));
+        step.notes.extend(placement_notes(&cluster.units, &cluster.homes, &step.unit));
         for action in &actions {
             if let PlacementAction::Preempt { unit, preemption, .. } = action
                 && (preemption.by == step.unit || preemption.by.template().as_ref() == Some(&step.unit))

@@ -49,7 +49,9 @@ impl Plan {
             self.simulate(cluster);
             for unit in self.effects.iter().map(|it| &it.change.unit) {
                 notes.extend(
-                    placement_notes(&cluster.units, unit).into_iter().map(|note| (unit.clone(), note)),
+                    placement_notes(&cluster.units, &cluster.homes, unit)
+                        .into_iter()
+                        .map(|note| (unit.clone(), note)),
                 );
             }
         });

@@ -328,13 +328,15 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
 
 /// Returns whether a moving unit may keep running on its old machine until it is healthy on the new one.
 ///
-/// Only `OnPartition=keep` units may. Such a unit qualifies if its desired state is `launched`. A finished oneshot
-/// service also qualifies while it runs again, for example because its timer fired.
+/// Only `OnPartition=keep` units may, and none of a sticky group, whose old copy would write data that is left behind.
+/// Such a unit qualifies if its desired state is `launched`. A finished oneshot service also qualifies while it runs
+/// again, for example because its timer fired.
 fn may_run_during_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
     let is_mid_run = |id: &MachineId| cluster.starting.contains(&(unit.clone(), id.clone()));
     let is_triggered =
         || cluster.is_finished(unit) && cluster.running.get(unit).is_some_and(|on| on.iter().any(is_mid_run));
     record.on_partition == PartitionPolicy::Keep
+        && !record.options.stays_with_data()
         && (record.desired == DesiredUnitState::Launched || is_triggered())
 }
 

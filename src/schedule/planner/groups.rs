@@ -248,6 +248,13 @@ impl<'a> Planner<'a> {
         };
         let obstacle =
             self.machines.index_of(anchor).and_then(|machine| self.obstacle_on(&unplaced, machine));
-        obstacle.into_iter().fold(reason, |reason, obstacle| format!("{reason}: {obstacle}"))
+        let is_drained = self.cluster.machines.get(anchor).is_some_and(|machine| machine.drained);
+        match obstacle {
+            Some(obstacle) if is_drained => {
+                format!("{reason}: {obstacle}; run `muster machine undrain {host}`")
+            }
+            Some(obstacle) => format!("{reason}: {obstacle}"),
+            None => reason,
+        }
     }
 }
