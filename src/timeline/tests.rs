@@ -194,6 +194,18 @@ fn machine_lost() {
 }
 
 #[test]
+fn an_agent_that_has_stopped_is_not_merely_reachable_again() {
+    for (has_stopped, expected) in [(false, "it has not rebooted"), (true, "with a restarted agent")] {
+        let (mut scenario, key) = (Scenario::with_running_unit(), format!("machines/{}/info", id("m2")));
+        let info =
+            |stopped| json!({"hostname": "m2", "boot_id": "b", "since": "t", "agent_stopped": stopped});
+        scenario.set(&key, info(has_stopped)).expire_machine("m2").set(&key, info(false));
+        let last = scenario.events().pop().unwrap();
+        assert!(last.text.ends_with(expected), "{}", last.text);
+    }
+}
+
+#[test]
 fn reboot_asked_for_by_a_user() {
     let mut scenario = Scenario::with_running_unit();
     scenario.begin_reboot("m2").expire_machine("m2");

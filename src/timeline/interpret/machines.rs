@@ -26,7 +26,10 @@ impl KnownAgent {
             (false, false) => {
                 "came online after a new boot; it had announced no shutdown, as in a power loss or crash"
             }
-            (true, _) if self.started == info["since"] => "is reachable again; it has not rebooted",
+            // After a step of the clock, a new agent can have the start time of the one that stopped.
+            (true, _) if !self.has_stopped && self.started == info["since"] => {
+                "is reachable again; it has not rebooted"
+            }
             (true, _) => "came online with a restarted agent",
         }
     }
