@@ -167,6 +167,18 @@ fn only_a_request_moves_a_sticky_group() {
 }
 
 #[test]
+fn a_drained_home_that_returns_keeps_the_units_that_it_runs() {
+    let mut cluster = running_on_m1(STICKY);
+    start(&mut cluster, "solo.service", &format!("{STICKY}; [X-Fleet]; MachineID=m1"));
+    let (before, running) = (settle(&mut cluster), cluster.running.clone());
+    let home = cluster.machines.remove(&machine("m1")).unwrap();
+    assert_ne!(settle(&mut cluster), before);
+    cluster.machines.insert(machine("m1"), MachineState { drained: true, ..home });
+    cluster.running = running;
+    assert_eq!(settle(&mut cluster), before);
+}
+
+#[test]
 fn a_home_outlasts_an_unload_but_not_its_unit() {
     let mut cluster = cluster(&["m1", "m2"]);
     start(&mut cluster, "db.service", STICKY);

@@ -40,7 +40,7 @@ impl<'a> Planner<'a> {
         if self.has_absent_member(members) {
             return;
         }
-        let (everywhere, anchor) = (self.machines.schedulable.clone(), self.anchor(members));
+        let (everywhere, anchor) = (self.open_machines(members), self.anchor(members));
         let had_machine = |unit: &usize| {
             self.units[*unit]
                 .stored

@@ -153,7 +153,25 @@ impl<'a> Planner<'a> {
 
     /// Returns the machines on which an unplaced unit can be placed.
     pub fn eligible_machines(&self, unit: usize) -> MachineSet {
-        self.apply_rules(unit, &self.machines.schedulable, PlacementKind::New).allowed
+        self.apply_rules(unit, &self.open_machines(&[unit]), PlacementKind::New).allowed
+    }
+
+    /// Returns the machines that accept `units`. A drained or cordoned home accepts them if it still runs one that has lost
+    /// its placement, as happens when the home returns from an outage.
+    pub fn open_machines(&self, units: &[usize]) -> MachineSet {
+        let unplaced = units.iter().map(|unit| &self.units[*unit]).filter(|it| it.placed_on.is_none());
+        let running_at_home = unplaced.filter_map(|it| {
+            let home =
+                it.home.filter(|id| self.cluster.running.get(it.name).is_some_and(|on| on.contains(*id)))?;
+            self.cluster
+                .machines
+                .get(home)
+                .is_some_and(|machine| machine.drained || machine.cordon)
+                .then_some(home)
+        });
+        let mut machines = self.machines.machine_set_from_ids(running_at_home);
+        machines.insert_all(&self.machines.schedulable);
+        machines
     }
 
     /// Filters `machines` by the placement rules that apply to both global and ordinary units.
