@@ -197,6 +197,8 @@ impl Nemesis {
                 (0..cluster.count()).for_each(|node| cluster.shift_clock(node, self.random_clock_offset()))
             }
             Fault::Disk => cluster.inject_disk_failure(node),
+            // Once it is removed, a wiped node with `--join` rightly becomes a new member and is never rejected.
+            Fault::Member if cluster.nodes[node].refused && cluster.nodes[node].join.is_some() => {}
             Fault::Member => cluster.remove_member(node),
             Fault::Empty => data_faults::wipe(cluster, node),
             Fault::OldCopy => data_faults::roll_back(cluster, node),
