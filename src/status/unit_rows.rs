@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::conditions::condition_note;
+use super::dependencies::{dependency_note, stopped_dependency};
 use super::job_status::{job_note, job_state, next_run_text};
 use super::problems::{ProblemKind, adopted_fault, copy_fault, health_note};
 use super::update_status;
@@ -213,7 +214,7 @@ fn explain_unit_state(
         ActiveState::Failed => result_note(state),
         ActiveState::Inactive if state.finished || view.is_finished(unit) => "finished".into(),
         ActiveState::Inactive if record.desired == DesiredUnitState::Launched && is_up_to_date => {
-            "exited or stopped by hand".into()
+            stopped_dependency(view, unit, id).map_or("exited or stopped by hand".into(), dependency_note)
         }
         _ if state.active.is_running() && record.desired == DesiredUnitState::Loaded && is_up_to_date => {
             "started by hand".into()

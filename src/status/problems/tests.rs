@@ -87,6 +87,29 @@ fn a_unit_has_one_id_for_every_fault_and_its_row_agrees() {
 }
 
 #[test]
+fn a_unit_that_was_stopped_with_its_dependency_waits_for_it() {
+    let waits = "a.service is waiting on one: requires c.service, which is stopped";
+    let failed = "a.service has failed on one: exited or stopped by hand";
+    for (b_active, c_desired, text, command) in [
+        ("inactive", "loaded", waits, "muster unit start c.service"),
+        ("active", "loaded", failed, "muster unit logs a.service"),
+        ("inactive", "launched", failed, "muster unit logs a.service"),
+    ] {
+        let unit = |desired, ties| json!({"hash": "h", "options": {"ties": ties}, "desired": desired, "generation": 1});
+        let view = view(json!({
+            "units/a.service": unit("launched", json!({"requires": ["b.service", "host.service"]})),
+            "units/b.service": unit("launched", json!({"requires": ["a.service", "c.service"]})),
+            "units/c.service": unit(c_desired, json!({})),
+            "machines/m1/units/a.service": {"active": "inactive"},
+            "machines/m1/units/b.service": {"load": "loaded", "active": b_active, "sub": "", "hash": "h", "generation": 1, "request": 1},
+        }));
+        let problems = problems(&view, &store(&[true]), 0);
+        let problem = problems.iter().find(|it| it.id == "unit/a.service").unwrap();
+        assert_eq!((problem.text.as_str(), problem.command.as_str()), (text, command));
+    }
+}
+
+#[test]
 fn a_lost_machine_is_the_cause_of_its_effects_and_a_reboot_excuses_them_for_a_while() {
     let reboot = json!({"since": TIME, "left": TIME, "boot_id": "b", "reason": "", "phase": "leaving"});
     for (reboot, seconds, is_planned) in

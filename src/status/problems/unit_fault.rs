@@ -13,6 +13,7 @@ use crate::model::records::unit::{DesiredUnitState, PlacementRecord, UnitState};
 use crate::model::records::unit_event::describe_exit;
 use crate::model::{HEARTBEATS_DIR, RecordTime};
 use crate::status::conditions::{condition_state, is_wait_a_problem};
+use crate::status::dependencies::{dependency_note, stopped_dependency};
 use crate::status::job_status::{job_state, result_text};
 use crate::status::view::ClusterView;
 
@@ -89,9 +90,11 @@ pub fn copy_fault(
         return error()
             .or_else(|| fault(ProblemKind::UnitRestarting, &retry_placement(view, unit)?.reason, None));
     }
-    health_fault(view, unit, id, now)
-        .or_else(error)
-        .or_else(|| has_ended.then(|| failed("exited or stopped by hand".into()))?)
+    let ended = || match stopped_dependency(view, unit, id) {
+        Some(other) => fault(ProblemKind::UnitWaiting, dependency_note(other), parse_time(&state.since)),
+        None => failed("exited or stopped by hand".into()),
+    };
+    health_fault(view, unit, id, now).or_else(error).or_else(|| has_ended.then(ended)?)
 }
 
 pub fn adopted_fault(view: &ClusterView, adopted: &AdoptedUnit) -> Option<UnitFault> {

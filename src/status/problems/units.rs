@@ -10,6 +10,7 @@ use crate::model::options::conditions::ConditionSubject;
 use crate::model::records::adoption::AdoptedUnit;
 use crate::model::records::unit::DesiredUnitState;
 use crate::status::conditions::condition_state;
+use crate::status::dependencies::stopped_dependency;
 use crate::status::invalid_records::shell_word;
 use crate::status::job_status::job_state;
 use crate::status::secrets::restore_command;
@@ -62,7 +63,11 @@ fn describe_fault(
         ["logs", "runs"].map(|verb| format!("muster unit {verb} {}", shell_word(unit.as_str())));
     let (text, command) = match kind {
         ProblemKind::UnitPending => (format!("{unit} is pending: {detail}"), why),
-        ProblemKind::UnitWaiting => (format!("{unit} is waiting{place}: {detail}"), why),
+        ProblemKind::UnitWaiting => {
+            let start = |other: &UnitName| format!("muster unit start {}", shell_word(other.as_str()));
+            let stopped = machine.and_then(|id| stopped_dependency(view, unit, id));
+            (format!("{unit} is waiting{place}: {detail}"), stopped.map_or(why, start))
+        }
         ProblemKind::UnitUnhealthy => (format!("{unit} is unhealthy{place}: {detail}"), logs),
         ProblemKind::UnitRestarting => (format!("{unit} is restarting{place}: {detail}"), logs),
         ProblemKind::JobFailed => (format!("{unit}: {detail}"), runs),
