@@ -101,9 +101,13 @@ pub async fn create_run(client: &Client, args: &NewRun) -> Result<RunId, OpsErro
     if let Some(input) = &args.input {
         input.deliver(&view, &id, |machine| machines.contains(machine)).await?;
     }
+    let dir_options =
+        PutOptions { dir: true, ttl: Some(RUN_TTL_SECONDS), prev_exist: Some(false), ..Default::default() };
+    let index = client.put(&id.dir(), &dir_options).await?.index;
     let run = RunRecord {
         command: args.command.clone(),
         since: RecordTime::new(wall_time()),
+        index,
         requested_by: current_user_at_host(),
         is_disruptive: args.max_away.is_some() || args.budget.is_some(),
         max_unavailable: args.max_away,
@@ -115,9 +119,6 @@ pub async fn create_run(client: &Client, args: &NewRun) -> Result<RunId, OpsErro
         machines,
         offline_machines: absent,
     };
-    let dir_options =
-        PutOptions { dir: true, ttl: Some(RUN_TTL_SECONDS), prev_exist: Some(false), ..Default::default() };
-    client.put(&id.dir(), &dir_options).await?;
     // A lost reply must not read as a failure, after which the user would run the command a second time.
     client
         .update_record::<_, OpsError>(&Key::new(id.key()), |stored: Option<RunRecord>| {

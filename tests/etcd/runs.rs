@@ -10,7 +10,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::common::etcd::Etcd;
-use crate::common::machines::{PLAIN_UNIT, launch, read, state, until, with_machine};
+use crate::common::machines::{PLAIN_UNIT, launch, read, read_presence, state, until, with_machine};
 use crate::common::reboot::{WAIT_TIMEOUT, id};
 
 fn command(etcd: &Etcd, line: &str) -> Command {
@@ -52,6 +52,28 @@ fn a_run_fails_on_a_machine_whose_units_exceed_a_budget() {
         muster(&etcd, "budget set db --units db* --max-unavailable 2", 0).await;
         let result = muster(&etcd, "run attach --again", 125).await;
         assert!(result.contains("program nonesuch not found"), "{result}");
+    });
+}
+
+#[test]
+fn runs_of_one_second_keep_their_order() {
+    with_machine(async |etcd, _machine, client| {
+        until("m1 to register", async || read_presence(&client, "m1").await.is_some()).await;
+        let mut newest_first = Vec::new();
+        for _ in 0..8 {
+            let name = muster(&etcd, "run --detach -- nonesuch", 0).await.trim().to_string();
+            let key = name.parse::<RunId>().expect("a run ID").key();
+            let mut run: Value = read(&client, &key).await.expect("the record");
+            run["since"] = "2026-01-31T12:00:00Z".into();
+            let options = PutOptions { value: Some(run.to_string()), ..PutOptions::default() };
+            client.put(&key, &options).await.expect("a write");
+            newest_first.insert(0, name.clone());
+            let attached = muster(&etcd, "-o json run attach", 125).await;
+            assert!(attached.contains(&name), "{name} is the latest run: {attached}");
+        }
+        let listed = muster(&etcd, "run ls", 0).await;
+        let names: Vec<&str> = listed.lines().skip(1).filter_map(|line| line.split(' ').next()).collect();
+        assert_eq!(names, newest_first);
     });
 }
 

@@ -55,6 +55,9 @@ pub struct RunRecord {
     #[serde(rename = "absent")]
     pub offline_machines: BTreeSet<MachineId>,
     pub since: RecordTime,
+    /// The store's index at which the run was submitted, or 0 in records of earlier releases.
+    #[serde(default)]
+    pub index: u64,
     /// The requesting user, for display.
     #[serde(default)]
     #[serde(rename = "by")]
@@ -227,6 +230,11 @@ impl From<RunId> for String {
 }
 
 impl RunRecord {
+    /// Returns a key that sorts runs in the order of their submission, also within one second.
+    pub fn submission_order(&self) -> (RecordTime, u64) {
+        (self.since, self.index)
+    }
+
     /// Returns the disruption budget that enforces this run's `--max-away` limit, or `None` without such a limit. Other
     /// disruptions of the same machines, such as reboots, also count against this budget.
     pub fn max_unavailable_budget(&self) -> Option<Budget> {
@@ -480,6 +488,7 @@ mod tests {
             command: vec!["true".into()],
             machines: ["m1", "m2", "m3"].map(machine).into(),
             since,
+            index: 0,
             offline_machines: BTreeSet::new(),
             requested_by: String::new(),
             is_disruptive: false,

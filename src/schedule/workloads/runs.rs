@@ -180,7 +180,7 @@ pub fn plan_steps(
 ) -> Vec<(RunStep, BTreeSet<String>)> {
     let mut steps = Vec::new();
     let mut order: Vec<(&RunId, &RunProgress)> = runs.by_id.iter().collect();
-    order.sort_by_key(|(id, progress)| (progress.run.since, *id));
+    order.sort_by_key(|(id, progress)| (progress.run.submission_order(), *id));
     let mut quorum = QuorumCheck::new(cluster, runs);
     for (id, progress) in order {
         steps.extend(steps_for_assigned_machines(cluster, runs, id, progress).into_iter().map(unbudgeted));
@@ -398,6 +398,7 @@ mod tests {
             command: vec!["true".into()],
             machines: cluster.machines.keys().cloned().collect(),
             since: now(),
+            index: 0,
             offline_machines: BTreeSet::new(),
             requested_by: String::new(),
             is_disruptive,

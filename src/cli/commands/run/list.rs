@@ -19,7 +19,7 @@ async fn read_runs(client: &Client) -> Result<BTreeMap<RunId, RunProgress>, Fail
 pub(super) async fn find_run(client: &Client, prefix: Option<&str>) -> Result<RunId, Failure> {
     let all = read_runs(client).await?;
     let Some(text) = prefix else {
-        let last = all.into_iter().max_by_key(|(id, progress)| (progress.run.since, id.clone()));
+        let last = all.into_iter().max_by_key(|(_, progress)| progress.run.submission_order());
         return last.map(|(id, _)| id).ok_or_else(|| Failure::new("no runs in the last week"));
     };
     let matching: Vec<&RunId> =
@@ -42,7 +42,7 @@ pub(super) async fn list_runs(client: &Client, format: Format) -> Result<(), Fai
         return Ok(());
     }
     let mut newest: Vec<(&RunId, &RunProgress)> = all.iter().collect();
-    newest.sort_by_key(|(_, progress)| std::cmp::Reverse(progress.run.since));
+    newest.sort_by_key(|(id, progress)| std::cmp::Reverse((progress.run.submission_order(), *id)));
     let row = |(id, progress): (&RunId, &RunProgress)| {
         let RunProgress { run, executions, .. } = progress;
         let count = |predicate: fn(&ExecutionRecord) -> bool| {
