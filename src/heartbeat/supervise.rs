@@ -69,12 +69,13 @@ impl LoggingHeartbeatSender {
         self.is_ttl_shortened = false;
         match self.sender.beat().await {
             Ok(outcome) => {
-                self.has_started = true;
+                let has_beaten = std::mem::replace(&mut self.has_started, true);
                 if self.outage_log.reset() {
                     tracing::info!("store reachable again; heartbeats resumed");
                 }
-                if outcome == HeartbeatOutcome::Created {
-                    tracing::info!("created the heartbeat key");
+                // The first beat is silent, because cron mails the output of a job.
+                if outcome == HeartbeatOutcome::Created && has_beaten {
+                    tracing::info!("created the heartbeat key again");
                 }
             }
             Err(error) => self.log_failure(&error.to_string()),

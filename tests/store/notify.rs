@@ -210,6 +210,18 @@ fn a_sender_that_starts_without_a_quorum_reports_it_and_no_heartbeat_becomes_ove
 }
 
 #[test]
+fn a_wrapped_job_is_silent_on_success_and_fails_if_it_cannot_start() {
+    let (it, _cluster) = Fixture::with_store(1);
+    it.ok("$M heartbeat expect dump --every 1day");
+    let output = it.ok("$M heartbeat --machine m1 --name dump -- sleep 0.5 2>&1");
+    assert!(!output.contains("created"), "{output}");
+    it.wait_for_output(
+        "$M heartbeat --machine m1 --name dump -- /no/such/program; $M heartbeat ls dump",
+        "failed (status 127)",
+    );
+}
+
+#[test]
 fn a_ping_url_works_at_every_member_and_only_its_hash_is_stored() {
     let (it, cluster) = Fixture::with_store(3);
     it.ok("$M heartbeat expect dump --every 1s --grace 0s");

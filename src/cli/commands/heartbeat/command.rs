@@ -44,10 +44,7 @@ pub(super) fn run(
         let mut signals = listen_for_signals()?;
         let _endpoint_refresh = sender.spawn_endpoint_refresh();
         tokio::spawn(address_tracker);
-        let mut child = Command::new(&command[0])
-            .args(&command[1..])
-            .spawn()
-            .map_err(|e| Failure::with_code(127, format!("cannot run {}: {e}", command[0].display())))?;
+        let mut child = spawn_or_report_failure(command, &sender).await?;
         let mut health = check_args.spawn_health_monitor(None, sender.interval());
         let mut reporter = LoggingHeartbeatSender::new(sender.clone().with_pid(child.id()));
         let exited = CancellationToken::new();
@@ -79,6 +76,20 @@ pub(super) fn run(
         Ok(status)
     })?;
     propagate_exit_status(status)
+}
+
+/// Starts the command. If it cannot start, an expected heartbeat has failed.
+async fn spawn_or_report_failure(command: &[OsString], sender: &HeartbeatSender) -> Result<Child, Failure> {
+    let failure = match Command::new(&command[0]).args(&command[1..]).spawn() {
+        Ok(child) => return Ok(child),
+        Err(error) => Failure::with_code(127, format!("cannot run {}: {error}", command[0].display())),
+    };
+    match timeout(FINAL_HEARTBEAT_TIMEOUT, sender.report_result(failure.code)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => errln!("muster: {error}"),
+        Err(_) => errln!("muster: the store does not respond, so this failure may go unreported"),
+    }
+    Err(failure)
 }
 
 /// Waits for the child process to exit and forwards signals to it meanwhile. Returns its exit status and whether a
