@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use url::Url;
 
 use super::heartbeat::HeartbeatName;
+use super::secret::CHANNEL_SECRET_PREFIX;
 use crate::ids::{MachineId, SecretName};
 use crate::model::{Key, RecordTime};
 
@@ -47,7 +48,9 @@ impl ChannelName {
 
     /// Returns the name of the secret that holds the URL. Only the role root has access to such names.
     pub fn secret_name(&self) -> SecretName {
-        format!("notify.{self}").parse().expect("secret names allow all characters of channel names")
+        format!("{CHANNEL_SECRET_PREFIX}{self}")
+            .parse()
+            .expect("secret names allow all characters of channel names")
     }
 }
 

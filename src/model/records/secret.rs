@@ -45,9 +45,12 @@ pub fn parse_ciphertext_key(key: &str) -> Option<(SecretName, u64)> {
     Some((name.parse().ok()?, version.parse().ok()?))
 }
 
+/// The secret of a notification channel has this prefix before the channel's name.
+pub const CHANNEL_SECRET_PREFIX: &str = "notify.";
+
 /// Returns whether the secret belongs to a notification channel. Only the role `root` has access to such a secret.
 pub fn is_reserved(name: &SecretName) -> bool {
-    name.as_str().starts_with("notify.")
+    name.as_str().starts_with(CHANNEL_SECRET_PREFIX)
 }
 
 /// Bytes that must not be logged; base64 in JSON.

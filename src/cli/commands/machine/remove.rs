@@ -5,6 +5,8 @@ use crate::cli::Failure;
 use crate::client::{Client, MemberInfo};
 use crate::cluster::MachineLookup;
 use crate::enrollment::certificates::revoke_machine;
+use crate::ids::SecretName;
+use crate::model::records::secret::CHANNEL_SECRET_PREFIX;
 use crate::ops::removal::{delete_machine, revoked_machines, store_member_record};
 use crate::status::ClusterView;
 use crate::status::secrets::secrets_exposed_to;
@@ -51,9 +53,8 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
              now to replace the key"
         );
     }
-    if !exposed.is_empty() {
-        let secrets = Vec::from_iter(exposed.iter().map(ToString::to_string)).join(", ");
-        outln!("{name}: could read these secrets; rotate them with `muster secret set`: {secrets}");
+    for advice in rotation_advice(&exposed) {
+        outln!("{name}: {advice}");
     }
     delete_machine(client, &id, &name, |notice| errln!("{notice}")).await?;
     if let (Some(error), Some(member)) = (removal_error, member) {
@@ -65,4 +66,38 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     }
     outln!("{name}: removed");
     Ok(())
+}
+
+/// Names the command that replaces each exposed secret.
+fn rotation_advice(exposed: &[SecretName]) -> Vec<String> {
+    let (mut secrets, mut channels) = (Vec::new(), Vec::new());
+    for name in exposed.iter().map(SecretName::as_str) {
+        match name.strip_prefix(CHANNEL_SECRET_PREFIX) {
+            Some(channel) => channels.push(channel),
+            None => secrets.push(name),
+        }
+    }
+    let lists = [
+        ("these secrets; rotate them with `muster secret set`", secrets),
+        ("the URLs of these channels; replace them with `muster notify add`", channels),
+    ];
+    let lists = lists.into_iter().filter(|(_, names)| !names.is_empty());
+    lists.map(|(advice, names)| format!("could read {advice}: {}", names.join(", "))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_channel_is_not_rotated_like_a_secret() {
+        assert_eq!(
+            rotation_advice(&["db", "notify.ops"].map(|name| name.parse().unwrap())),
+            [
+                "could read these secrets; rotate them with `muster secret set`: db",
+                "could read the URLs of these channels; replace them with `muster notify add`: ops"
+            ]
+        );
+        assert!(rotation_advice(&[]).is_empty());
+    }
 }
