@@ -188,6 +188,7 @@ fn failures_stop_a_rollout_at_the_canary() {
     step!(a_bad_package_reaches_only_the_canary(&lab, &repository));
     step!(dpkg_outlives_a_cancellation_and_restarts(&lab, &repository));
     step!(a_power_failure_names_the_repair(&lab, &repository));
+    step!(a_file_source_is_installed(&lab));
     step!(settings_show_their_sources(&lab));
 }
 
@@ -263,6 +264,16 @@ fn a_power_failure_names_the_repair(lab: &Lab, repository: &Repository) {
     assert_prints(lab, "patch resume", 0, &[]);
     assert_prints(lab, "patch watch", 0, &["done: 2 patched"]);
     assert_eq!(versions(lab), ["4", "4"]);
+}
+
+fn a_file_source_is_installed(lab: &Lab) {
+    for machine in lab.machines() {
+        machine.write("/root/publish", include_str!("../../contrib/dummy-package"));
+        machine.write("/etc/apt/sources.list", "deb [trusted=yes] file:/srv/packages ./");
+        sh(&machine, "bash /root/publish /srv/packages app 5");
+    }
+    assert_prints(lab, "patch start --soak 0s --wait", 0, &["done: 2 patched"]);
+    assert_eq!(versions(lab), ["5", "5"]);
 }
 
 fn settings_show_their_sources(lab: &Lab) {
