@@ -12,6 +12,8 @@ use crate::model::records::reboot::group_flag;
 use crate::status::patch::{PatchMachineRow, PatchStatus};
 
 pub(super) const NO_SCHEDULER_NOTE: &str = "no scheduler has taken up the rollout yet; it needs a muster-agent of this version that holds the scheduler lease";
+/// A working scheduler takes up a rollout within this time.
+const USUAL_TAKE_UP_SECONDS: u64 = 5;
 /// Number of failed machines whose output is printed. A broken repository fails all machines alike.
 const MAX_DETAILED_FAILURES: usize = 3;
 
@@ -25,13 +27,14 @@ pub(super) fn print_status(status: &PatchStatus, output: Format) -> Result<(), F
         out!("group {} has had no patch rollout\n{schedule}", status.group);
         return Ok(());
     };
-    let age = table::format_duration(rollout.stage_since.age_seconds(wall_time()));
+    let seconds = rollout.stage_since.age_seconds(wall_time());
+    let age = table::format_duration(seconds);
     outln!(
         "{}\n{}; in this stage for {age}\n{schedule}",
         rollout.describe(),
         format_options(&rollout.order.options)
     );
-    if status.awaits_scheduler {
+    if status.awaits_scheduler && seconds >= USUAL_TAKE_UP_SECONDS {
         outln!("{NO_SCHEDULER_NOTE}\n");
     }
     if !status.packages.is_empty() && (rollout.is_plan() || output == Format::Extended) {
