@@ -33,6 +33,7 @@ pub fn unit_state(
         failing_check: None,
         crash_loop: None,
         failed_moves: FailedMoves::new(),
+        stopped_with: Vec::new(),
         error: problem.into(),
     }
 }
@@ -59,6 +60,7 @@ pub fn not_installed_state(problem: &str) -> UnitState {
         failing_check: None,
         crash_loop: None,
         failed_moves: FailedMoves::new(),
+        stopped_with: Vec::new(),
         error: problem.into(),
     }
 }

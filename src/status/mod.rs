@@ -7,7 +7,6 @@
 //! - [`report`] gathers everything that `muster status` shows, including the health of the store's [`members`].
 
 pub mod conditions;
-mod dependencies;
 pub mod drain;
 mod duration;
 pub mod invalid_records;

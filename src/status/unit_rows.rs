@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::conditions::condition_note;
-use super::dependencies::{dependency_note, stopped_dependency};
 use super::job_status::{job_note, job_state, next_run_text};
 use super::problems::{ProblemKind, adopted_fault, copy_fault, health_note};
 use super::update_status;
@@ -214,16 +213,31 @@ fn explain_unit_state(
         ActiveState::Failed => result_note(state),
         ActiveState::Inactive if state.finished || view.is_finished(unit) => "finished".into(),
         ActiveState::Inactive if record.desired == DesiredUnitState::Launched && is_up_to_date => {
-            stopped_dependency(view, unit, id).map_or("exited or stopped by hand".into(), dependency_note)
+            let placement = view.placements.get(unit).filter(|it| it.machine.is_some());
+            let is_due = placement.is_some_and(|it| state.generation < it.generation);
+            if is_due { "about to start" } else { "exited or stopped by hand" }.into()
         }
         _ if state.active.is_running() && record.desired == DesiredUnitState::Loaded && is_up_to_date => {
-            "started by hand".into()
+            running_dependent(view, unit, id)
+                .map_or("started by hand".into(), |it| format!("required by {it}"))
         }
         _ if !state.hash.is_empty() && record.versions().all(|it| it.hash != state.hash) => {
             "outdated unit file".into()
         }
         _ => update_status::replica_note(view, unit, id).unwrap_or_default(),
     }
+}
+
+/// Returns a unit that runs on the machine and requires `unit`, so that systemd has started both.
+fn running_dependent<'a>(view: &'a ClusterView, unit: &UnitName, id: &MachineId) -> Option<&'a UnitName> {
+    let runs = |name: &&UnitName| {
+        view.states.get(*name).and_then(|it| it.get(id)).is_some_and(|it| it.active.is_running_or_starting())
+    };
+    view.units
+        .iter()
+        .filter(|(_, it)| it.options.ties.requires.contains(unit))
+        .map(|(name, _)| name)
+        .find(runs)
 }
 
 fn result_note(state: &UnitState) -> String {

@@ -84,6 +84,7 @@ fn an_update_resumes_the_dependents_that_ran(one: Machine<'_>) {
 fn dependents_wait_for_a_stopped_or_broken_dependency(one: Machine<'_>) {
     sh(one, "muster unit stop db; systemctl reset-failed; systemctl restart muster-agent");
     wait_until(one, "muster unit status web | grep 'stopped until db.service runs again'");
+    wait_until(one, "{ muster status || :; } | grep 'web.service is waiting.*muster unit start db.service'");
     assert!(!one.succeeds(&["systemctl", "is-active", "db"]));
     one.write("/root/db.service", &format!("{DAEMON}\nExecStartPre=/bin/false"));
     assert!(!one.succeeds(&["muster", "unit", "start", "--replace", "/root/db.service"]));

@@ -128,14 +128,15 @@ impl DependentTracker {
         causes.any(|cause| is_outdated(cause) || units[cause].job.as_ref().is_some_and(|job| !job.is_start))
     }
 
-    /// Returns the message to publish for a started unit that is down until its dependencies are back.
-    pub fn stopped_dependent_message(&self, units: &UnitTable, status: &UnitStatus) -> Option<String> {
+    /// Returns the dependencies for which a started unit that is down waits, and the message to publish.
+    pub fn awaited_units(&self, units: &UnitTable, status: &UnitStatus) -> Option<(Vec<UnitName>, String)> {
         let dependent = self.stopped.get(&status.name).filter(|_| !status.is_alive())?;
         let causes: Vec<&str> = dependent.causes.keys().map(UnitName::as_str).collect();
+        let message = format!("stopped until {} runs again", causes.join(" and "));
         units
             .completed_request(&status.name)?
             .launched
-            .then(|| format!("stopped until {} runs again", causes.join(" and ")))
+            .then(|| (dependent.causes.keys().cloned().collect(), message))
     }
 
     /// Starts the stopped dependents whose dependencies are back, and forgets those that should no longer run.

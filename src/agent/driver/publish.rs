@@ -51,10 +51,11 @@ impl UnitDriver {
             let (output, starts) = (self.units[unit].exit_output.as_ref(), self.units[unit].is_starting());
             let installed = self.units[unit].managed.as_ref();
             // Report a stopped dependent as not yet started, or the scheduler would take it for failed or finished.
-            let waiting = self.dependents.stopped_dependent_message(&self.units, status);
+            let (awaited, waiting) = self.dependents.awaited_units(&self.units, status).unzip();
             let completed =
                 installed.and_then(|installed| installed.completed.as_ref()).filter(|_| waiting.is_none());
             let problem = self.units.problems.error_message(unit).filter(|_| !(starts && status.is_alive()));
+            let stopped_with = awaited.filter(|_| problem.is_none()).unwrap_or_default();
             let problem = problem
                 .or(waiting.as_deref())
                 .or(completed.map(|completed| completed.problem.as_str()))
@@ -76,7 +77,14 @@ impl UnitDriver {
             let failed_moves = self.pending_moves.failures(unit);
             Some((
                 unit.clone(),
-                UnitState { log, drift, finished, failed_moves, ..self.with_health(unit, state) },
+                UnitState {
+                    log,
+                    drift,
+                    finished,
+                    failed_moves,
+                    stopped_with,
+                    ..self.with_health(unit, state)
+                },
             ))
         };
         let statuses = self.units.iter().filter_map(|(unit, slot)| Some((unit, slot.status.as_ref()?)));

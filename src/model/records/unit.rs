@@ -460,6 +460,9 @@ pub struct UnitState {
     /// Set by the machine that a unit is leaving, while its copy waits for a healthy successor.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub failed_moves: FailedMoves,
+    /// The dependencies with which systemd has stopped this started unit. It starts again when they are back.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stopped_with: Vec<UnitName>,
     /// Human-readable error that keeps the unit from its desired state.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[serde(rename = "problem")]
@@ -540,6 +543,7 @@ mod tests {
             failing_check: None,
             crash_loop: None,
             failed_moves: FailedMoves::new(),
+            stopped_with: Vec::new(),
             error: String::new(),
         };
         let text = serde_json::to_string(&state).unwrap();

@@ -88,24 +88,37 @@ fn a_unit_has_one_id_for_every_fault_and_its_row_agrees() {
 
 #[test]
 fn a_unit_that_was_stopped_with_its_dependency_waits_for_it() {
-    let waits = "a.service is waiting on one: requires c.service, which is stopped";
-    let failed = "a.service has failed on one: exited or stopped by hand";
-    for (b_active, c_desired, text, command) in [
-        ("inactive", "loaded", waits, "muster unit start c.service"),
-        ("active", "loaded", failed, "muster unit logs a.service"),
-        ("inactive", "launched", failed, "muster unit logs a.service"),
+    let note = "stopped until b.service runs again";
+    let broken = Some(ProblemSubject::Unit("b.service".parse().unwrap()));
+    for (desired, active, command, cause) in [
+        ("loaded", "inactive", "muster unit start b.service", None),
+        ("launched", "failed", "muster unit status a.service", broken),
     ] {
-        let unit = |desired, ties| json!({"hash": "h", "options": {"ties": ties}, "desired": desired, "generation": 1});
         let view = view(json!({
-            "units/a.service": unit("launched", json!({"requires": ["b.service", "host.service"]})),
-            "units/b.service": unit("launched", json!({"requires": ["a.service", "c.service"]})),
-            "units/c.service": unit(c_desired, json!({})),
-            "machines/m1/units/a.service": {"active": "inactive"},
-            "machines/m1/units/b.service": {"load": "loaded", "active": b_active, "sub": "", "hash": "h", "generation": 1, "request": 1},
+            "units/b.service": {"hash": "h", "options": {}, "desired": desired, "generation": 1},
+            "schedule/b.service": {"machine": "m1", "generation": 1, "reason": "", "since": TIME},
+            "machines/m1/units/a.service": {"active": "inactive", "request": 0, "problem": note, "stopped_with": ["b.service"]},
+            "machines/m1/units/b.service": {"load": "loaded", "active": active, "sub": "", "hash": "h", "generation": 1, "request": 1},
         }));
         let problems = problems(&view, &store(&[true]), 0);
         let problem = problems.iter().find(|it| it.id == "unit/a.service").unwrap();
-        assert_eq!((problem.text.as_str(), problem.command.as_str()), (text, command));
+        assert_eq!(problem.text, format!("a.service is waiting on one: {note}"));
+        assert_eq!((problem.command.as_str(), &problem.cause), (command, &cause));
+    }
+}
+
+#[test]
+fn a_row_blames_no_user_for_a_pending_start_or_a_requirement() {
+    let note = |changes| unit_rows(&view(changes), false).remove(0).note;
+    let pending = json!({"schedule/a.service": {"generation": 2}, "machines/m1/units/a.service": {"active": "inactive"}});
+    assert_eq!(note(pending), "about to start");
+    for (active, expected) in [("active", "required by b.service"), ("inactive", "started by hand")] {
+        let required = json!({
+            "units/a.service": {"desired": "loaded"},
+            "units/b.service": {"hash": "h", "options": {"ties": {"requires": ["a.service"]}}, "desired": "launched", "generation": 1},
+            "machines/m1/units/b.service": {"load": "loaded", "active": active, "sub": "", "hash": "h", "generation": 1, "request": 1},
+        });
+        assert_eq!(note(required), expected);
     }
 }
 

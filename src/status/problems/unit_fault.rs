@@ -13,7 +13,6 @@ use crate::model::records::unit::{DesiredUnitState, PlacementRecord, UnitState};
 use crate::model::records::unit_event::describe_exit;
 use crate::model::{HEARTBEATS_DIR, RecordTime};
 use crate::status::conditions::{condition_state, is_wait_a_problem};
-use crate::status::dependencies::{dependency_note, stopped_dependency};
 use crate::status::job_status::{job_state, result_text};
 use crate::status::view::ClusterView;
 
@@ -48,9 +47,10 @@ pub fn copy_fault(
         && !unit.is_template()
         && !view.is_finished(unit);
     let error = || {
-        state
-            .filter(|it| !it.error.is_empty())
-            .and_then(|it| fault(ProblemKind::UnitFailed, &it.error, parse_time(&it.since)))
+        let state = state.filter(|it| !it.error.is_empty())?;
+        let is_waiting = !state.stopped_with.is_empty() && !state.active.is_failed();
+        let kind = if is_waiting { ProblemKind::UnitWaiting } else { ProblemKind::UnitFailed };
+        fault(kind, &state.error, parse_time(&state.since))
     };
     if let Some(id) = machine.filter(|id| should_run && view.machines.contains_key(*id))
         && let Some(is_problem) = is_wait_a_problem(view, unit, id, now)
@@ -90,11 +90,9 @@ pub fn copy_fault(
         return error()
             .or_else(|| fault(ProblemKind::UnitRestarting, &retry_placement(view, unit)?.reason, None));
     }
-    let ended = || match stopped_dependency(view, unit, id) {
-        Some(other) => fault(ProblemKind::UnitWaiting, dependency_note(other), parse_time(&state.since)),
-        None => failed("exited or stopped by hand".into()),
-    };
-    health_fault(view, unit, id, now).or_else(error).or_else(|| has_ended.then(ended)?)
+    health_fault(view, unit, id, now)
+        .or_else(error)
+        .or_else(|| has_ended.then(|| failed("exited or stopped by hand".into()))?)
 }
 
 pub fn adopted_fault(view: &ClusterView, adopted: &AdoptedUnit) -> Option<UnitFault> {

@@ -10,7 +10,6 @@ use crate::model::options::conditions::ConditionSubject;
 use crate::model::records::adoption::AdoptedUnit;
 use crate::model::records::unit::DesiredUnitState;
 use crate::status::conditions::condition_state;
-use crate::status::dependencies::stopped_dependency;
 use crate::status::invalid_records::shell_word;
 use crate::status::job_status::job_state;
 use crate::status::secrets::restore_command;
@@ -65,7 +64,10 @@ fn describe_fault(
         ProblemKind::UnitPending => (format!("{unit} is pending: {detail}"), why),
         ProblemKind::UnitWaiting => {
             let start = |other: &UnitName| format!("muster unit start {}", shell_word(other.as_str()));
-            let stopped = machine.and_then(|id| stopped_dependency(view, unit, id));
+            let is_stopped = |other: &&UnitName| {
+                view.units.get(*other).is_some_and(|it| it.desired != DesiredUnitState::Launched)
+            };
+            let stopped = stopped_with(view, unit, machine).iter().find(is_stopped);
             (format!("{unit} is waiting{place}: {detail}"), stopped.map_or(why, start))
         }
         ProblemKind::UnitUnhealthy => (format!("{unit} is unhealthy{place}: {detail}"), logs),
@@ -84,6 +86,11 @@ fn describe_fault(
     }
 }
 
+/// Returns the dependencies with which systemd has stopped a unit.
+fn stopped_with<'a>(view: &'a ClusterView, unit: &UnitName, machine: Option<&MachineId>) -> &'a [UnitName] {
+    machine.and_then(|id| view.states.get(unit)?.get(id)).map_or(&[], |state| &state.stopped_with)
+}
+
 fn add_cause(view: &ClusterView, unit: &UnitName, problem: Problem, now: Timestamp) -> Problem {
     if problem.kind == ProblemKind::UnitPending {
         return match former_machine(view, unit, now) {
@@ -98,10 +105,10 @@ fn add_cause(view: &ClusterView, unit: &UnitName, problem: Problem, now: Timesta
     let is_stopped = |id: &MachineId| {
         view.states.get(unit).and_then(|it| it.get(id)).is_some_and(|it| it.active.is_inactive())
     };
-    if let Some(id) = problem
-        .machine
-        .clone()
-        .filter(|id| problem.kind == ProblemKind::UnitFailed && is_stopped(id) && is_rebooting(view, id, now))
+    let has_ended = problem.kind == ProblemKind::UnitFailed
+        || !stopped_with(view, unit, problem.machine.as_ref()).is_empty();
+    if let Some(id) =
+        problem.machine.clone().filter(|id| has_ended && is_stopped(id) && is_rebooting(view, id, now))
     {
         return problem.caused_by_machine(&id, true);
     }
@@ -144,6 +151,10 @@ fn former_machine<'a>(view: &'a ClusterView, unit: &'a UnitName, now: Timestamp)
 fn trace_wait(view: &ClusterView, problem: Problem, now: Timestamp) -> Problem {
     let awaited = |waiting: &Problem| {
         let unit = waiting.unit().filter(|_| waiting.kind == ProblemKind::UnitWaiting)?;
+        let dependencies = stopped_with(view, unit, waiting.machine.as_ref());
+        if !dependencies.is_empty() {
+            return dependencies.iter().find_map(|other| own_problems(view, other, now).next());
+        }
         let condition =
             condition_state(view, unit, waiting.machine.as_ref()?)?.waits_for.as_ref()?.parse_condition()?;
         let (ConditionSubject::Unit(name) | ConditionSubject::Heartbeat { name, .. }) = condition.subject
