@@ -213,8 +213,7 @@ fn explain_unit_state(
         ActiveState::Failed => result_note(state),
         ActiveState::Inactive if state.finished || view.is_finished(unit) => "finished".into(),
         ActiveState::Inactive if record.desired == DesiredUnitState::Launched && is_up_to_date => {
-            let placement = view.placements.get(unit).filter(|it| it.machine.is_some());
-            let is_due = placement.is_some_and(|it| state.generation < it.generation);
+            let is_due = view.has_newer_placement(unit, state);
             if is_due { "about to start" } else { "exited or stopped by hand" }.into()
         }
         _ if state.active.is_running() && record.desired == DesiredUnitState::Loaded && is_up_to_date => {

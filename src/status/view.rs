@@ -256,6 +256,11 @@ impl ClusterView {
     pub fn placed_on(&self, unit: &UnitName) -> Option<&MachineId> {
         self.placements.get(unit)?.machine.as_ref()
     }
+
+    /// Returns whether the unit has been placed again since the placement that `state` reports.
+    pub fn has_newer_placement(&self, unit: &UnitName, state: &UnitState) -> bool {
+        self.placements.get(unit).is_some_and(|it| it.machine.is_some() && state.generation < it.generation)
+    }
 }
 
 /// Keeps a [`ClusterView`] current through watches.

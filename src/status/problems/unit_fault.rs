@@ -81,12 +81,7 @@ pub fn copy_fault(
     let is_up_to_date = record.is_some_and(|record| state.unit_generation >= record.generation);
     let has_ended = should_run && is_here && is_up_to_date && state.active.is_inactive() && !state.finished;
     // The agent stops a unit before it starts it under a new placement, as for an update.
-    if has_ended
-        && view
-            .placements
-            .get(unit)
-            .is_some_and(|it| it.machine.is_some() && state.generation < it.generation)
-    {
+    if has_ended && view.has_newer_placement(unit, state) {
         return error()
             .or_else(|| fault(ProblemKind::UnitRestarting, &retry_placement(view, unit)?.reason, None));
     }
