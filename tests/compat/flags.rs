@@ -27,6 +27,7 @@ const SAMPLE_VALUES: &[&str] = &[
     "ASCEND",
     "l",
     "1a000000000000000000000000000000",
+    "warning",
 ];
 
 pub fn steps_from_help(sandbox: &Sandbox) -> String {
@@ -39,6 +40,10 @@ pub fn steps_from_help(sandbox: &Sandbox) -> String {
         add_command(sandbox, "muster kv --api 3", &mut lines);
         add_command(sandbox, "ETCDCTL_API=3 etcdctl", &mut lines);
     }
+    // Releases before b3cab169 have no etcdutl.
+    if sandbox.shell("etcdutl hashkv -h").output().expect("the shell starts").status.success() {
+        add_command(sandbox, "etcdutl", &mut lines);
+    }
     let steps: String = lines.iter().map(|line| format!("$ {line} --help\n")).collect();
     format!(
         "# Generated from the help. Hidden flags, fleetctl and locksmithctl are in commands.txt.\n{steps}"
@@ -50,7 +55,7 @@ fn add_command(sandbox: &Sandbox, command: &str, lines: &mut Vec<String>) {
     assert!(output.status.success(), "{command} has no help");
     let help = String::from_utf8_lossy(&output.stdout);
     // Global flags are checked once, on the top-level command.
-    let is_top_level = command == "muster" || command.ends_with("etcdctl");
+    let is_top_level = command == "muster" || command.ends_with("etcdctl") || command == "etcdutl";
     let global = help.find("Options of every command").or_else(|| help.find("Global options:"));
     let end = global.filter(|_| !is_top_level).unwrap_or(help.len());
     let flags: Vec<_> =

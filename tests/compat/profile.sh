@@ -34,3 +34,33 @@ dashboard() {
     shift
     curl -sf -H 'Muster-Dashboard: 1' -H 'Content-Type: application/json' "$@" "${MUSTER_ENDPOINTS%%,*}/ui/api/$path"
 }
+
+# Writes a unit file that runs /bin/true, with further lines: unit FILE [LINE...]
+unit() {
+    file=$1
+    shift
+    printf '%s\n' '[Service]' 'ExecStart=/bin/true' "$@" >"$file"
+}
+
+# Prints every occurrence of some JSON fields with its value, which must not contain a comma: fields 'NAME|NAME...'
+fields() {
+    sed 's/": /":/g' | grep -oE "\"($1)\":[^,}]*" | tr -d '"'
+}
+
+# Reports a machine's part in the latest patch rollout, as its rebootd would: patch_report MACHINE JSON-FIELDS
+patch_report() {
+    order=$(muster kv get /muster/patch/default/rollout) || return
+    order=$(echo "$order" | grep -oE '"(number|since|attempt)":[^,}]*' | sed 's/number/rollout/; s/since/rollout_since/')
+    muster kv set "/muster/patch/default/packages/$1" '{"openssl":"3.0.2"}' >&2 &&
+        muster kv set "/muster/patch/default/machines/$1" "{$(echo "$order" | tr '\n' ,)\"platform\":\"debian 12 amd64\",$2}" >&2
+}
+
+# Waits for a stage of the latest patch rollout, also while recording: await_rollout stage:STAGE wave:INDEX
+await_rollout() {
+    for _ in $(seq 100); do
+        found=$(muster kv get /muster/patch/default/progress | fields 'stage|wave' | sort | xargs)
+        test "$found" != "$*" || return 0
+        sleep 0.2
+    done
+    return 1
+}

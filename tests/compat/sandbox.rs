@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -30,16 +30,18 @@ pub struct Observation {
 pub struct Sandbox {
     daemons: Vec<Daemon>,
     urls: BTreeMap<&'static str, String>,
+    /// The transcript's directory, which steps know as `$DATA`.
+    data_directory: PathBuf,
     /// A socket that never replies. An agent that uses it as its bus serves its API but cannot act.
     _silent_bus: UnixListener,
     directory: TempDir,
 }
 
 impl Sandbox {
-    pub fn new(binary: &Path) -> Self {
+    pub fn new(binary: &Path, data_directory: &Path) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let binary = binary.canonicalize().expect("the binary exists");
-        for name in ["muster", "etcd", "etcd2", "etcdctl", "fleetctl", "locksmithctl"] {
+        for name in ["muster", "etcd", "etcd2", "etcdctl", "etcdutl", "fleetctl", "locksmithctl"] {
             symlink(&binary, directory.path().join(name)).expect("a link");
         }
         std::fs::write(directory.path().join("profile"), include_str!("profile.sh")).expect("a file");
@@ -48,6 +50,7 @@ impl Sandbox {
         Self {
             daemons: Vec::new(),
             urls: URL_VARIABLES.into_iter().zip(urls).collect(),
+            data_directory: data_directory.into(),
             _silent_bus: bus,
             directory,
         }
@@ -85,7 +88,7 @@ impl Sandbox {
     pub fn shell(&self, line: &str) -> Command {
         let mut command = Command::new("/bin/sh");
         command.arg("-c").arg(format!(". ./profile; {line}")).current_dir(self.directory.path());
-        command.env_clear().envs(&self.urls).env("DATA", crate::data_path("0.2/"));
+        command.env_clear().envs(&self.urls).env("DATA", &self.data_directory);
         command
     }
 
